@@ -38,7 +38,7 @@ pub enum SeqCheck {
 }
 
 /// The number of the last applied command of each sender.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DedupTable {
     last: BTreeMap<NodeBoot, u64>,
 }

@@ -1,9 +1,11 @@
-//! Queue settings that the metadata resolves and the queue state machine applies.
+//! Queue settings that the metadata resolves and the state machines of queues apply.
+
+use serde::{Deserialize, Serialize};
 
 use crate::time::Millis;
 
 /// Behaviour when a publish exceeds a length limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Overflow {
     /// Discard the oldest ready message of the lowest priority (`drop-head`).
     #[default]
@@ -29,7 +31,7 @@ impl Overflow {
 }
 
 /// Linear backoff for requeued messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRetry {
     pub retry_type: RetryType,
     /// Delay per failed delivery, and the delay of a message that never failed.
@@ -54,7 +56,7 @@ impl DelayedRetry {
 }
 
 /// Selects the requeues that are delayed (`x-delayed-retry-type`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryType {
     /// Requeues that count as a failed delivery (`failed`).
     Failed,
@@ -86,7 +88,7 @@ impl RetryType {
 }
 
 /// How a queue recognizes a published message as a duplicate (`x-message-deduplication`).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deduplication {
     /// The name of the header that holds the key (`x-deduplication-header`).
     pub header: String,
@@ -95,10 +97,19 @@ pub struct Deduplication {
 }
 
 /// The keys that a queue remembers even after their messages have left it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeduplicationWindow {
     /// The maximum number of keys (`x-cache-size`). The oldest is forgotten first.
     pub size: u32,
     /// The maximum age of a key (`x-cache-ttl`). `None` means no limit.
     pub ttl: Option<Millis>,
+}
+
+/// The limits beyond which a stream removes its oldest messages. `None` means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Retention {
+    /// Total size of bodies, properties and routes (`x-max-length-bytes`).
+    pub max_bytes: Option<u64>,
+    /// Time since arrival (`x-max-age`).
+    pub max_age: Option<Millis>,
 }

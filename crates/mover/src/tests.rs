@@ -113,7 +113,7 @@ impl MoveHost for Mutex<Queues> {
                     );
                 }
                 Command::Queue(_, QueueOp::Detach { connection, detach }) => {
-                    for seq in &detach.gets {
+                    for seq in &detach.acquired {
                         if let Some(holder) = queues.source.get_mut(&seq.0) {
                             holder.take_if(|holder| *holder == connection);
                         }

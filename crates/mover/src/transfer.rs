@@ -464,7 +464,8 @@ impl<H: MoveHost> Transfer<H> {
         if self.held.is_empty() {
             return false;
         }
-        let detach = Box::new(Detach { gets: std::mem::take(&mut self.held), ..Detach::default() });
+        let detach =
+            Box::new(Detach { acquired: std::mem::take(&mut self.held), ..Detach::default() });
         self.post_to_source(QueueOp::Detach { connection: self.connection, detach });
         true
     }

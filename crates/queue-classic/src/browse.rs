@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use journal::handle::ReadCallback;
-use model::id::{ConsumerId, Seq};
+use model::id::Seq;
 use model::message::Message;
-use queue_shard::browse::BrowseRequest;
+use queue_core::queue::browse::HolderId;
+use queue_shard::browse::{self, BrowseRequest};
 use queue_shard::context::ShardContext;
 use queue_shard::unacknowledged::{Holder, UnacknowledgedRequest};
 
@@ -13,7 +14,9 @@ use super::ClassicQueue;
 
 impl ClassicQueue {
     pub(crate) fn browse(&self, cx: &ShardContext, request: BrowseRequest) {
-        let batch = request.select(&self.state_machine, &self.bodies, cx.now);
+        let messages = browse::queue_messages(&self.state_machine, request.cursor);
+        let last_seq = self.state_machine.last_seq().unwrap_or(Seq(0));
+        let batch = request.select(messages, last_seq, &self.bodies, cx.now);
         let uncached = batch.entries.iter().filter(|entry| entry.message.is_none());
         let seqs: Vec<Seq> = uncached.map(|entry| entry.seq).collect();
         let requested = seqs.clone();
@@ -25,12 +28,16 @@ impl ClassicQueue {
     }
 
     pub(crate) fn list_unacknowledged(&self, cx: &ShardContext, request: UnacknowledgedRequest) {
-        request.reply(&self.state_machine, cx.now, |consumer, seq| self.find_holder(consumer, seq));
+        request.reply(&self.state_machine, cx.now, |holder, seq| self.describe_holder(holder, seq));
     }
 
-    fn find_holder(&self, consumer: Option<ConsumerId>, seq: Seq) -> Holder {
-        let Some(consumer) = consumer else {
-            return Holder::Get { connection: self.get_holders.get(&seq.0).map(|id| id.0) };
+    fn describe_holder(&self, holder: HolderId, seq: Seq) -> Holder {
+        let consumer = match holder {
+            HolderId::Consumer(consumer) => consumer,
+            HolderId::Get => {
+                return Holder::Get { connection: self.get_holders.get(&seq.0).map(|id| id.0) };
+            }
+            HolderId::Move => return Holder::Move,
         };
         let Some(index) = self.consumer_index(consumer) else {
             let cancelled = self.cancelled_holders.iter().find(|(id, _)| *id == consumer);

@@ -13,7 +13,7 @@ const MAX_MARKS_PER_BATCH: usize = 4096;
 impl ClassicQueue {
     pub(super) fn forwarder_and_source(&mut self) -> (&mut Forwarder, SourceQueue<'_>) {
         let source =
-            SourceQueue { spec: &self.spec, queue: &self.state_machine, bodies: &self.bodies };
+            SourceQueue { spec: &self.spec, backlog: &self.state_machine, bodies: &self.bodies };
         (&mut self.forwarder, source)
     }
 
@@ -44,7 +44,7 @@ impl ClassicQueue {
     }
 
     fn release_finished(&mut self, cx: &mut ShardContext) {
-        for seq in self.forwarder.take_finished() {
+        for seq in self.forwarder.take_progress().finished {
             self.state_machine.apply(cx.now, CoreCommand::AckDeadLetter { seq }, &mut cx.effects);
         }
         self.apply_effects(cx, None);

@@ -317,7 +317,7 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            settings: Settings::new(Semantics::Classic),
+            settings: Settings::new(Semantics::Classic).into(),
             dead_letter: None,
             placement: Placement::Home(NodeId(1)),
         };

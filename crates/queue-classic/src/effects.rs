@@ -5,6 +5,7 @@ use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
 use queue_shard::command::DeleteConditions;
 use queue_shard::context::ShardContext;
+use queue_shard::forwarder::Cause;
 
 use super::outgoing::PendingDelivery;
 use super::{ClassicQueue, IncomingMessage};
@@ -52,7 +53,7 @@ impl ClassicQueue {
                         self.cache_body(arrived);
                         uncached = None;
                     }
-                    self.forwarder.push(seq, reason);
+                    self.forwarder.push(seq, Cause::DeadLetter(reason));
                     if self.spec.durable {
                         self.unmarked_dead_letters.push(seq);
                     }

@@ -39,6 +39,7 @@ use model::message::Message;
 use model::time::Timestamp;
 use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply};
 use queue_core::queue::Queue;
+use queue_core::settings::Settings;
 use queue_shard::body_cache::{BodyCache, MemoryUsage};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{
@@ -46,7 +47,7 @@ use queue_shard::command::{
 };
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::forwarder::Forwarder;
+use queue_shard::forwarder::{Cause, Forwarder};
 use queue_shard::head_timestamp::{self, HeadTimestamp};
 use queue_shard::read_retry::ReadFailures;
 use queue_shard::spec::QueueSpec;
@@ -90,8 +91,10 @@ pub struct ClassicQueue {
     last_consumer_gone: bool,
     /// Cancelled consumers that may still hold unsettled messages.
     cancelled_holders: Vec<(ConsumerId, ConnectionId)>,
-    /// The connection that holds each fetched or acquired message, by sequence number.
+    /// The connection that holds each fetched message, by sequence number.
     get_holders: BTreeMap<u64, ConnectionId>,
+    /// The connection of the move that holds each acquired message.
+    move_holders: BTreeMap<Seq, ConnectionId>,
     active_consumer: Option<ConsumerId>,
     /// The highest sequence number that a previous boot may have delivered.
     delivered_before_restart: Option<Seq>,
@@ -127,7 +130,7 @@ pub struct ClassicQueue {
 
 impl ClassicQueue {
     pub fn new(spec: QueueSpec, now: Timestamp) -> Self {
-        let state_machine = Queue::new(spec.settings.clone(), now);
+        let state_machine = Queue::new(queue_settings(&spec), now);
         Self {
             spec,
             state_machine,
@@ -141,6 +144,7 @@ impl ClassicQueue {
             last_consumer_gone: false,
             cancelled_holders: Vec::new(),
             get_holders: BTreeMap::new(),
+            move_holders: BTreeMap::new(),
             active_consumer: None,
             delivered_before_restart: None,
             outgoing: DeliveryQueue::default(),
@@ -204,7 +208,7 @@ impl ClassicQueue {
             return false;
         }
         if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
-            self.forwarder.push(seq, reason);
+            self.forwarder.push(seq, Cause::DeadLetter(reason));
         }
         self.state_machine.record_arrival(seq, arrived_at);
         true
@@ -279,10 +283,7 @@ impl ClassicQueue {
         }
         if !self.get_holders.is_empty() {
             for delivery in unsettled.iter().filter(|delivery| delivery.consumer.is_none()) {
-                // After a failover or a broken link a move may have acquired the message.
-                if !self.state_machine.is_acquired(delivery.seq) {
-                    self.get_holders.remove(&delivery.seq.0);
-                }
+                self.get_holders.remove(&delivery.seq.0);
             }
         }
         tracing::trace!(target: "message_path", "settle");
@@ -425,7 +426,7 @@ impl ClassicQueue {
 
     /// Applies changed settings or a new dead-letter target.
     pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
-        let settings = spec.settings.clone();
+        let settings = queue_settings(&spec);
         self.spec = spec;
         if *self.state_machine.settings() != settings {
             self.apply(cx, CoreCommand::Configure(settings));
@@ -467,7 +468,7 @@ impl ClassicQueue {
         cx.pinned_buffers.extend(std::iter::repeat_n(id, self.bodies.take_new_pins()));
         cx.pending_counters.add_difference(&self.counters, &self.reported_counters);
         self.reported_counters = self.counters;
-        self.capacity.observe(cx.now, &self.state_machine);
+        self.capacity.observe(cx.now, self.state_machine.consumer_count(), self.ready());
     }
 
     pub fn view(&self, cx: &ShardContext) -> QueueView {
@@ -492,6 +493,10 @@ impl ClassicQueue {
             ..QueueView::from_state_machine(self.spec.id, &self.state_machine, consumers)
         }
     }
+}
+
+fn queue_settings(spec: &QueueSpec) -> Settings {
+    spec.settings.queue().expect("only classic queues have a home node").clone()
 }
 
 #[cfg(test)]

@@ -271,7 +271,8 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            (QueueOp::Remove | QueueOp::Offsets { .. }, _) | (_, None) => {}
+            (QueueOp::Remove | QueueOp::Offsets { .. } | QueueOp::CancelDelayed { .. }, _)
+            | (_, None) => {}
         }
     }
 

@@ -13,19 +13,18 @@ impl ClassicQueue {
         let MoveCommand { connection, step, mut seqs } = command;
         self.last_used_at = cx.now;
         seqs.retain(|&seq| {
-            let is_held = self.get_holders.get(&seq.0) == Some(&connection)
-                && self.state_machine.is_acquired(seq);
+            let is_held = self.move_holders.get(&seq) == Some(&connection);
             match step {
                 MoveStep::Acquire if !is_held => {
                     let acquire = CoreCommand::Acquire { seq };
                     let reply = self.state_machine.apply(cx.now, acquire, &mut cx.effects);
                     if reply == Reply::Acquired {
-                        self.get_holders.insert(seq.0, connection);
+                        self.move_holders.insert(seq, connection);
                     }
                     reply == Reply::Acquired
                 }
                 MoveStep::Remove if is_held => {
-                    self.get_holders.remove(&seq.0);
+                    self.move_holders.remove(&seq);
                     let remove = CoreCommand::RemoveAcquired { seq };
                     self.state_machine.apply(cx.now, remove, &mut cx.effects);
                     true

@@ -336,9 +336,10 @@ impl ClassicQueues {
             | QueueCommand::Tick
             | QueueCommand::Progress(_)
             | QueueCommand::Offsets(_)
+            | QueueCommand::CancelDelayed { .. }
             | QueueCommand::NodeRestarted { .. }
             | QueueCommand::NodeLost { .. }
-            | QueueCommand::AckDeadLetters { .. }
+            | QueueCommand::Forwarded(_)
             | QueueCommand::Invalid { .. }
             | QueueCommand::Version(_) => return,
         };
@@ -530,9 +531,7 @@ mod tests {
             let (mut cx, _) = test_context();
             let mut queues =
                 ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
-            let mut spec = test_spec("");
-            (spec.settings.max_length, spec.settings.overflow) = (Some(0), overflow);
-            queues.open(&mut cx, spec);
+            queues.open(&mut cx, crate::tests::limited_spec(Some(0), overflow));
             let mut encoded = bytes::BytesMut::new();
             let publish = QueueCommand::Publish(PublishedMessage {
                 persistent: true,

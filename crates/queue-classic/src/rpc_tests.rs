@@ -82,7 +82,7 @@ impl QueueTransport for Endpoint {
 }
 
 fn spec(id: QueueId) -> QueueSpec {
-    QueueSpec { id, settings: Settings::new(Semantics::Classic), ..test_spec("") }
+    QueueSpec { id, settings: Settings::new(Semantics::Classic).into(), ..test_spec("") }
 }
 
 struct Fixture {

@@ -125,6 +125,7 @@ impl ClassicQueue {
     ) {
         // After a failover or a broken link another connection may have fetched the message.
         detach.gets.retain(|seq| self.get_holders.get(&seq.0) == Some(&connection));
+        detach.acquired.retain(|seq| self.move_holders.get(seq) == Some(&connection));
         self.detach(cx, &detach);
     }
 
@@ -133,6 +134,9 @@ impl ClassicQueue {
             detach.consumers.iter().flat_map(|id| self.outgoing.remove_consumer(*id)).collect();
         for seq in &detach.gets {
             self.get_holders.remove(&seq.0);
+        }
+        for seq in &detach.acquired {
+            self.move_holders.remove(seq);
         }
         self.apply(cx, CoreCommand::Detach(Box::new(detach.clone())));
         self.finish_cancellations(cx);
@@ -189,7 +193,9 @@ impl ClassicQueue {
             consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
         let gets = self.get_holders.iter().filter(|(_, holder)| is_closed(**holder));
         let gets = gets.map(|(seq, _)| Seq(*seq)).collect();
-        self.detach(cx, &Detach { consumers, gets, failed });
+        let acquired = self.move_holders.iter().filter(|(_, holder)| is_closed(**holder));
+        let acquired = acquired.map(|(seq, _)| *seq).collect();
+        self.detach(cx, &Detach { consumers, gets, acquired, failed });
     }
 
     pub(super) fn remove_consumer(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {

@@ -149,6 +149,15 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
     (cx, inbox)
 }
 
+fn limited_settings(max_length: Option<u64>, overflow: Overflow) -> Settings {
+    Settings { max_length, overflow, dead_letter: true, ..Settings::new(Semantics::Classic) }
+}
+
+/// Like [`test_spec`] for the default exchange, with another length limit.
+pub(super) fn limited_spec(max_length: Option<u64>, overflow: Overflow) -> QueueSpec {
+    QueueSpec { settings: limited_settings(max_length, overflow).into(), ..test_spec("") }
+}
+
 /// A queue that dead-letters its overflow to `exchange`.
 pub(super) fn test_spec(exchange: &str) -> QueueSpec {
     QueueSpec {
@@ -156,11 +165,7 @@ pub(super) fn test_spec(exchange: &str) -> QueueSpec {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        settings: Settings {
-            max_length: Some(MAX_LENGTH),
-            dead_letter: true,
-            ..Settings::new(Semantics::Classic)
-        },
+        settings: limited_settings(Some(MAX_LENGTH), Overflow::DropHead).into(),
         dead_letter: Some(DeadLetterTarget {
             exchange: exchange.into(),
             routing_key: Some("dlq".into()),
@@ -233,7 +238,10 @@ fn large_backlog_of_unroutable_dead_letters_is_released() {
     const MESSAGE_COUNT: u64 = 50_000;
     let (mut cx, _inbox) = test_context();
     let mut queue = ClassicQueue::new(test_spec("no such exchange"), cx.now);
-    queue.configure(&mut cx, QueueSpec { settings: no_limit(), ..test_spec("no such exchange") });
+    queue.configure(
+        &mut cx,
+        QueueSpec { settings: no_limit().into(), ..test_spec("no such exchange") },
+    );
     publish(&mut queue, &mut cx, MESSAGE_COUNT);
     queue.configure(&mut cx, test_spec("no such exchange"));
     assert_eq!(queue.ready(), MAX_LENGTH);
@@ -256,9 +264,8 @@ fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
     let Command::Publish(dead_letter) = batches[0].commands.remove(0) else {
         panic!("expected a dead letter")
     };
-    let mut target = QueueSpec { id: dead_letter.queue, ..test_spec("") };
-    target.settings.max_length = Some(0);
-    target.settings.overflow = Overflow::RejectPublishDlx;
+    let target =
+        QueueSpec { id: dead_letter.queue, ..limited_spec(Some(0), Overflow::RejectPublishDlx) };
     let queues = ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
     let mut shard = Shard::new(cx, queues);
     shard.apply_commands(Batch::single(Command::Open(Box::new(target))));
@@ -295,7 +302,7 @@ async fn shard_serves_only_statistics_until_the_clock_is_set() {
 }
 
 fn no_limit() -> Settings {
-    Settings { max_length: None, ..test_spec("").settings }
+    limited_settings(None, Overflow::DropHead)
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
+use serde::{Deserialize, Serialize};
 
 use crate::effect::DeadLetterReason;
 use crate::settings::Settings;
@@ -78,9 +79,6 @@ pub enum Command {
     },
     /// Releases a pending dead letter that was forwarded or dropped. No-op if it is unknown.
     AckDeadLetter { seq: Seq },
-    /// Removes a delayed message before it is due. Replies [`Reply::Count`] with 1, or with 0 if
-    /// the message is not delayed.
-    CancelDelayed { seq: Seq },
     /// Removes ready and delayed messages and pending dead letters. Replies [`Reply::Count`], which
     /// excludes the dead letters: only the driver knows which of them were already forwarded.
     Purge,
@@ -103,13 +101,15 @@ pub enum Command {
     Tick,
 }
 
-/// Consumers and `basic.get` deliveries to remove in one step. Unknown entries are ignored.
+/// The consumers to remove and the messages to requeue in one step. Unknown entries are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Detach {
     /// The consumers, including cancelled ones that still hold messages.
     pub consumers: BTreeSet<ConsumerId>,
-    /// Unsettled messages that were fetched by [`Command::Get`] or held by [`Command::Acquire`].
+    /// Unsettled messages that were fetched by [`Command::Get`].
     pub gets: BTreeSet<Seq>,
+    /// Messages that a move holds by [`Command::Acquire`]. They are put back unchanged.
+    pub acquired: BTreeSet<Seq>,
     /// Whether the deliveries count as failed: true if the client went away, false if its node was
     /// lost or the broker cancelled the consumer. If false, the next consumer may be about to
     /// detach as well, so a quorum queue also sorts its requeued messages back into queue order.
@@ -127,7 +127,7 @@ pub struct NewMessage {
     pub properties_bytes: usize,
     /// The `priority` property.
     pub priority: Option<u8>,
-    /// The `expiration` property, or the delay in a delay queue.
+    /// The `expiration` property.
     pub ttl: Option<Millis>,
     /// Set for a message from a backup. Like a requeued message, it is never refused, and `ttl` is
     /// its remaining TTL regardless of the queue's TTL.
@@ -145,7 +145,7 @@ pub struct RestoredState {
 }
 
 /// A consumer's ID and options.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscription {
     /// IDs must not be reused.
     pub consumer: ConsumerId,
@@ -236,7 +236,7 @@ pub enum Reply {
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,
-    /// Number of ready and delayed messages that were purged, cancelled or deleted.
+    /// Number of ready and delayed messages that were purged or deleted.
     Count(u64),
     /// The queue was not deleted because it has consumers.
     InUse,

@@ -1,7 +1,6 @@
-//! Messages that wait for a delayed retry, or for their due time in a delay queue.
+//! Messages that wait for a delayed retry.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use model::id::Seq;
 use model::time::Timestamp;
@@ -53,6 +52,7 @@ impl DelayedMessages {
         self.next_due
     }
 
+    #[inline]
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<Message> {
         if self.next_due > now {
             return None;
@@ -61,7 +61,7 @@ impl DelayedMessages {
         self.remove(seq)
     }
 
-    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
+    fn remove(&mut self, seq: Seq) -> Option<Message> {
         let due = self.due_by_seq.remove(&seq)?;
         let message = self.waiting.remove(&(due, seq))?;
         self.next_due = self.waiting.first_key_value().map_or(NEVER, |((due, _), _)| *due);
@@ -87,13 +87,6 @@ impl DelayedMessages {
     /// Iterates in order of due time.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Message> {
         self.waiting.values()
-    }
-
-    /// Iterates in order of due time, starting after `position`.
-    pub(crate) fn iter_after(&self, position: (Timestamp, Seq)) -> impl Iterator<Item = &Message> {
-        self.waiting
-            .range((Bound::Excluded(position), Bound::Unbounded))
-            .map(|(_, message)| message)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

@@ -82,8 +82,6 @@ pub struct Removals {
     pub purged: u64,
     /// Ready, delayed and unsettled messages removed by deleting the queue.
     pub deleted: u64,
-    /// Delayed messages that were cancelled or replaced.
-    pub cancelled: u64,
 }
 
 /// The reason a message is dead-lettered or dropped.

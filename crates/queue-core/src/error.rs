@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// An error decoding a snapshot, settings or message metadata.
+/// An error decoding a snapshot or message metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
     /// The input has the wrong length or trailing bytes.

@@ -8,6 +8,7 @@
 //! ```
 
 use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use crate::command::Subscription;
 use crate::effect::DeadLetterReason;
@@ -15,17 +16,22 @@ use crate::error::DecodeError;
 
 /// A length rounded up to a power of two, so that it takes five bits. Lengths up to 256 bytes
 /// count as 0.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u8")]
 pub struct SizeClass(pub(crate) u8);
 
+impl TryFrom<u8> for SizeClass {
+    type Error = DecodeError;
+
+    fn try_from(byte: u8) -> Result<Self, DecodeError> {
+        (byte < 32).then_some(Self(byte)).ok_or(DecodeError::Value("invalid size class"))
+    }
+}
+
 impl SizeClass {
-    pub(crate) fn from_len(bytes: usize) -> Self {
+    pub fn from_len(bytes: usize) -> Self {
         let exponent = if bytes <= 256 { 0 } else { (bytes - 1).ilog2() + 1 };
         Self(exponent.min(31) as u8)
-    }
-
-    pub(crate) fn decode(byte: u8) -> Result<Self, DecodeError> {
-        (byte < 32).then_some(Self(byte)).ok_or(DecodeError::Value("invalid size class"))
     }
 
     pub(crate) fn bytes(self) -> u64 {
@@ -114,7 +120,7 @@ impl MessageMeta {
         }
         Ok(Self {
             bytes: u32::from_le_bytes([b0, b1, b2, b3]),
-            properties: SizeClass::decode(class)?,
+            properties: SizeClass::try_from(class)?,
             priority,
             expires_at: expires.then_some(Timestamp(expires_at)),
             delivery_count: u32::from_le_bytes([c0, c1, c2, c3]),

@@ -30,7 +30,6 @@ mod acquire;
 pub mod browse;
 mod flow;
 mod lifecycle;
-mod schedule;
 mod settle;
 mod snapshot;
 
@@ -143,7 +142,6 @@ impl Queue {
         message.delivered |= redelivered;
         match meta.dead_letter_reason {
             Some(reason) => self.dead_letters.push(message, reason),
-            None if self.settings.is_delay_queue => self.schedule(self.last_used_at, message),
             None => self.ready.push(message),
         }
         Ok(())
@@ -156,7 +154,7 @@ impl Queue {
     /// with earlier ones. If `now` runs backwards, the only consequence is that deadlines fire
     /// late.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
-        let needs_catch_up = self.dispatch_deferred || self.retry_deadline() <= now;
+        let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
         if needs_catch_up && !matches!(command, Command::Settle { .. }) {
             self.catch_up(now, effects);
         }
@@ -186,7 +184,6 @@ impl Queue {
                     release(effects, seq);
                 }
             }
-            Command::CancelDelayed { seq } => return self.cancel_delayed(seq, effects),
             Command::Purge => return self.purge(effects),
             Command::Delete { if_unused, if_empty } => {
                 return self.delete(if_unused, if_empty, effects);
@@ -240,7 +237,7 @@ impl Queue {
         self.ready.bytes()
     }
 
-    /// Number of messages waiting for a delayed retry, or for their due time in a delay queue.
+    /// Number of messages waiting for a delayed retry.
     pub fn delayed_count(&self) -> u64 {
         self.delayed.len()
     }
@@ -296,6 +293,11 @@ impl Queue {
     /// Number of consumers, excluding cancelled ones.
     pub fn consumer_count(&self) -> usize {
         self.consumers.live_count()
+    }
+
+    /// Whether `consumer` is subscribed and not cancelled.
+    pub fn has_consumer(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(consumer).is_some_and(|consumer| !consumer.cancelled)
     }
 
     /// Number of unsettled deliveries of a live or cancelled consumer.
@@ -432,10 +434,6 @@ impl Queue {
             return Reply::Rejected;
         }
         self.last_seq = Some(new.seq);
-        if self.settings.is_delay_queue {
-            self.schedule(now, message);
-            return Reply::Enqueued;
-        }
         self.record_arrival(new.seq, now);
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
@@ -509,7 +507,7 @@ impl Queue {
     fn detach(&mut self, now: Timestamp, detach: &Detach, effects: &mut Vec<Effect>) {
         let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
-        self.put_back_acquired(now, &detach.gets);
+        self.put_back_acquired(now, &detach.acquired);
         self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }
@@ -643,9 +641,7 @@ impl Queue {
     /// dispatches.
     fn catch_up(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         self.dispatch_deferred = false;
-        while self.retry_deadline() <= now
-            && let Some(message) = self.delayed.pop_due(now)
-        {
+        while let Some(message) = self.delayed.pop_due(now) {
             self.ready.requeue(message);
         }
         self.expire(now, effects);

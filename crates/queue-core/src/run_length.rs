@@ -138,7 +138,7 @@ fn decode_run(reader: &mut Reader<'_>, previous: &Entry) -> Result<(Entry, u64),
     let message = Message {
         seq,
         bytes: (sizes & 0xffff_ffff) as u32,
-        properties: SizeClass::decode(u8::try_from(sizes >> 32).unwrap_or(u8::MAX))?,
+        properties: SizeClass::try_from(u8::try_from(sizes >> 32).unwrap_or(u8::MAX))?,
         expires_at: if has(EXPIRES) {
             Timestamp(reader.take_delta(previous.0.expires_at.0)?)
         } else {

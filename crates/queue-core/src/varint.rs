@@ -1,6 +1,9 @@
 //! LEB128 varints: seven bits per byte, least significant first, top bit set if more bytes follow.
 
-use model::time::{Millis, Timestamp};
+use model::codec;
+use model::time::Timestamp;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use crate::error::DecodeError;
 
@@ -18,13 +21,15 @@ pub(crate) fn put_delta(out: &mut Vec<u8>, base: u64, value: u64) {
     put(out, ((delta << 1) ^ (delta >> 63)).cast_unsigned());
 }
 
-/// Writes a signed integer in zigzag encoding.
-pub(crate) fn put_signed(out: &mut Vec<u8>, value: i64) {
-    put_delta(out, 0, value.cast_unsigned());
-}
-
 pub(crate) fn put_len(out: &mut Vec<u8>, len: usize) {
     put(out, len as u64);
+}
+
+/// Writes the derived encoding of `value`, preceded by its length.
+pub(crate) fn put_derived(out: &mut Vec<u8>, value: &impl Serialize) {
+    let bytes = codec::encode(value);
+    put_len(out, bytes.len());
+    out.extend_from_slice(&bytes);
 }
 
 /// A cursor that decodes varints and raw bytes from a slice.
@@ -78,10 +83,6 @@ impl<'a> Reader<'a> {
         Ok(base.wrapping_add((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()))
     }
 
-    pub(crate) fn signed(&mut self) -> Result<i64, DecodeError> {
-        Ok(self.take_delta(0)?.cast_signed())
-    }
-
     /// Reads a varint that must fit in `T`.
     pub fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
         T::try_from(self.take()?).map_err(|_| DecodeError::Value("integer out of range"))
@@ -91,8 +92,10 @@ impl<'a> Reader<'a> {
         self.take().map(Timestamp)
     }
 
-    pub(crate) fn millis(&mut self) -> Result<Millis, DecodeError> {
-        self.take().map(Millis)
+    /// Reads a value written by [`put_derived`].
+    pub(crate) fn take_derived<T: DeserializeOwned>(&mut self) -> Result<T, DecodeError> {
+        let len = self.take_as()?;
+        codec::decode(self.bytes(len)?).map_err(|error| DecodeError::Value(error.0))
     }
 
     /// Fails if there are trailing bytes.
@@ -118,13 +121,11 @@ mod tests {
         for &number in &numbers {
             put(&mut out, number);
             put_delta(&mut out, 1 << 40, number);
-            put_signed(&mut out, number.cast_signed());
         }
         let mut reader = Reader::new(&out);
         for &number in &numbers {
             assert_eq!(reader.take(), Ok(number));
             assert_eq!(reader.take_delta(1 << 40), Ok(number));
-            assert_eq!(reader.signed(), Ok(number.cast_signed()));
         }
         assert_eq!(reader.finish(), Ok(()));
         assert_eq!(reader.take(), Err(DecodeError::Truncated));

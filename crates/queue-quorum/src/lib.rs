@@ -1,4 +1,5 @@
-//! Quorum queues: queues that are replicated with Raft, with one group per queue.
+//! The queue types that are replicated with Raft, with one group per queue: quorum queues, streams
+//! and the delay queues of delayed exchanges.
 //!
 //! ```text
 //!                 ┌──────────────── queue ─────────────────┐
@@ -16,8 +17,8 @@
 //! stay in the log, where the body index locates them. Raft runs outside the shard: queues call
 //! it through [`replica_host::ReplicaHost`] and receive its events through the inbox.
 //!
-//! A stream is replicated in the same way. Its state machine appends messages to a
-//! [`stream_core::log::StreamLog`] instead of enqueueing them, and `queue-stream` reads them.
+//! The types differ in the store that the state machine holds, and [`stream`] adds the readers of
+//! a stream.
 
 pub mod body_fetch;
 mod body_index;

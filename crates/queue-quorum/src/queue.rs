@@ -1,4 +1,4 @@
-//! A quorum queue on one node: the proxy for local connections and, on a member, the replica.
+//! A replicated queue on one node: the proxy for local connections and, on a member, the replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use metadata::objects::member::{Member, initial_members};
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
+use queue_core::queue::Queue;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
@@ -19,6 +20,7 @@ use queue_shard::rpc::command::{self, AckMode, QueueCommand};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
+use queue_shard::settings::TypeSettings;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::{BodyRecord, CommittedEntry, Role, UnreadableRecord};
@@ -161,7 +163,7 @@ impl QuorumQueue {
             vhost: Arc::clone(&spec.vhost),
             name: Arc::clone(&spec.name),
             stream,
-            is_stream_queue: spec.settings.retention.is_some(),
+            is_stream_queue: matches!(spec.settings, TypeSettings::Stream(_)),
             shards,
             body_index: Arc::clone(&body_index),
         };
@@ -535,7 +537,7 @@ impl RpcQueue for QuorumQueue {
     type Cluster = dyn ReplicaHost;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
-        matches!(spec.placement, Placement::Quorum { .. }) && spec.settings.retention.is_none()
+        matches!(spec.settings, TypeSettings::Quorum { .. } | TypeSettings::Delay(_))
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
@@ -657,7 +659,9 @@ impl RpcQueue for QuorumQueue {
         self.in_flight.resize(if is_available { client.in_flight_bytes() as u64 } else { 0 });
         cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
-            self.capacity.observe(cx.now, replica.machine().queue());
+            let machine = replica.machine();
+            let waiting = machine.queue().map_or(0, Queue::ready_count);
+            self.capacity.observe(cx.now, machine.subscriptions().len(), waiting);
             let free = replica.take_free();
             if !free.is_empty() {
                 records.release(&free);
@@ -691,10 +695,10 @@ impl RpcQueue for QuorumQueue {
         let Some(replica) = &self.replica else {
             return self.proxy.view();
         };
-        let (machine, queue) = (replica.machine(), replica.machine().queue());
+        let machine = replica.machine();
         let (in_memory, in_memory_bytes) = replica.in_memory();
         let spec = &self.proxy.spec;
-        let default_timeout = spec.settings.consumer_timeout;
+        let default_timeout = spec.settings.consumer_timeout();
         let consumers = machine.subscriptions().values().map(|subscription| ConsumerView {
             id: subscription.consumer,
             connection: subscription.connection,
@@ -711,31 +715,18 @@ impl RpcQueue for QuorumQueue {
             timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
         });
         QueueView {
-            ready: machine.ready_count(),
-            ready_bytes: machine.stream().map_or_else(|| queue.ready_bytes(), StreamLog::bytes),
-            stream: spec.settings.retention.map(|_| machine.stream_stats().unwrap_or_default()),
             in_memory,
             in_memory_bytes,
             capacity: self.capacity,
-            ready_by_priority: queue.ready_by_priority().collect(),
-            deduplication_keys: if machine.is_new() {
-                // An unused queue commits its settings with its first command.
-                self.proxy.spec.settings.deduplication.as_ref().map(|_| 0)
-            } else {
-                machine.deduplication_key_count()
-            },
-            duplicates: machine.duplicate_count(),
             is_leaderless: self.is_leaderless(),
-            machine_version: Some(machine.version()),
             forwarding_stalled_at: replica.forwarding_stalled_since().map(|at| at.0),
             commit_latency: replica.commit_latency(),
-            active_consumer: queue.active_consumer(),
             term: self.leader_term(),
             voters: self.voters.clone(),
             learners: self.learners.clone(),
             counters: replica.counters(),
             last_used_at: self.proxy.used_at.max(machine.timestamp()).0,
-            ..QueueView::from_state_machine(self.proxy.spec.id, queue, consumers.collect())
+            ..machine.view(spec, consumers.collect())
         }
     }
 }

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
 use model::sequencing::NodeBoot;
-use queue_shard::rpc::command;
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of ranges per sender.
 const MAX_RANGES: usize = 128;
@@ -16,7 +14,7 @@ const MAX_RANGES: usize = 128;
 /// Senders do not acknowledge refusals, so the size is bounded by merging the two oldest ranges
 /// beyond [`MAX_RANGES`]. The commands between them were most likely answered long ago. If not, the
 /// sender gets a spurious nack, which loses no data.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RefusedCommands(BTreeMap<NodeBoot, Vec<(u64, u64)>>);
 
 impl RefusedCommands {
@@ -45,31 +43,6 @@ impl RefusedCommands {
     pub(crate) fn remove_earlier_boots(&mut self, sender: NodeBoot) {
         self.0.retain(|other, _| other.node != sender.node || other.boot >= sender.boot);
     }
-
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
-        command::put_len(out, self.0.len());
-        for (sender, ranges) in &self.0 {
-            command::put_sender(out, *sender);
-            out.put_u8(u8::try_from(ranges.len()).expect("range count fits in u8"));
-            for (first, last) in ranges {
-                out.put_u64_le(*first);
-                out.put_u64_le(*last);
-            }
-        }
-    }
-
-    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut refusals = BTreeMap::new();
-        for _ in 0..bytes.try_get_u32_le()? {
-            let sender = command::take_sender(bytes)?;
-            let mut ranges = Vec::new();
-            for _ in 0..bytes.try_get_u8()? {
-                ranges.push((bytes.try_get_u64_le()?, bytes.try_get_u64_le()?));
-            }
-            refusals.insert(sender, ranges);
-        }
-        Ok(Self(refusals))
-    }
 }
 
 #[cfg(test)]
@@ -87,9 +60,6 @@ mod tests {
         for number in (1..=10_000).filter(|number| was_refused(*number)) {
             refusals.add(LOCAL, number);
         }
-        let mut out = BytesMut::new();
-        refusals.encode(&mut out);
-        let mut refusals = RefusedCommands::decode(&mut out.freeze()).expect("valid encoding");
         let oldest = 10_000 - 7 * (MAX_RANGES as u64 - 1);
         for number in 1..=10_000 {
             let recorded = refusals.contains(LOCAL, number);

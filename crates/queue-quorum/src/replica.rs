@@ -1,11 +1,11 @@
-//! The local replica of a quorum queue: its state machine and the leader's duties.
+//! The local replica of a queue of any replicated type: its state machine and the leader's duties.
 //!
 //! ```text
 //!  batches of all nodes ─► proposals ─► Raft ─► committed ─► state machine ─► outputs
 //!
 //!  outputs ─┬─► every replica: release bodies
 //!           ├─► leader: `outgoing`     ─ wait for bodies ─► responses to nodes
-//!           └─► leader: `dead_letters` ─ wait for bodies ─► target queues
+//!           └─► leader: `forwarder`    ─ wait for bodies ─► target queues
 //! ```
 //!
 //! At most `MAX_IN_FLIGHT_ENTRIES` proposals are uncommitted at a time. Commands that arrive
@@ -38,13 +38,14 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use queue_core::effect::Effect;
+use queue_core::queue::Queue;
 use queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
 use queue_shard::cc_bcc;
 use queue_shard::command::{DeleteConditions, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::dead_letter::with_header;
 use queue_shard::discards::DiscardReason;
-use queue_shard::forwarder::Forwarder;
+use queue_shard::forwarder::{Cause, Forwarder};
 use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::rpc::command::{self, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange};
@@ -63,8 +64,6 @@ use crate::replica_host::ReplicaHost;
 use crate::state_machine::{GetDelivery, Output, QueueStateMachine};
 
 const MAX_IN_FLIGHT_ENTRIES: usize = 2;
-/// A delay queue does not cache the body of a new message that is due later than this.
-const CACHED_DELAY: Millis = Millis(10_000);
 /// Delay before retrying the read of a record that was not yet durable.
 const DURABILITY_DELAY_MS: u64 = 20;
 const MAX_READ_MESSAGES: usize = 512;
@@ -114,7 +113,7 @@ struct LeaderState {
     /// Responses to send at the next flush.
     responses: BTreeMap<NodeBoot, QueueResponse>,
     outgoing: VecDeque<Outgoing>,
-    dead_letters: Forwarder,
+    forwarder: Forwarder,
     /// Messages that the state machine has released but `outgoing` still needs. They are released
     /// once sent.
     deferred_releases: BTreeSet<Seq>,
@@ -268,20 +267,20 @@ impl Replica {
         self.reported = self.counters();
         let target_entry_bytes = command::target_entry_bytes(&spec.settings).min(self.entry_limit);
         let mut leader = LeaderState { term, target_entry_bytes, ..LeaderState::default() };
-        let configure = QueueCommand::Configure(spec.settings.encode().into());
-        if self.machine.is_new() && spec.settings.expires.is_none() {
+        let configure = QueueCommand::configure(&spec.settings);
+        if self.machine.is_new() && !spec.settings.can_expire() {
             leader.initial_configure = Some(configure);
-        } else if self.machine.is_new() || *self.machine.queue().settings() != spec.settings {
+        } else if self.machine.settings() != Some(&spec.settings) {
             leader.internal_commands.push(configure);
         }
-        if spec.settings.expires.is_some() {
+        if spec.settings.can_expire() {
             // Restart the expiry timer: clients could not use the queue during the election.
             leader.internal_commands.push(QueueCommand::Touch);
         }
         let consumers = self.machine.subscriptions().values();
         leader.unattached = consumers.map(|subscription| subscription.node_boot).collect();
-        for (seq, reason) in self.machine.queue().dead_letters() {
-            leader.dead_letters.push(seq, reason);
+        for (seq, cause) in self.machine.store().letters() {
+            leader.forwarder.resume(seq, cause, self.machine.confirmed_targets(seq));
         }
         self.last_leader_term = Some(term);
         self.leader = Some(leader);
@@ -356,12 +355,12 @@ impl Replica {
         if let Some(leader) = &mut self.leader
             && leader.initial_configure.is_some()
         {
-            leader.initial_configure = Some(QueueCommand::Configure(spec.settings.encode().into()));
-            if spec.settings.expires.is_some() {
+            leader.initial_configure = Some(QueueCommand::configure(&spec.settings));
+            if spec.settings.can_expire() {
                 leader.internal_commands.push(QueueCommand::Touch);
             }
-        } else if may_change || *self.machine.queue().settings() != spec.settings {
-            self.submit_internal(QueueCommand::Configure(spec.settings.encode().into()));
+        } else if may_change || self.machine.settings() != Some(&spec.settings) {
+            self.submit_internal(QueueCommand::configure(&spec.settings));
         }
     }
 
@@ -406,7 +405,7 @@ impl Replica {
             leader.in_flight.push_back(Instant::now());
             return Some(rejected_entry);
         }
-        leader.ack_dead_letters();
+        leader.record_forwarded();
         let is_busy = !leader.in_flight.is_empty();
         if leader.internal_commands.is_empty()
             && (leader.pending_batches.is_empty()
@@ -482,19 +481,16 @@ impl Replica {
             })?;
             self.body_index.lock().add_entry(EntrySpan { index, term, first, count }, position);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
-            let removals = self.machine.take_removals();
             if self.last_leader_term == Some(term) {
                 cx.discards
                     .add(DiscardReason::Duplicate, self.machine.duplicate_count() - duplicates);
-                if let Some(removals) = removals {
-                    cx.discards.add_removals(self.machine.queue().settings(), &removals);
-                }
+                self.count_discards(cx, &outputs);
             }
             if let Some(leader) = &mut self.leader
                 && let Some(latency) = leader.commit_latency
-                && self.machine.stream().is_none()
+                && let Some(queue) = self.machine.queue()
             {
-                let (counters, queue) = (self.machine.stats(), self.machine.queue());
+                let counters = self.machine.stats();
                 let progress = Progress {
                     enqueued: counters.enqueued,
                     delivered: counters.delivered,
@@ -513,6 +509,18 @@ impl Replica {
         Ok(())
     }
 
+    fn count_discards(&self, cx: &ShardContext, outputs: &[Output]) {
+        for output in outputs {
+            match (output, self.machine.queue()) {
+                (Output::Removed(removals), Some(queue)) => {
+                    cx.discards.add_removals(queue.settings(), removals);
+                }
+                (Output::Discarded { reason, count }, _) => cx.discards.add(*reason, *count),
+                _ => {}
+            }
+        }
+    }
+
     fn execute_outputs(
         &mut self,
         cx: &mut ShardContext,
@@ -524,7 +532,7 @@ impl Replica {
             Output::Unsubscribed { consumer, previous } => Some((*consumer, (*previous)?)),
             _ => None,
         }));
-        let mut purged_dead_letters = 0;
+        let mut purged_letters = 0;
         for output in outputs.drain(..) {
             match output {
                 Output::Malformed(error) => {
@@ -532,13 +540,15 @@ impl Replica {
                         "rejected a malformed command");
                 }
                 Output::Stored { seq, publish: PublishedMessage { message, .. } } => {
-                    if self.leader.is_some() && self.is_worth_caching(seq) {
+                    if self.leader.is_some() {
                         self.bodies.insert(seq, CachedBody { message, journalled: true });
                     }
                 }
                 Output::Dropped { seq } => self.release(seq, seq),
-                Output::Effect(Effect::DeadLettersPurged) => {
-                    purged_dead_letters = self.purge_dead_letters(cx, spec);
+                Output::Removed(_) | Output::Discarded { .. } => {}
+                Output::Due { seq } => self.push_letter(seq, Cause::Due),
+                Output::DuePurged | Output::Effect(Effect::DeadLettersPurged) => {
+                    purged_letters = self.purge_letters(cx, spec);
                 }
                 Output::Effect(effect) => self.execute_effect(cx, spec, effect),
                 Output::Refused { sender, number } => {
@@ -547,7 +557,7 @@ impl Replica {
                 }
                 Output::Reply { sender, number, mut reply } => {
                     if let Reply::Purged(count) = &mut reply {
-                        *count += std::mem::take(&mut purged_dead_letters);
+                        *count += std::mem::take(&mut purged_letters);
                     }
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }
@@ -594,14 +604,7 @@ impl Replica {
                 }
             }
         }
-        self.forward_dead_letters(cx, spec);
-    }
-
-    fn is_worth_caching(&self, seq: Seq) -> bool {
-        let queue = self.machine.queue();
-        !queue.settings().is_delay_queue
-            || queue.message_meta(seq).and_then(|meta| meta.expires_at)
-                <= Some(self.machine.timestamp() + CACHED_DELAY)
+        self.forward_letters(cx, spec);
     }
 
     fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, effect: Effect) {
@@ -616,11 +619,7 @@ impl Replica {
                 }
             }
             Effect::Release { first, last } => self.release(first, last),
-            Effect::DeadLetter { seq, reason } => {
-                if let Some(leader) = &mut self.leader {
-                    leader.dead_letters.push(seq, reason);
-                }
-            }
+            Effect::DeadLetter { seq, reason } => self.push_letter(seq, Cause::DeadLetter(reason)),
             // Message metadata is persisted as part of the replicated state.
             Effect::MetaChanged { .. } => {}
             Effect::Demand { consumer } => {
@@ -640,7 +639,7 @@ impl Replica {
                 let Some(subscription) = self.machine.subscriptions().get(&consumer) else {
                     return;
                 };
-                let timeout = subscription.timeout.or(spec.settings.consumer_timeout);
+                let timeout = subscription.timeout.or(spec.settings.consumer_timeout());
                 let timeout = timeout.map_or(0, |timeout| timeout.0);
                 let channel = subscription.channel;
                 if self.leader.is_some() {
@@ -818,8 +817,8 @@ impl Replica {
         failures: u32,
     ) -> Message {
         let mut message = cc_bcc::strip_bcc(message);
-        if redelivered {
-            let acquired = self.machine.queue().acquired_count(holder, seq);
+        if redelivered && let Some(queue) = self.machine.queue() {
+            let acquired = queue.acquired_count(holder, seq);
             for (name, count) in [("x-acquired-count", acquired), ("x-delivery-count", failures)] {
                 if count > 0 {
                     let count = AMQPValue::LongLongInt(count.into());
@@ -875,11 +874,11 @@ impl Replica {
         }
         let body_index = self.body_index.lock();
         let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
-        let dead_letters = leader.dead_letters.missing_bodies();
-        let ahead = self.machine.queue().oldest_ready().map_or(0..0, |next| {
+        let dead_letters = leader.forwarder.missing_bodies();
+        let ahead = self.oldest_ready().map_or(0..0, |next| {
             next.0..(next.0 + MAX_READ_MESSAGES as u64).min(self.machine.last_seq().0 + 1)
         });
-        let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().message_meta(*seq).is_some());
+        let ahead = ahead.map(Seq).filter(|seq| self.machine.is_live(*seq));
         let needed = waiting.chain(dead_letters).map(|seq| (seq, None));
         let read_ahead_limit = cx.cache_free_bytes().min(read::MAX_READ_BYTES);
         let mut batch = read::ReadBatch::new(leader.target_entry_bytes);
@@ -893,7 +892,7 @@ impl Replica {
                 self.fetch.require(seq, cx.now);
                 continue;
             }
-            let size = self.machine.queue().message_meta(seq).map_or(0, |meta| meta.size());
+            let size = self.machine.store().message_size(seq).unwrap_or(0);
             let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
             let limit = read_ahead_limit.unwrap_or(read::MAX_READ_BYTES);
             if only_ahead || !batch.add(&body_index, seq, size, limit) {
@@ -909,6 +908,10 @@ impl Replica {
         self.pending_read = Some(locations.clone());
         self.counters.disk_reads += locations.len() as u64;
         self.start_read(cx, spec.id, locations, false, memory);
+    }
+
+    fn oldest_ready(&self) -> Option<Seq> {
+        self.machine.queue().and_then(Queue::oldest_ready)
     }
 
     /// Handles a completed journal read.
@@ -965,7 +968,7 @@ impl Replica {
     /// Continues deliveries and dead-lettering that waited for bodies or for memory.
     pub(crate) fn resume(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
         self.drain_outgoing(cx, spec);
-        self.forward_dead_letters(cx, spec);
+        self.forward_letters(cx, spec);
     }
 
     /// Records that the log has been purged up to `index`, and starts a compaction if needed.
@@ -1003,15 +1006,14 @@ impl Replica {
     /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.
     pub(crate) fn evict_synced(&mut self, lsn: journal::op::Lsn, cache_bytes: u64) {
         self.bodies.on_synced(lsn);
-        self.bodies
-            .evict(cache_bytes, self.machine.queue().oldest_ready().unwrap_or(Seq(u64::MAX)));
+        self.bodies.evict(cache_bytes, self.oldest_ready().unwrap_or(Seq(u64::MAX)));
     }
 
     /// Adds the changes in memory usage and counters since the last call to the shard's totals.
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
         let before = std::mem::replace(&mut self.reported_memory, self.bodies.usage());
         cx.usage.apply_change(before, self.reported_memory);
-        self.body_index.lock().set_body_bytes(self.machine.body_bytes());
+        self.body_index.lock().set_body_bytes(self.machine.store().body_bytes());
         if self.leader.is_some() {
             cx.pending_counters.add_difference(&self.counters(), &self.reported);
         }

@@ -9,10 +9,10 @@ use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::settings::Settings;
 use queue_shard::command::InternalEvent;
 use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::transport::QueueTransport;
+use queue_shard::settings::TypeSettings;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
@@ -114,7 +114,7 @@ pub struct ReplicaSpec {
     /// The boot that leads a newly bootstrapped group without an election.
     pub initial_leader: Option<NodeBoot>,
     /// Used by a salvage if the log has lost the queue's settings.
-    pub settings: Settings,
+    pub settings: TypeSettings,
 }
 
 impl ReplicaSpec {
@@ -146,7 +146,8 @@ mod tests {
         let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
         let initial_members = vec![NodeId(1), NodeId(2)];
         let replica_spec = ReplicaSpec {
-            settings: Settings::new(queue_core::settings::Semantics::Quorum),
+            settings: queue_core::settings::Settings::new(queue_core::settings::Semantics::Quorum)
+                .into(),
             vhost: "/".into(),
             name: "q".into(),
             stream,

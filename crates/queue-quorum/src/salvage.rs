@@ -19,21 +19,22 @@ use model::time::Timestamp;
 use queue_core::command::Command;
 use queue_core::meta::MessageMeta;
 use queue_core::queue::Queue;
-use queue_core::settings::Settings;
 use queue_shard::command::Settlement;
 use queue_shard::router::Router;
 use queue_shard::rpc::command::{self, PublishedMessage, QueueCommand};
 use queue_shard::rpc::version::{self, FormatError};
+use queue_shard::settings::TypeSettings;
 use raft::offline::LogEnd;
 use raft::salvage::StoredLog;
-use stream_core::log::StreamLog;
 
 use crate::body_index::{BodyIndex, decode_body_key, encode_body_key};
 use crate::entry_span::EntrySpan;
 use crate::replica::snapshot;
-use crate::state_machine::keys::MessageKeys;
-use crate::state_machine::publish::PublishAction;
-use crate::state_machine::{QueueStateMachine, stream};
+use crate::state_machine::QueueStateMachine;
+use crate::state_machine::delay::DelayStore;
+use crate::state_machine::queue::{QueueStore, new_message};
+use crate::state_machine::store::Store;
+use crate::state_machine::stream::StreamStore;
 
 /// Sequence numbers skipped, because clients may still settle those that lost entries assigned.
 const SEQ_GAP: u64 = 1 << 30;
@@ -88,7 +89,7 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
 
 /// Rewrites `log` for a group with only the local member. Returns the number of messages.
 /// `settings` apply if the log has lost its own.
-pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Result<u64> {
+pub(crate) async fn salvage(log: &mut StoredLog, settings: &TypeSettings) -> io::Result<u64> {
     let Replayed { machine, body_index, to_copy } = replay(log).await?;
     // An interrupted salvage leaves bodies behind, whose keys must not be used again.
     let last_key = log.bodies().iter().max().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
@@ -109,53 +110,80 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Res
             end.index += 1;
         }
     }
-    let FoundMessages { mut queue, stream, messages, mut keys, last_seq, .. } = found;
-    keys.retain(|seq| messages.contains_key(&seq));
-    for (seq, meta) in &messages {
-        queue.restore_message(*seq, &meta.encode(), true).map_err(io::Error::other)?;
-    }
-    let machine = machine.with_contents(queue, stream, keys, last_seq);
+    let FoundMessages { settings, store, last_seq, .. } = found;
+    let store = match store {
+        FoundStore::Queue(mut queue, messages) => {
+            for (seq, meta) in messages {
+                queue.restore_message(seq, &meta.encode(), true).map_err(io::Error::other)?;
+            }
+            Store::Queue(Box::new(QueueStore::new(*queue)))
+        }
+        FoundStore::Stream(store) => Store::Stream(store),
+        FoundStore::Delay(store) => Store::Delay(store),
+    };
+    let count =
+        store.message_count() + store.backlog().map_or(0, |backlog| backlog.totals().messages);
+    let machine = machine.with_store(settings, store, last_seq);
     log.replace(end, &snapshot::encode(&machine, spans.into_iter())).await?;
-    Ok(machine.stream().map_or(messages.len() as u64, |stream| stream.count_from(0)))
+    Ok(count)
 }
 
 /// The messages of the rebuilt queue.
 struct FoundMessages {
-    /// An empty queue with the latest known settings.
-    queue: Queue,
-    /// Set for a stream, which keeps its messages here instead of in `messages`.
-    stream: Option<StreamLog>,
-    messages: BTreeMap<Seq, MessageMeta>,
-    keys: MessageKeys,
+    /// The latest known settings.
+    settings: TypeSettings,
+    store: FoundStore,
     /// The messages up to this number have their original numbers.
     last_replayed: Seq,
     last_seq: Seq,
     now: Timestamp,
 }
 
+enum FoundStore {
+    /// An empty queue, and the messages to restore in it. Settlements can still remove them.
+    Queue(Box<Queue>, BTreeMap<Seq, MessageMeta>),
+    Stream(StreamStore),
+    Delay(DelayStore),
+}
+
 impl FoundMessages {
     fn new(
         machine: &QueueStateMachine,
-        settings: &Settings,
+        settings: &TypeSettings,
         body_index: &BodyIndex,
         last_key: Seq,
     ) -> Self {
-        let settings = if machine.is_new() { settings } else { machine.queue().settings() };
-        let stored =
-            machine.queue().browse(Seq(0)).filter(|(seq, ..)| body_index.locate(*seq).is_some());
-        let stream = settings.retention.map(|_| {
-            let mut stream = machine.stream().cloned().unwrap_or_default();
-            // If a snapshot is lost, each body beyond the replayed state may have used an offset.
-            let unreplayed = last_key.0.saturating_sub(machine.last_seq().0);
-            stream.skip_to(stream.next_offset() + unreplayed);
-            stream.skip_lost_offsets();
-            stream
-        });
+        let unused = machine.is_new().then(|| Store::new(settings, machine.timestamp()));
+        let is_stored = |seq| body_index.locate(seq).is_some();
+        let store = match unused.as_ref().unwrap_or(machine.store()) {
+            Store::Queue(store) => {
+                let empty = Queue::new(store.queue().settings().clone(), machine.timestamp());
+                let stored = store.queue().browse(Seq(0)).filter(|(seq, ..)| is_stored(*seq));
+                FoundStore::Queue(
+                    Box::new(empty),
+                    stored.map(|(seq, meta, _)| (seq, meta)).collect(),
+                )
+            }
+            Store::Stream(store) => {
+                let mut store = store.clone();
+                for consumer in machine.subscriptions().keys() {
+                    store.log.unsubscribe(*consumer);
+                }
+                // If a snapshot is lost, each body beyond the replayed state may have used an offset.
+                let unreplayed = last_key.0.saturating_sub(machine.last_seq().0);
+                store.log.skip_to(store.log.next_offset() + unreplayed);
+                store.log.skip_lost_offsets();
+                FoundStore::Stream(store)
+            }
+            Store::Delay(store) => {
+                let mut store = store.clone();
+                store.retain(is_stored);
+                FoundStore::Delay(store)
+            }
+        };
         Self {
-            queue: Queue::new(settings.clone(), machine.timestamp()),
-            stream,
-            keys: machine.keys().clone(),
-            messages: stored.map(|(seq, meta, _)| (seq, meta)).collect(),
+            settings: machine.settings().unwrap_or(settings).clone(),
+            store,
             now: runtime::clock::now(),
             last_replayed: machine.last_seq(),
             last_seq: Seq(machine.last_seq().max(last_key).0 + SEQ_GAP),
@@ -175,10 +203,11 @@ impl FoundMessages {
                 is_moved: false,
                 message,
             };
-            // The time of the publish is unknown. A delay starts again, so that it cannot end early.
-            let is_delay_queue = self.queue.settings().is_delay_queue;
-            if let Some(meta) = self.add_publish(self.now, &publish) {
-                meta.expires_at = meta.expires_at.filter(|_| is_delay_queue);
+            // The time of the publish is unknown. A delay starts again, so that it cannot end early,
+            // and a TTL does not apply.
+            self.add_publish(self.now, &publish);
+            if let FoundStore::Queue(_, messages) = &mut self.store {
+                messages.entry(self.last_seq).and_modify(|meta| meta.expires_at = None);
             }
             return Ok(());
         }
@@ -193,49 +222,55 @@ impl FoundMessages {
 
     fn add_command(&mut self, timestamp: Timestamp, command: QueueCommand) {
         match command {
-            QueueCommand::Publish(publish) => {
-                self.add_publish(timestamp, &publish);
-            }
+            QueueCommand::Publish(publish) => self.add_publish(timestamp, &publish),
             QueueCommand::Invalid { is_publish: true, .. } => self.last_seq = self.last_seq.next(),
             QueueCommand::Settle {
                 ranges,
                 outcome: Settlement::AutoAck | Settlement::Client(Outcome::Accept),
             } => {
+                let FoundStore::Queue(_, messages) = &mut self.store else { return };
                 for range in ranges {
                     let settled = range.first..=range.last.min(self.last_replayed);
                     if !settled.is_empty() {
-                        self.messages.extract_if(settled, |_, _| true).for_each(drop);
+                        messages.extract_if(settled, |_, _| true).for_each(drop);
                     }
                 }
             }
             QueueCommand::Configure(settings) => {
-                if let Ok(settings) = Settings::decode(&settings) {
-                    self.queue.apply(timestamp, Command::Configure(settings), &mut Vec::new());
+                if let Ok(settings) = model::codec::decode(&settings) {
+                    self.configure(timestamp, settings);
                 }
             }
             _ => {}
         }
     }
 
-    fn add_publish(
-        &mut self,
-        timestamp: Timestamp,
-        publish: &PublishedMessage,
-    ) -> Option<&mut MessageMeta> {
+    fn configure(&mut self, timestamp: Timestamp, settings: TypeSettings) {
+        match (&mut self.store, &settings) {
+            (FoundStore::Queue(empty, _), TypeSettings::Quorum { queue, .. }) => {
+                empty.apply(timestamp, Command::Configure(queue.clone()), &mut Vec::new());
+            }
+            (FoundStore::Stream(store), TypeSettings::Stream(settings)) => {
+                *store = StreamStore::with_log(settings, std::mem::take(&mut store.log));
+            }
+            (FoundStore::Delay(store), TypeSettings::Delay(settings)) => {
+                store.settings = settings.clone();
+            }
+            _ => return,
+        }
+        self.settings = settings;
+    }
+
+    fn add_publish(&mut self, timestamp: Timestamp, publish: &PublishedMessage) {
         self.last_seq = self.last_seq.next();
-        if let (Some(log), Some(retention)) = (&mut self.stream, self.queue.settings().retention) {
-            stream::append(log, retention, timestamp, self.last_seq, publish);
-            return None;
+        let seq = self.last_seq;
+        match &mut self.store {
+            FoundStore::Queue(queue, messages) => {
+                messages.insert(seq, queue.initial_meta(timestamp, &new_message(seq, publish)));
+            }
+            FoundStore::Stream(store) => store.append(timestamp, seq, publish),
+            FoundStore::Delay(store) => store.add_salvaged(timestamp, seq, publish),
         }
-        // Cancellations and replacements are not replayed: they may be resent duplicates, which
-        // would remove a later message.
-        let action = PublishAction::new(self.queue.settings(), self.last_seq, publish);
-        let PublishAction::Enqueue(message, key) = action else { return None };
-        if let Some(key) = key {
-            self.keys.insert(key, message.seq);
-        }
-        let meta = self.queue.initial_meta(timestamp, &message);
-        Some(self.messages.entry(message.seq).or_insert(meta))
     }
 }
 
@@ -250,6 +285,7 @@ mod tests {
     use journal::op::{Lsn, Op, Payload};
     use model::id::{NodeId, StreamId};
     use parking_lot::Mutex;
+    use queue_core::settings::{Semantics, Settings};
     use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
     use raft::host::{Host, Options};
     use raft::recovered::RecoveredLog;
@@ -306,7 +342,7 @@ mod tests {
         let host = Host::new(Options::new(NodeId(1)), journal, Arc::default(), backend);
         let mut log = StoredLog::new(host, StreamId(9), RecoveredLog::default());
         // This writes a snapshot whose last sequence number is `SEQ_GAP`.
-        let settings = Settings::new(queue_core::settings::Semantics::Quorum);
+        let settings = Settings::new(Semantics::Quorum).into();
         assert_eq!(salvage(&mut log, &settings).await.unwrap(), 0);
         let mut body = BytesMut::new();
         Message::from_parts("", "q", &[0, 0], b"body").encode_into(&mut body);

@@ -1,8 +1,14 @@
-//! The replicated state machine of a quorum queue: `queue-core` plus the detection of resent commands.
+//! The replicated state machine of a quorum queue, a stream or a delay queue.
 //!
 //! ```text
-//!  log entry ─► DedupTable: new, duplicate, gap ─► queue-core ─► outputs
+//!                                                 ┌─► queue:  ready and unsettled messages
+//!  log entry ─► DedupTable: new, duplicate, gap ──┼─► stream: retained messages, offsets   ─► outputs
+//!                                                 └─► delay:  pending and due messages
 //! ```
+//!
+//! This module has what the three types share: it applies each command once, repeats the replies to
+//! resent commands, drops duplicate messages and registers subscriptions. The messages themselves
+//! belong to the `MessageStore` of the type.
 //!
 //! Every replica applies every entry and reaches the same state. Only the leader executes the
 //! outputs, except that all replicas release bodies. The state machine is deterministic: time comes
@@ -13,52 +19,63 @@
 
 mod codec;
 mod deduplication;
-pub(crate) mod keys;
-mod moves;
-pub(crate) mod publish;
+pub(crate) mod delay;
+mod keys;
+pub(crate) mod queue;
 pub mod stats;
+pub(crate) mod store;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use client_api::request::{Flow, Outcome};
 use model::DecodeError;
-use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Timestamp;
-use queue_core::command::{
-    Command, Detach, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
-};
+use queue_core::command::Detach;
 use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
+use queue_core::queue::browse::HolderId;
 use queue_core::settings::{Semantics, Settings};
-use queue_shard::command::{
-    ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
-};
+use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
+use queue_shard::discards::DiscardReason;
+use queue_shard::forwarder::ForwardProgress;
 use queue_shard::rpc::command::{
-    self, AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+    self, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::version::{self, FormatError};
+use queue_shard::settings::TypeSettings;
+use queue_shard::spec::QueueSpec;
 use queue_shard::unacknowledged::Holder;
+use queue_shard::view::{ConsumerView, QueueView};
+use serde::{Deserialize, Serialize};
 use stream_core::log::StreamLog;
 
 use crate::refusals::RefusedCommands;
-use crate::state_machine::deduplication::RecentKeys;
+use crate::state_machine::deduplication::{PublishKey, RecentKeys};
 use crate::state_machine::keys::MessageKeys;
 use crate::state_machine::stats::Stats;
+use crate::state_machine::store::{Context, Owner, Published, Store};
 
 /// A result of applying an entry. Outputs must be executed in order.
 #[derive(Debug)]
 pub enum Output {
-    /// A publish was enqueued as `seq`.
+    /// A publish was accepted as `seq`, and its body is worth caching.
     Stored { seq: Seq, publish: PublishedMessage },
     /// A publish consumed `seq` but was not enqueued, for example a refused or duplicate one.
     Dropped { seq: Seq },
-    /// An effect of the `queue-core` state machine.
+    /// An effect as `queue-core` defines it. Other stores use those that apply to them.
     Effect(Effect),
+    /// The delay of a message has ended, so it must be forwarded.
+    Due { seq: Seq },
+    /// A purge removed the due messages: stop forwarding them. Their releases follow.
+    DuePurged,
+    /// The messages that an entry removed from a quorum queue without a consumer accepting them.
+    Removed(Box<Removals>),
+    /// Messages were removed from a delay queue before they were due.
+    Discarded { reason: DiscardReason, count: u64 },
     /// A publish was refused.
     Refused { sender: NodeBoot, number: u64 },
     /// The reply to a request.
@@ -85,7 +102,7 @@ pub enum Output {
 }
 
 /// A message fetched with `basic.get`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetDelivery {
     pub sender: NodeBoot,
     pub number: u64,
@@ -97,16 +114,17 @@ pub struct GetDelivery {
     pub no_ack: bool,
 }
 
-/// The state of a quorum queue that Raft replicates.
-#[derive(Debug, Clone)]
+/// The state that the Raft group of a queue replicates.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct QueueStateMachine {
-    /// The effective state machine version of the group.
+    /// The effective state machine version of the group. It is the first byte of a snapshot.
     version: u8,
     /// The newest version that this node supports.
+    #[serde(skip)]
     max_version: u8,
-    queue: Queue,
-    /// Set for a stream, whose `queue` has consumers but no messages.
-    stream: Option<Box<StreamLog>>,
+    /// `None` until the first entry, whose settings also decide the type of `store`.
+    settings: Option<TypeSettings>,
+    store: Store,
     applied_commands: DedupTable,
     refusals: RefusedCommands,
     stats: Stats,
@@ -114,24 +132,19 @@ pub struct QueueStateMachine {
     last_seq: Seq,
     /// The highest entry timestamp so far, which keeps time monotonic.
     timestamp: Timestamp,
-    /// No settings have been applied yet.
-    is_new: bool,
     /// The queue was deleted, and the deleting node is about to remove it from the metadata. Until
     /// then, requests find no queue. Publishes are answered with [`DeleteResult::NoQueue`]; the
     /// publisher's node confirms them after the removal.
     is_deleted: bool,
+    #[serde(with = "codec::subscriptions")]
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
-    /// Cancelled consumers that still have unsettled messages, with their connections.
-    cancelled: BTreeMap<ConsumerId, (NodeBoot, ConnectionId)>,
-    /// Unsettled messages that were fetched with `basic.get` or acquired for a move.
-    gets: BTreeMap<Seq, GetDelivery>,
-    /// The keys of queued messages: `x-delay-id` in a delay queue, and deduplication keys in a queue
-    /// without a window.
+    /// The deduplication keys of the queued messages, in a queue without a window.
     keys: MessageKeys,
     recent_keys: RecentKeys,
     duplicate_count: u64,
-    /// Reusable buffer for the effects of `queue-core`; empty between commands.
-    effects: Vec<Effect>,
+    /// For dead letters and due messages that wait for a target, the targets that are done with
+    /// them, in ascending order.
+    confirmed_targets: BTreeMap<Seq, Vec<QueueId>>,
 }
 
 impl QueueStateMachine {
@@ -140,47 +153,35 @@ impl QueueStateMachine {
         Self {
             version: version::INITIAL,
             max_version,
-            queue: Queue::new(Settings::new(Semantics::Quorum), Timestamp(0)),
-            stream: None,
+            settings: None,
+            store: Store::new(&Settings::new(Semantics::Quorum).into(), Timestamp(0)),
             applied_commands: DedupTable::default(),
             refusals: RefusedCommands::default(),
             stats: Stats::default(),
             last_seq: Seq(0),
             timestamp: Timestamp(0),
-            is_new: true,
             is_deleted: false,
             subscriptions: BTreeMap::new(),
-            cancelled: BTreeMap::new(),
-            gets: BTreeMap::new(),
             keys: MessageKeys::default(),
             recent_keys: RecentKeys::default(),
             duplicate_count: 0,
-            effects: Vec::new(),
+            confirmed_targets: BTreeMap::new(),
         }
     }
 
-    /// Replaces the contents with salvaged ones, which have no consumers or unsettled messages.
-    pub(crate) fn with_contents(
+    /// Replaces the store with a salvaged one, which has no consumers or unsettled messages.
+    pub(crate) fn with_store(
         mut self,
-        queue: Queue,
-        stream: Option<StreamLog>,
-        keys: MessageKeys,
+        settings: TypeSettings,
+        store: Store,
         last_seq: Seq,
     ) -> Self {
-        self.stream = stream.map(Box::new);
-        while let Some((&consumer, _)) = self.subscriptions.first_key_value() {
-            self.remove_subscription(consumer);
-        }
-        self.cancelled.clear();
-        self.gets.clear();
+        self.subscriptions.clear();
+        self.confirmed_targets.retain(|seq, _| store.message_size(*seq).is_some());
         // A deduplication key may belong to a lost message, which must not make a retry a duplicate.
         self.recent_keys = RecentKeys::default();
-        self.keys = if queue.settings().is_delay_queue { keys } else { MessageKeys::default() };
-        Self { queue, last_seq, is_new: false, ..self }
-    }
-
-    pub(crate) fn keys(&self) -> &MessageKeys {
-        &self.keys
+        self.keys = MessageKeys::default();
+        Self { settings: Some(settings), store, last_seq, ..self }
     }
 
     /// The effective state machine version of the group.
@@ -195,7 +196,11 @@ impl QueueStateMachine {
 
     /// Whether the queue is still unused and has no settings.
     pub(crate) fn is_new(&self) -> bool {
-        self.is_new
+        self.settings.is_none()
+    }
+
+    pub(crate) fn settings(&self) -> Option<&TypeSettings> {
+        self.settings.as_ref()
     }
 
     /// Whether the queue was deleted and awaits removal from the metadata.
@@ -212,49 +217,33 @@ impl QueueStateMachine {
         &self.stats
     }
 
-    pub fn queue(&self) -> &Queue {
-        &self.queue
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
     }
 
-    /// The approximate size of a message in bytes, or `None` if its body is no longer needed.
-    pub(crate) fn message_size(&self, seq: Seq) -> Option<u64> {
-        match &self.stream {
-            Some(stream) => stream.estimated_bytes(seq),
-            None => self.queue.message_meta(seq).map(|meta| meta.size()),
-        }
+    /// The messages and consumers of a quorum queue; `None` for other types.
+    pub fn queue(&self) -> Option<&Queue> {
+        if let Store::Queue(store) = &self.store { Some(store.queue()) } else { None }
+    }
+
+    /// The log of a stream; `None` for other types, and until the settings have been applied.
+    pub fn stream(&self) -> Option<&StreamLog> {
+        if let Store::Stream(store) = &self.store { Some(&store.log) } else { None }
     }
 
     /// Whether the body of a message is still needed.
     pub(crate) fn is_live(&self, seq: Seq) -> bool {
-        self.message_size(seq).is_some()
+        self.store.message_size(seq).is_some()
     }
 
-    /// The messages for which [`Self::is_live`] holds, in no particular order.
-    pub(crate) fn live_ranges(&self) -> impl Iterator<Item = RangeInclusive<Seq>> {
-        let retained = self.stream().into_iter().flat_map(StreamLog::seq_ranges);
-        self.queue.live_seqs().map(|seq| seq..=seq).chain(retained)
-    }
-
-    /// The total size of the live messages in bytes.
-    pub(crate) fn body_bytes(&self) -> u64 {
-        self.stream().map_or_else(|| self.queue.body_bytes(), StreamLog::bytes)
-    }
-
-    /// The number of ready messages. All retained messages of a stream are ready.
-    pub(crate) fn ready_count(&self) -> u64 {
-        self.stream().map_or_else(|| self.queue.ready_count(), |stream| stream.count_from(0))
+    /// The targets that are done with a dead letter or a due message, in ascending order.
+    pub(crate) fn confirmed_targets(&self, seq: Seq) -> &[QueueId] {
+        self.confirmed_targets.get(&seq).map_or(&[], Vec::as_slice)
     }
 
     /// When an entry must be applied to run timers.
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
-        let deadlines =
-            [self.queue.next_deadline(), self.trim_deadline(), self.retention_deadline()];
-        deadlines.into_iter().flatten().min()
-    }
-
-    /// See [`Queue::take_removals`].
-    pub(crate) fn take_removals(&mut self) -> Option<Box<Removals>> {
-        self.queue.take_removals()
+        self.store.next_deadline().into_iter().chain(self.trim_deadline()).min()
     }
 
     pub(crate) fn last_seq(&self) -> Seq {
@@ -269,24 +258,27 @@ impl QueueStateMachine {
     pub(crate) fn consumer_location(&self, consumer: ConsumerId) -> Option<(NodeBoot, bool)> {
         match self.subscriptions.get(&consumer) {
             Some(spec) => Some((spec.node_boot, spec.acks.no_ack())),
-            None => self.cancelled.get(&consumer).map(|(boot, _)| (*boot, false)),
+            None => self.store.cancelled_owner(consumer).map(|(boot, _)| (boot, false)),
         }
     }
 
     /// The connections that have consumers or unsettled messages. May contain duplicates.
     pub fn holders(&self) -> impl Iterator<Item = (NodeBoot, ConnectionId)> + '_ {
         let consumers = self.subscriptions.values().map(|spec| (spec.node_boot, spec.connection));
-        let gets = self.gets.values().map(|get| (get.sender, get.connection));
-        consumers.chain(self.cancelled.values().copied()).chain(gets)
+        consumers.chain(self.store.owners())
     }
 
-    /// Describes the holder of an unsettled message. `consumer` is `None` for `basic.get`.
-    pub(crate) fn find_holder(&self, consumer: Option<ConsumerId>, seq: Seq) -> Holder {
-        let Some(consumer) = consumer else {
-            return Holder::Get { connection: self.gets.get(&seq).map(|get| get.connection.0) };
+    /// Describes the holder of the unsettled message `seq`.
+    pub(crate) fn describe_holder(&self, holder: HolderId, seq: Seq) -> Holder {
+        let consumer = match holder {
+            HolderId::Consumer(consumer) => consumer,
+            HolderId::Get => {
+                return Holder::Get { connection: self.store.get(seq).map(|get| get.connection.0) };
+            }
+            HolderId::Move => return Holder::Move,
         };
         let Some(spec) = self.subscriptions.get(&consumer) else {
-            let connection = self.cancelled.get(&consumer).map(|(_, id)| id.0);
+            let connection = self.store.cancelled_owner(consumer).map(|(_, id)| id.0);
             return Holder::CancelledConsumer { connection };
         };
         Holder::Consumer {
@@ -300,6 +292,19 @@ impl QueueStateMachine {
     /// The nodes that have consumers or unsettled messages.
     pub fn nodes(&self) -> BTreeSet<NodeId> {
         self.holders().map(|(boot, _)| boot.node).collect()
+    }
+
+    /// The statistics that are part of the replicated state.
+    pub(crate) fn view(&self, spec: &QueueSpec, consumers: Vec<ConsumerView>) -> QueueView {
+        // An unused queue commits its settings with its first command.
+        let unused = self.is_new().then(|| Store::new(&spec.settings, self.timestamp));
+        let settings = self.settings().unwrap_or(&spec.settings);
+        QueueView {
+            deduplication_keys: settings.deduplication().map(|_| self.deduplication_key_count()),
+            duplicates: self.duplicate_count,
+            machine_version: Some(self.version),
+            ..unused.as_ref().unwrap_or(&self.store).view(spec.id, consumers)
+        }
     }
 
     /// Applies an entry and returns the number of publishes in it. Malformed entries and commands
@@ -334,9 +339,21 @@ impl QueueStateMachine {
         for (sender, first, commands) in decoded {
             self.apply_batch(sender, first, commands, outputs);
         }
-        self.apply_retention(outputs);
+        let start = outputs.len();
+        let cx = &mut self.context(LEADER_SENDER, 0, outputs);
+        self.store.finish_entry(cx);
+        self.on_outputs(&outputs[start..]);
         Ok(u32::try_from(self.last_seq.0 - before.0)
             .expect("publish count of an entry fits in u32"))
+    }
+
+    fn context<'a>(
+        &self,
+        sender: NodeBoot,
+        number: u64,
+        outputs: &'a mut Vec<Output>,
+    ) -> Context<'a> {
+        Context { now: self.timestamp, sender, number, outputs }
     }
 
     fn apply_batch(
@@ -348,7 +365,7 @@ impl QueueStateMachine {
     ) {
         if sender == LEADER_SENDER {
             for command in commands {
-                self.apply_command(sender, 0, command, outputs);
+                self.apply_command(&mut self.context(sender, 0, outputs), command);
             }
             return;
         }
@@ -362,12 +379,13 @@ impl QueueStateMachine {
                 Some(expected) => SeqCheck::Gap { expected },
                 None => self.applied_commands.check_and_record(sender, number),
             };
+            let cx = &mut self.context(sender, number, outputs);
             match check {
-                SeqCheck::New => self.apply_command(sender, number, command, outputs),
-                SeqCheck::Duplicate => self.apply_duplicate(sender, number, command, outputs),
+                SeqCheck::New => self.apply_command(cx, command),
+                SeqCheck::Duplicate => self.apply_duplicate(cx, command),
                 SeqCheck::Gap { expected } => {
                     gap = Some(expected);
-                    self.skip(&command, outputs);
+                    self.skip(&command, cx.outputs);
                     continue;
                 }
             }
@@ -393,400 +411,235 @@ impl QueueStateMachine {
 
     /// Replies again to a command that was already applied, because the first reply may have been
     /// lost.
-    fn apply_duplicate(
-        &mut self,
-        sender: NodeBoot,
-        number: u64,
-        command: QueueCommand,
-        outputs: &mut Vec<Output>,
-    ) {
-        self.skip(&command, outputs);
+    fn apply_duplicate(&mut self, cx: &mut Context<'_>, command: QueueCommand) {
+        self.skip(&command, cx.outputs);
+        let (sender, number) = (cx.sender, cx.number);
         let was_refused = self.refusals.contains(sender, number);
         let reply = match command {
             _ if was_refused && command.is_publish() => {
-                return outputs.push(Output::Refused { sender, number });
+                return cx.outputs.push(Output::Refused { sender, number });
             }
             QueueCommand::Publish(_) if self.is_deleted => Reply::Deleted(DeleteResult::NoQueue),
             // A refused delete changed nothing, so it is safe to evaluate it again.
-            QueueCommand::Delete(_) if was_refused => {
-                return self.apply_command(sender, number, command, outputs);
-            }
+            QueueCommand::Delete(_) if was_refused => return self.apply_command(cx, command),
             QueueCommand::Attach { consumers, received } => {
-                return self.attach(sender, number, consumers, &received, outputs);
+                return self.attach(cx, consumers, &received);
             }
             QueueCommand::Consume(_) if self.is_deleted => Reply::Consumed(ConsumeResult::NoQueue),
-            QueueCommand::Consume(spec) if self.subscriptions.contains_key(&spec.consumer) => {
-                self.emit_start(spec.consumer, outputs);
-                Reply::Consumed(ConsumeResult::Subscribed)
+            QueueCommand::Consume(spec) => {
+                Reply::Consumed(self.store.repeat_subscribe(cx, spec.consumer, was_refused))
             }
-            QueueCommand::Consume(_) if was_refused && self.stream.is_some() => {
-                Reply::Consumed(ConsumeResult::TooManyOffsets)
-            }
-            // The subscription was removed since, which the sender learns when it attaches.
-            QueueCommand::Consume(_) if self.stream.is_some() => {
-                Reply::Consumed(ConsumeResult::Subscribed)
-            }
-            QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
-            QueueCommand::Invalid { is_publish: false, .. } | QueueCommand::Offsets(_) => {
-                Reply::Lost
-            }
+            QueueCommand::Invalid { is_publish: false, .. }
+            | QueueCommand::Offsets(_)
+            | QueueCommand::CancelDelayed { .. } => Reply::Lost,
             // The result is not kept. The sender repeats the step under a new number.
             QueueCommand::Move(_) => Reply::Empty,
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
             QueueCommand::Count => self.count_reply(),
             QueueCommand::Purge => Reply::Purged(0),
             QueueCommand::Delete(_) => Reply::Deleted(DeleteResult::Deleted(0)),
-            QueueCommand::Get { .. } => {
-                let held =
-                    self.gets.values().find(|get| get.sender == sender && get.number == number);
-                match held {
-                    Some(get) => return outputs.push(Output::GetDelivery(*get)),
-                    None => Reply::Lost,
-                }
-            }
+            QueueCommand::Get { .. } => match self.store.find_get(sender, number) {
+                Some(get) => return cx.outputs.push(Output::GetDelivery(get)),
+                None => Reply::Lost,
+            },
             _ => return,
         };
-        outputs.push(Output::Reply { sender, number, reply });
+        cx.reply(reply);
     }
 
-    fn apply_command(
-        &mut self,
-        sender: NodeBoot,
-        number: u64,
-        command: QueueCommand,
-        outputs: &mut Vec<Output>,
-    ) {
-        let reply = |outputs: &mut Vec<Output>, reply| {
-            if sender != LEADER_SENDER {
-                outputs.push(Output::Reply { sender, number, reply });
-            }
-        };
+    fn apply_command(&mut self, cx: &mut Context<'_>, command: QueueCommand) {
+        let (sender, start) = (cx.sender, cx.outputs.len());
         match command {
-            QueueCommand::Publish(publish) => self.publish(sender, number, publish, outputs),
-            QueueCommand::Settle { ranges, outcome } => {
-                self.settle(sender, &ranges, outcome, outputs);
-            }
-            QueueCommand::Sent { consumer, messages, bytes } => {
-                self.apply_to_queue(Command::Sent { consumer, messages, bytes }, outputs);
-            }
-            QueueCommand::Grant { consumer, count } => {
-                self.apply_to_queue(Command::Grant { consumer, count }, outputs);
-            }
-            QueueCommand::Credit { consumer, last } => {
-                self.apply_to_queue(Command::Credit { consumer, last }, outputs);
-            }
-            QueueCommand::Limit { consumer } => {
-                self.apply_to_queue(Command::RequireGrants { consumer }, outputs);
-            }
+            QueueCommand::Publish(publish) => self.publish(cx, publish),
             QueueCommand::Detach { connection, mut detach } => {
-                // If the sender's grace period ended, another connection may have fetched these
+                // If the sender's grace period ended, another connection may have taken these
                 // messages since.
-                let is_owner =
-                    |get: &GetDelivery| get.sender == sender && get.connection == connection;
-                detach.gets.retain(|seq| self.gets.get(seq).is_some_and(is_owner));
-                self.detach(*detach, outputs);
-            }
-            QueueCommand::Consume(_) if self.is_deleted => {
-                reply(outputs, Reply::Consumed(ConsumeResult::NoQueue));
-            }
-            QueueCommand::Consume(spec) => {
-                let consumed = self.consume(*spec, outputs);
-                if consumed == ConsumeResult::TooManyOffsets {
-                    self.record_refusal(sender, number);
+                if !detach.gets.is_empty() || !detach.acquired.is_empty() {
+                    let held = self.store.held_by(&|owner| owner == (sender, connection));
+                    detach.gets.retain(|seq| held.gets.contains(seq));
+                    detach.acquired.retain(|seq| held.acquired.contains(seq));
                 }
-                reply(outputs, Reply::Consumed(consumed));
+                self.detach(cx, &detach);
             }
+            QueueCommand::Consume(spec) => self.consume(cx, *spec),
             QueueCommand::Cancel { consumer } => {
-                self.apply_to_queue(Command::Cancel { consumer }, outputs);
                 let previous = self.consumer_location(consumer);
-                if let Some(subscription) = self.remove_subscription(consumer)
-                    && self.queue.unsettled_count_for(consumer) > 0
-                {
-                    self.cancelled
-                        .insert(consumer, (subscription.node_boot, subscription.connection));
+                if let Some(spec) = self.subscriptions.remove(&consumer) {
+                    self.store.cancel(cx, &spec);
                 }
-                outputs.push(Output::Unsubscribed { consumer, previous });
-                reply(outputs, Reply::Cancelled(false));
+                cx.outputs.push(Output::Unsubscribed { consumer, previous });
+                cx.reply(Reply::Cancelled(false));
             }
-            QueueCommand::Get { connection, acks, max_bytes } => {
-                let size = self.queue.next_size(self.timestamp, &mut self.effects);
-                self.emit_effects(outputs);
-                if size > max_bytes {
-                    return reply(outputs, Reply::TooLarge(size));
-                }
-                self.get(sender, number, connection, acks, outputs);
-            }
-            QueueCommand::Move(_) if self.is_deleted => reply(outputs, Reply::Empty),
-            QueueCommand::Move(command) => {
-                let seqs = self.apply_move(sender, command, outputs);
-                reply(outputs, Reply::Moved(seqs));
+            QueueCommand::Move(_) | QueueCommand::Offsets(_) if self.is_deleted => {
+                cx.reply(Reply::Empty);
             }
             QueueCommand::ConnectionLost { connection } => {
-                let is_lost = |boot, owner| boot == sender && owner == connection;
-                self.detach_matching(is_lost, true, outputs);
+                self.detach_matching(cx, &|owner| owner == (sender, connection), true);
             }
-            QueueCommand::Progress(progress) => self.apply_progress(&progress),
-            QueueCommand::Offsets(command) => reply(outputs, self.apply_offset_command(&command)),
-            QueueCommand::Count => reply(outputs, self.count_reply()),
-            QueueCommand::Purge => {
-                let count = match self.apply_to_queue(Command::Purge, outputs) {
-                    CoreReply::Count(count) => count,
-                    _ => 0,
-                };
-                reply(outputs, Reply::Purged(count));
+            QueueCommand::Count => cx.reply(self.count_reply()),
+            QueueCommand::Delete(conditions) => self.delete(cx, conditions),
+            QueueCommand::Hello => {
+                self.detach_earlier_boots(cx, sender);
+                self.applied_commands.remove_earlier_boots(sender);
+                self.refusals.remove_earlier_boots(sender);
             }
-            QueueCommand::Delete(conditions) => {
-                let deleted = self.delete(conditions, outputs);
-                if !matches!(deleted, DeleteResult::Deleted(_)) {
-                    self.record_refusal(sender, number);
-                }
-                reply(outputs, Reply::Deleted(deleted));
-            }
-            QueueCommand::Hello => self.on_hello(sender, outputs),
-            QueueCommand::Attach { consumers, received } => {
-                self.attach(sender, number, consumers, &received, outputs);
-            }
+            QueueCommand::Attach { consumers, received } => self.attach(cx, consumers, &received),
             QueueCommand::Invalid { is_publish, error } => {
-                outputs.push(Output::Malformed(error));
-                self.skip(&command, outputs);
+                cx.outputs.push(Output::Malformed(error));
+                self.skip(&command, cx.outputs);
                 if is_publish {
-                    outputs.push(Output::Refused { sender, number });
-                    self.record_refusal(sender, number);
-                } else if sender != LEADER_SENDER {
-                    reply(outputs, Reply::Lost);
+                    self.refuse_publish(cx);
+                } else {
+                    cx.reply(Reply::Lost);
                 }
             }
             QueueCommand::Noop => {}
             QueueCommand::Configure(settings) => {
                 // The leader encoded the settings in a version that all members support.
-                if let Ok(settings) = Settings::decode(&settings) {
-                    self.configure(settings, outputs);
+                if let Ok(settings) = model::codec::decode(&settings) {
+                    self.configure(cx, settings);
                 }
             }
-            QueueCommand::Touch => {
-                self.apply_to_queue(Command::Touch, outputs);
-            }
-            QueueCommand::Tick => {
-                self.apply_to_queue(Command::Tick, outputs);
-            }
-            QueueCommand::NodeRestarted { current } => self.detach_earlier_boots(current, outputs),
+            QueueCommand::NodeRestarted { current } => self.detach_earlier_boots(cx, current),
             QueueCommand::NodeLost { node } => {
-                self.detach_matching(|boot, _| boot.node == node, false, outputs);
+                self.detach_matching(cx, &|(boot, _)| boot.node == node, false);
             }
             // Never downgrade: two leaders may have proposed different versions.
             QueueCommand::Version(next) => self.version = self.version.max(next),
-            QueueCommand::AckDeadLetters { seqs } => {
-                for seq in seqs {
-                    self.apply_to_queue(Command::AckDeadLetter { seq }, outputs);
+            QueueCommand::Forwarded(progress) => self.on_forwarded(cx, progress),
+            QueueCommand::Settle { .. }
+            | QueueCommand::Sent { .. }
+            | QueueCommand::Grant { .. }
+            | QueueCommand::Credit { .. }
+            | QueueCommand::Limit { .. }
+            | QueueCommand::Get { .. }
+            | QueueCommand::Move(_)
+            | QueueCommand::Progress(_)
+            | QueueCommand::Offsets(_)
+            | QueueCommand::CancelDelayed { .. }
+            | QueueCommand::Purge
+            | QueueCommand::Touch
+            | QueueCommand::Tick => self.store.apply(cx, &mut self.stats, command),
+        }
+        self.on_outputs(&cx.outputs[start..]);
+    }
+
+    /// Counts the deliveries of the store, and forgets the messages that it has released.
+    fn on_outputs(&mut self, outputs: &[Output]) {
+        for output in outputs {
+            match *output {
+                Output::Effect(Effect::Release { first, last }) => {
+                    if !self.keys.is_empty() {
+                        self.keys.release(first, last);
+                    }
+                    if !self.confirmed_targets.is_empty() {
+                        self.confirmed_targets.extract_if(first..=last, |_, _| true).for_each(drop);
+                    }
+                }
+                Output::Effect(Effect::Deliver { consumer, redelivered, .. }) => {
+                    let no_ack =
+                        self.subscriptions.get(&consumer).is_some_and(|spec| spec.acks.no_ack());
+                    self.stats.delivered += u64::from(!no_ack);
+                    self.stats.delivered_no_ack += u64::from(no_ack);
+                    self.stats.redelivered += u64::from(redelivered);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn configure(&mut self, cx: &mut Context<'_>, settings: TypeSettings) {
+        if self.is_new() {
+            // The queue's timers start now, not when the replica was created.
+            self.store = Store::new(&settings, cx.now);
+        }
+        self.store.configure(cx, &settings);
+        let previous = self.settings.replace(settings);
+        self.on_deduplication_changed(previous.as_ref().and_then(TypeSettings::deduplication));
+    }
+
+    fn publish(&mut self, cx: &mut Context<'_>, publish: PublishedMessage) {
+        self.last_seq = self.last_seq.next();
+        let seq = self.last_seq;
+        if self.is_deleted {
+            cx.outputs.push(Output::Dropped { seq });
+            return cx.reply(Reply::Deleted(DeleteResult::NoQueue));
+        }
+        let key = self.deduplication().and_then(|settings| PublishKey::new(settings, &publish));
+        if key.is_some_and(|key| self.is_duplicate(key)) {
+            // Without a refusal the publish is confirmed, like the original earlier in the log.
+            self.duplicate_count += 1;
+            return cx.outputs.push(Output::Dropped { seq });
+        }
+        match self.store.publish(cx, seq, publish) {
+            Published::Stored => {
+                self.stats.enqueued += 1;
+                // Keys are recorded only now, so that a refused publish can be retried.
+                if let Some(key) = key {
+                    self.remember_key(key, seq);
                 }
             }
-        }
-    }
-
-    fn configure(&mut self, settings: Settings, outputs: &mut Vec<Output>) {
-        let has_shrunk = settings.shrink_epoch != self.queue.settings().shrink_epoch;
-        if self.is_new {
-            // The queue's timers start now, not when the replica was created.
-            self.is_new = false;
-            self.queue = Queue::new(settings.clone(), self.timestamp);
-            self.stream = settings.retention.map(|_| Box::default());
-        }
-        if let Some(stream) = self.stream.as_mut().filter(|_| has_shrunk) {
-            stream.skip_lost_offsets();
-        }
-        let previous = self.queue.settings().deduplication.clone();
-        self.apply_to_queue(Command::Configure(settings), outputs);
-        self.on_deduplication_changed(previous.as_deref());
-    }
-
-    fn apply_to_queue(&mut self, command: Command, outputs: &mut Vec<Output>) -> CoreReply {
-        let reply = self.queue.apply(self.timestamp, command, &mut self.effects);
-        self.emit_effects(outputs);
-        reply
-    }
-
-    fn emit_effects(&mut self, outputs: &mut Vec<Output>) {
-        for effect in &self.effects {
-            if let Effect::Release { first, last } = effect
-                && !self.keys.is_empty()
-            {
-                self.keys.release(*first, *last);
-            }
-            if let Effect::Deliver { consumer, redelivered, .. } = effect {
-                let no_ack =
-                    self.subscriptions.get(consumer).is_some_and(|spec| spec.acks.no_ack());
-                self.stats.delivered += u64::from(!no_ack);
-                self.stats.delivered_no_ack += u64::from(no_ack);
-                self.stats.redelivered += u64::from(*redelivered);
+            Published::Executed => cx.outputs.push(Output::Dropped { seq }),
+            Published::Refused => {
+                cx.outputs.push(Output::Dropped { seq });
+                self.refuse_publish(cx);
             }
         }
-        outputs.extend(self.effects.drain(..).map(Output::Effect));
+    }
+
+    fn refuse_publish(&mut self, cx: &mut Context<'_>) {
+        cx.outputs.push(Output::Refused { sender: cx.sender, number: cx.number });
+        self.record_refusal(cx);
     }
 
     /// Records a refusal so that it can be repeated if the response is lost.
-    fn record_refusal(&mut self, sender: NodeBoot, number: u64) {
-        if !self.refusals.contains(sender, number) {
-            self.refusals.add(sender, number);
+    fn record_refusal(&mut self, cx: &Context<'_>) {
+        if !self.refusals.contains(cx.sender, cx.number) {
+            self.refusals.add(cx.sender, cx.number);
         }
     }
 
-    fn settle(
-        &mut self,
-        sender: NodeBoot,
-        ranges: &[SeqRange],
-        outcome: Settlement,
-        outputs: &mut Vec<Output>,
-    ) {
-        if outcome == Settlement::Client(Outcome::Accept) && sender != LEADER_SENDER {
-            // Ranges come from other nodes, so clamp them to keep the sum from overflowing.
-            let held = self.queue.unsettled_count();
-            let lengths =
-                ranges.iter().map(|range| range.last.0.saturating_sub(range.first.0).min(held) + 1);
-            self.stats.acknowledged += lengths.sum::<u64>().min(held);
-        }
-        let outcome = CoreOutcome::from(outcome);
-        for (index, range) in ranges.iter().enumerate() {
-            let more = index + 1 < ranges.len();
-            let Some(holder) = range.holder else {
-                self.settle_gets(sender, range, outcome, more, outputs);
-                continue;
-            };
-            let SeqRange { holder: consumer, first, last } = *range;
-            self.apply_to_queue(Command::Settle { consumer, first, last, outcome, more }, outputs);
-            if !self.cancelled.is_empty() && self.queue.unsettled_count_for(holder) == 0 {
-                self.cancelled.remove(&holder);
-            }
-        }
-    }
-
-    /// Settles messages that the sender fetched with `basic.get`. Ownership is checked because a
-    /// message may have been requeued and fetched by another node since.
-    fn settle_gets(
-        &mut self,
-        sender: NodeBoot,
-        range: &SeqRange,
-        outcome: CoreOutcome,
-        more: bool,
-        outputs: &mut Vec<Output>,
-    ) {
-        let held = self.gets.range(range.first..).take_while(|(seq, _)| **seq <= range.last);
-        let is_owner = |get: &GetDelivery| {
-            !get.is_acquired() && (sender == LEADER_SENDER || get.sender == sender)
-        };
-        let owned: Vec<Seq> = held.filter(|(_, get)| is_owner(get)).map(|(seq, _)| *seq).collect();
-        for (index, &seq) in owned.iter().enumerate() {
-            self.gets.remove(&seq);
-            let more = more || index + 1 < owned.len();
-            let (consumer, first, last) = (None, seq, seq);
-            let command = Command::Settle { consumer, first, last, outcome, more };
-            self.apply_to_queue(command, outputs);
-        }
-        if owned.is_empty() && !more {
-            // Finish with an empty range, so that messages requeued by the earlier ranges are
-            // dispatched.
-            let (consumer, first, last) = (None, Seq(1), Seq(0));
-            self.apply_to_queue(Command::Settle { consumer, first, last, outcome, more }, outputs);
-        }
-    }
-
-    fn consume(&mut self, spec: ConsumerSpec, outputs: &mut Vec<Output>) -> ConsumeResult {
-        if !self.subscribe_to_stream(&spec) {
-            return ConsumeResult::TooManyOffsets;
-        }
-        let consumer = spec.consumer;
-        let (prefetch, requires_grants) = match spec.flow {
-            Flow::Prefetch(count) => (count, false),
-            Flow::Granted => (0, true),
-        };
-        let subscription = Subscription {
-            consumer,
-            prefetch,
-            requires_grants,
-            no_ack: spec.acks == AckMode::Untracked,
-            exclusive: spec.exclusive,
-            priority: spec.priority,
-            timeout: spec.timeout,
-            window_bytes: spec.window,
-            credit_bytes: spec.credit,
-        };
-        let command = Command::Consume(subscription);
-        let reply = self.queue.apply(self.timestamp, command, &mut self.effects);
-        let result = if reply == CoreReply::ExclusiveUse {
-            ConsumeResult::ExclusiveUse
-        } else {
-            self.subscriptions.insert(consumer, spec);
-            self.emit_start(consumer, outputs);
-            ConsumeResult::Subscribed
-        };
-        self.emit_effects(outputs);
-        result
-    }
-
-    fn remove_subscription(&mut self, consumer: ConsumerId) -> Option<ConsumerSpec> {
-        if let Some(stream) = &mut self.stream {
-            stream.unsubscribe(consumer);
-        }
-        self.subscriptions.remove(&consumer)
-    }
-
-    fn get(
-        &mut self,
-        sender: NodeBoot,
-        number: u64,
-        connection: ConnectionId,
-        acks: AckMode,
-        outputs: &mut Vec<Output>,
-    ) {
-        let no_ack = acks == AckMode::Untracked;
-        let reply = self.queue.apply(self.timestamp, Command::Get { no_ack }, &mut self.effects);
-        match reply {
-            CoreReply::GetOk { seq, redelivered, delivery_count, remaining } => {
-                let get = GetDelivery {
-                    sender,
-                    number,
-                    connection,
-                    seq,
-                    redelivered,
-                    delivery_count,
-                    remaining,
-                    no_ack,
-                };
-                if !no_ack {
-                    self.gets.insert(seq, get);
+    fn on_forwarded(&mut self, cx: &mut Context<'_>, progress: ForwardProgress) {
+        for (seq, target) in progress.confirmed {
+            // The message may have been purged since the leader proposed this.
+            if self.is_live(seq) {
+                let targets = self.confirmed_targets.entry(seq).or_default();
+                if let Err(index) = targets.binary_search(&target) {
+                    targets.insert(index, target);
                 }
-                self.stats.gets += u64::from(!acks.no_ack());
-                self.stats.gets_no_ack += u64::from(acks.no_ack());
-                self.stats.redelivered += u64::from(redelivered);
-                // Must precede the effect that releases the body.
-                outputs.push(Output::GetDelivery(get));
-            }
-            CoreReply::SingleActiveConsumer => {
-                outputs.push(Output::Reply { sender, number, reply: Reply::SingleActive });
-            }
-            _ => {
-                self.stats.gets_empty += 1;
-                outputs.push(Output::Reply { sender, number, reply: Reply::Empty });
             }
         }
-        self.emit_effects(outputs);
+        for seq in progress.finished {
+            self.store.remove_letter(cx, seq);
+        }
     }
 
-    fn delete(&mut self, conditions: DeleteConditions, outputs: &mut Vec<Output>) -> DeleteResult {
-        if self.is_deleted {
-            return DeleteResult::Deleted(0);
+    fn consume(&mut self, cx: &mut Context<'_>, spec: ConsumerSpec) {
+        let result =
+            if self.is_deleted { ConsumeResult::NoQueue } else { self.store.subscribe(cx, &spec) };
+        if result == ConsumeResult::Subscribed {
+            self.subscriptions.insert(spec.consumer, spec);
+        } else {
+            self.record_refusal(cx);
         }
-        if conditions.expired && !self.queue.has_expired() {
-            return DeleteResult::InUse;
+        cx.reply(Reply::Consumed(result));
+    }
+
+    fn delete(&mut self, cx: &mut Context<'_>, conditions: DeleteConditions) {
+        let result = if self.is_deleted {
+            DeleteResult::Deleted(0)
+        } else if conditions.expired && !self.queue().is_some_and(Queue::has_expired) {
+            DeleteResult::InUse
+        } else {
+            let consumers: Vec<ConsumerId> = self.subscriptions.keys().copied().collect();
+            self.store.delete(cx, conditions, &consumers)
+        };
+        if matches!(result, DeleteResult::Deleted(_)) {
+            self.is_deleted = true;
+        } else {
+            self.record_refusal(cx);
         }
-        let delete = Command::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
-        match self.apply_to_queue(delete, outputs) {
-            CoreReply::Count(count) => {
-                self.is_deleted = true;
-                DeleteResult::Deleted(count)
-            }
-            CoreReply::InUse => DeleteResult::InUse,
-            _ => DeleteResult::NotEmpty,
-        }
+        cx.reply(Reply::Deleted(result));
     }
 
     fn count_reply(&self) -> Reply {
@@ -794,109 +647,60 @@ impl QueueStateMachine {
             return Reply::Empty;
         }
         let consumers = self.subscriptions.len() as u64;
-        let is_draining = self.stream().is_none() && self.queue.is_draining();
-        Reply::Counted(QueueCounts { ready: self.ready_count(), consumers, is_draining })
+        let is_draining = self.queue().is_some_and(Queue::is_draining);
+        Reply::Counted(QueueCounts { ready: self.store.ready_count(), consumers, is_draining })
     }
 
-    fn detach(&mut self, detach: Detach, outputs: &mut Vec<Output>) {
-        self.apply_to_queue(Command::Detach(Box::new(detach.clone())), outputs);
-        for seq in detach.gets {
-            self.gets.remove(&seq);
+    fn detach(&mut self, cx: &mut Context<'_>, detach: &Detach) {
+        let unsubscribed = |&consumer: &ConsumerId| Output::Unsubscribed {
+            consumer,
+            previous: self.consumer_location(consumer),
+        };
+        let unsubscribed: Vec<Output> = detach.consumers.iter().map(unsubscribed).collect();
+        self.store.detach(cx, detach);
+        for consumer in &detach.consumers {
+            self.subscriptions.remove(consumer);
         }
-        for consumer in detach.consumers {
-            let previous = self.consumer_location(consumer);
-            self.remove_subscription(consumer);
-            self.cancelled.remove(&consumer);
-            outputs.push(Output::Unsubscribed { consumer, previous });
-        }
+        cx.outputs.extend(unsubscribed);
     }
 
-    /// Requeues the messages of a restarted node's earlier boots and drops their state.
-    fn on_hello(&mut self, sender: NodeBoot, outputs: &mut Vec<Output>) {
-        self.detach_earlier_boots(sender, outputs);
-        self.applied_commands.remove_earlier_boots(sender);
-        self.refusals.remove_earlier_boots(sender);
+    /// Requeues the messages of a restarted node's earlier boots.
+    fn detach_earlier_boots(&mut self, cx: &mut Context<'_>, current: NodeBoot) {
+        let is_earlier = |(boot, _): Owner| boot.node == current.node && boot.boot < current.boot;
+        self.detach_matching(cx, &is_earlier, false);
     }
 
-    fn detach_earlier_boots(&mut self, current: NodeBoot, outputs: &mut Vec<Output>) {
-        let is_earlier = |boot: NodeBoot, _| boot.node == current.node && boot.boot < current.boot;
-        self.detach_matching(is_earlier, false, outputs);
-    }
-
-    /// The consumers of matching connections, including cancelled ones with unsettled messages.
-    fn matching_consumers(
-        &self,
-        is_owner: impl Fn(NodeBoot, ConnectionId) -> bool,
-    ) -> BTreeSet<ConsumerId> {
-        let subscribed = self.subscriptions.iter().map(|(consumer, subscription)| {
-            (*consumer, (subscription.node_boot, subscription.connection))
-        });
-        let cancelled = self.cancelled.iter().map(|(consumer, owner)| (*consumer, *owner));
-        let owned =
-            subscribed.chain(cancelled).filter(|(_, (boot, owner))| is_owner(*boot, *owner));
-        owned.map(|(consumer, _)| consumer).collect()
+    /// The consumers and unsettled messages of the matching connections.
+    fn held_by(&self, is_owner: &dyn Fn(Owner) -> bool) -> Detach {
+        let mut held = self.store.held_by(is_owner);
+        let specs = self.subscriptions.values();
+        let owned = specs.filter(|spec| is_owner((spec.node_boot, spec.connection)));
+        held.consumers.extend(owned.map(|spec| spec.consumer));
+        held
     }
 
     /// Detaches all matching connections in one step. See [`Detach::failed`].
     fn detach_matching(
         &mut self,
-        should_detach: impl Fn(NodeBoot, ConnectionId) -> bool,
+        cx: &mut Context<'_>,
+        is_owner: &dyn Fn(Owner) -> bool,
         failed: bool,
-        outputs: &mut Vec<Output>,
     ) {
-        let consumers = self.matching_consumers(&should_detach);
-        let gets = self.gets.values().filter(|get| should_detach(get.sender, get.connection));
-        let gets = gets.map(|get| get.seq).collect();
-        self.detach(Detach { consumers, gets, failed }, outputs);
+        self.detach(cx, &Detach { failed, ..self.held_by(is_owner) });
     }
 
     /// Resends a node's unsettled deliveries, except for `received`. A new leader cannot know which
     /// of them its predecessor sent.
     ///
     /// Cancelled consumers are included; their node requeues the messages they never received.
-    fn attach(
-        &mut self,
-        sender: NodeBoot,
-        number: u64,
-        consumers: Vec<ConsumerId>,
-        received: &[SeqRange],
-        outputs: &mut Vec<Output>,
-    ) {
-        outputs.push(Output::Attaching { sender, number });
-        let was_received = |consumer: ConsumerId, seq: Seq| {
-            let after = received
-                .partition_point(|range| (range.holder, range.first) <= (Some(consumer), seq));
-            after.checked_sub(1).is_some_and(|index| {
-                let range = received[index];
-                range.holder == Some(consumer) && seq <= range.last
-            })
-        };
-        for consumer in self.matching_consumers(|boot, _| boot == sender) {
-            let held = self.queue.unsettled_deliveries(consumer);
-            let missing = held.filter(|held| !was_received(consumer, held.seq));
-            outputs.extend(missing.map(|held| Output::Resend {
-                consumer,
-                seq: held.seq,
-                redelivered: held.redelivered,
-                delivery_count: held.delivery_count,
-            }));
-        }
-        let gets = self.gets.values().filter(|get| get.sender == sender && !get.is_acquired());
-        outputs.extend(gets.copied().map(Output::GetDelivery));
+    fn attach(&self, cx: &mut Context<'_>, consumers: Vec<ConsumerId>, received: &[SeqRange]) {
+        let (sender, number) = (cx.sender, cx.number);
+        cx.outputs.push(Output::Attaching { sender, number });
+        self.store.resend(cx, &self.held_by(&|(boot, _)| boot == sender), received);
         let unknown = consumers.into_iter().filter(|id| !self.subscriptions.contains_key(id));
-        outputs.push(Output::Attached { sender, number, unknown: unknown.collect() });
-        // Demand, credit request and timeout notifications may have been lost as well.
-        let owned = self.subscriptions.values().filter(|spec| spec.node_boot == sender);
-        for consumer in owned.map(|spec| spec.consumer) {
-            self.emit_start(consumer, outputs);
-            if self.queue.has_pending_demand(consumer) {
-                outputs.push(Output::Effect(Effect::Demand { consumer }));
-            }
-            outputs.extend(self.queue.credit_request(consumer).map(Output::Effect));
-            let returned = self.queue.overdue_count(consumer) as u64;
-            if returned > 0 {
-                outputs.push(Output::Effect(Effect::TimedOut { consumer, returned }));
-            }
+        cx.outputs.push(Output::Attached { sender, number, unknown: unknown.collect() });
+        for spec in self.subscriptions.values().filter(|spec| spec.node_boot == sender) {
+            self.store.repeat_notifications(cx, spec.consumer);
         }
     }
 }

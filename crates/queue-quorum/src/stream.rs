@@ -28,6 +28,7 @@ use queue_shard::rpc::client::{Leader, Waiter};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
+use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 use stream_core::log::StreamLog;
@@ -133,7 +134,7 @@ impl RpcQueue for StreamQueue {
     type Cluster = dyn ReplicaHost;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
-        spec.settings.retention.is_some()
+        matches!(spec.settings, TypeSettings::Stream(_))
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {

@@ -63,9 +63,31 @@ pub struct BrowseEntry {
     pub message: Option<Message>,
 }
 
+/// The messages at a cursor, in its order.
+pub type Messages<'a> = Box<dyn Iterator<Item = (Seq, MessageMeta, Stage)> + 'a>;
+
+/// Lists the messages of a classic or quorum queue at `cursor`.
+pub fn queue_messages(queue: &Queue, cursor: Cursor) -> Messages<'_> {
+    match cursor {
+        Cursor::Position(position) => {
+            Box::new(queue.peek(position).into_iter().map(|(seq, meta)| (seq, meta, Stage::Ready)))
+        }
+        Cursor::Range(range) => Box::new(
+            queue.browse(Seq(range.first)).take_while(move |(seq, ..)| seq.0 <= range.last),
+        ),
+        Cursor::Due(_) => Box::new(std::iter::empty()),
+    }
+}
+
 impl BrowseRequest {
-    /// Selects the messages and fills in the cached bodies.
-    pub fn select(&self, queue: &Queue, bodies: &BodyCache, now: Timestamp) -> BrowseBatch {
+    /// Takes as many `messages` as the request allows, and fills in the cached bodies.
+    pub fn select(
+        &self,
+        messages: Messages<'_>,
+        last_seq: Seq,
+        bodies: &BodyCache,
+        now: Timestamp,
+    ) -> BrowseBatch {
         let to_entry = |(seq, meta, stage)| {
             let message = bodies.get(seq).map(|body| body.message.clone());
             BrowseEntry { seq, meta, stage, message }
@@ -77,23 +99,8 @@ impl BrowseRequest {
             fits
         };
         let count = self.max_messages.clamp(1, MAX_BATCH_MESSAGES);
-        let entries = match self.cursor {
-            Cursor::Position(position) => {
-                let found = queue.peek(position).into_iter();
-                found.map(|(seq, meta)| to_entry((seq, meta, Stage::Ready))).collect()
-            }
-            Cursor::Range(range) => {
-                let selected =
-                    queue.browse(Seq(range.first)).take_while(|(seq, ..)| seq.0 <= range.last);
-                selected.take_while(fits).take(count).map(to_entry).collect()
-            }
-            Cursor::Due(after) => {
-                let selected = queue.scheduled_after((Timestamp(after.due_ms), Seq(after.id)));
-                let selected = selected.map(|(seq, meta)| (seq, meta, Stage::Delayed));
-                selected.take_while(fits).take(count).map(to_entry).collect()
-            }
-        };
-        BrowseBatch { entries, last_seq: queue.last_seq().unwrap_or(Seq(0)), now }
+        let entries = messages.take_while(fits).take(count).map(to_entry).collect();
+        BrowseBatch { entries, last_seq, now }
     }
 
     /// Adds the bodies read from the journal to `batch`, and sends it.

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use model::time::Timestamp;
-use queue_core::queue::Queue;
 
 /// Time constant of the moving average.
 const WINDOW: Duration = Duration::from_secs(5);
@@ -20,9 +19,9 @@ pub struct ConsumerCapacity {
 }
 
 impl ConsumerCapacity {
-    /// Called after every batch of commands.
-    pub fn observe(&mut self, now: Timestamp, queue: &Queue) {
-        self.set(now, (queue.consumer_count() > 0).then_some(queue.ready_count() == 0));
+    /// Called after every batch of commands, with the number of messages that wait for a consumer.
+    pub fn observe(&mut self, now: Timestamp, consumers: usize, waiting: u64) {
+        self.set(now, (consumers > 0).then_some(waiting == 0));
     }
 
     fn set(&mut self, now: Timestamp, keeps_up: Option<bool>) {

@@ -107,6 +107,9 @@ pub enum QueueOp {
     ConnectionAborted(ConnectionId),
     /// Acquires or removes messages that are being moved to another queue.
     Move { command: MoveCommand, reply_tx: oneshot::Sender<MoveResult> },
+    /// Removes a message of a delay queue, and replies whether it was still pending. The request
+    /// is dropped if its result is unknown.
+    CancelDelayed { seq: Seq, reply_tx: oneshot::Sender<bool> },
     /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
     /// exist.
     Purge { reply_tx: oneshot::Sender<Option<u64>> },
@@ -318,8 +321,7 @@ pub struct MoveCommand {
 pub enum MoveStep {
     /// Acquires the ready messages for the connection, which hides them from consumers.
     Acquire,
-    /// Removes the messages that the connection has acquired. In a delay queue, cancels the
-    /// messages that are not due yet.
+    /// Removes the messages that the connection has acquired.
     Remove,
 }
 

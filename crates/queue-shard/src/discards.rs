@@ -9,6 +9,8 @@ use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
 use tokio::sync::Notify;
 
+use crate::settings::TypeSettings;
+
 /// The atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
 pub struct Discards {
@@ -39,8 +41,8 @@ impl Discards {
     }
 
     /// Counts refused client publishes, unless the queue dead-letters them.
-    pub fn add_refused(&self, settings: &Settings, count: u64) {
-        if !settings.dead_letters_refusals() {
+    pub fn add_refused(&self, settings: &TypeSettings, count: u64) {
+        if !settings.queue().is_some_and(Settings::dead_letters_refusals) {
             self.add(DiscardReason::PublishRefused, count);
         }
     }
@@ -65,7 +67,6 @@ impl Discards {
         }
         self.add(DiscardReason::Purged, removals.purged);
         self.add(DiscardReason::QueueDeleted, removals.deleted);
-        self.add(DiscardReason::DelayedCancelled, removals.cancelled);
     }
 
     pub fn get(&self) -> DiscardCounters {

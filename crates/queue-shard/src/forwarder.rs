@@ -1,5 +1,5 @@
-//! Forwards the pending dead letters of a classic queue or of a quorum queue's leader. The due
-//! messages of a delay queue are pending dead letters too, addressed to the delayed exchange.
+//! Forwards the messages that leave a queue through an exchange: the dead letters of a classic or
+//! quorum queue, and the due messages of a delay queue. This module calls both *letters*.
 //!
 //! ```text
 //!  unrouted ─► route ─┬─► one lane per target ─► every target has answered ─► finished
@@ -8,10 +8,10 @@
 //!     └─ unroutable ◄─┘ at-least-once, or outdated routes; routed again when they change
 //! ```
 //!
-//! The queue state machine owns the dead letters and the journal holds their bodies. The forwarder
-//! holds only sequence numbers and is rebuilt after a restart or an election. Its owner calls
-//! [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and removes
-//! [`Forwarder::take_finished`] from the state machine.
+//! The queue's state machine owns the letters, as a [`Backlog`], and the journal holds their bodies.
+//! The forwarder holds only sequence numbers and is rebuilt after a restart or an election. Its
+//! owner calls [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and applies
+//! [`Forwarder::take_progress`] to the state machine.
 
 mod admission;
 mod lane;
@@ -27,6 +27,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
 use runtime::memory::Reservation;
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 pub use self::admission::Admission;
@@ -38,7 +39,9 @@ use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
 use crate::memory::PoolKind;
+use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
+use crate::view::MessageTotals;
 
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
@@ -56,18 +59,91 @@ const WARN_AFTER: Millis = Millis(3_000);
 /// Minimum time between two warnings of the same kind for one queue.
 const WARN_INTERVAL: Millis = Millis(60_000);
 
+/// Why a message is forwarded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cause {
+    DeadLetter(DeadLetterReason),
+    /// Its delay has ended.
+    Due,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct PendingLetter {
     seq: Seq,
-    reason: DeadLetterReason,
+    cause: Cause,
 }
 
-/// The queue whose dead letters are forwarded.
+/// Decides the fate of a letter that cannot be delivered. An unavailable target is always retried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ForwardMode {
+    /// Drops a dead letter that is refused or unroutable.
+    AtMostOnce,
+    /// Keeps a dead letter that is refused or unroutable.
+    AtLeastOnce,
+    /// Keeps a due message that is refused, and drops one that is unroutable.
+    Delayed,
+}
+
+/// The letters that a state machine keeps until they have been forwarded.
+pub trait Backlog: std::fmt::Debug {
+    fn mode(&self) -> ForwardMode;
+
+    /// The body size of a letter in bytes; `None` if `seq` is not in the backlog.
+    fn letter_bytes(&self, seq: Seq) -> Option<u32>;
+
+    fn totals(&self) -> MessageTotals;
+}
+
+impl Backlog for Queue {
+    fn mode(&self) -> ForwardMode {
+        if self.settings().at_least_once {
+            ForwardMode::AtLeastOnce
+        } else {
+            ForwardMode::AtMostOnce
+        }
+    }
+
+    fn letter_bytes(&self, seq: Seq) -> Option<u32> {
+        self.dead_letter_reason(seq).and_then(|_| self.message_meta(seq)).map(|meta| meta.bytes)
+    }
+
+    fn totals(&self) -> MessageTotals {
+        MessageTotals { messages: self.dead_letter_count(), bytes: self.dead_letter_bytes() }
+    }
+}
+
+/// The results that the state machine of the source queue has yet to apply.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardProgress {
+    /// The letters that the queue can release.
+    pub finished: Vec<Seq>,
+    /// Letters that wait for a full or unavailable target, each with another target that is done
+    /// with it. A replicated queue records these, so that its next leader does not repeat them.
+    pub confirmed: Vec<(Seq, QueueId)>,
+}
+
+impl ForwardProgress {
+    pub fn len(&self) -> usize {
+        self.finished.len() + self.confirmed.len()
+    }
+}
+
+/// The queue whose letters are forwarded.
 #[derive(Debug, Clone, Copy)]
 pub struct SourceQueue<'a> {
     pub spec: &'a QueueSpec,
-    pub queue: &'a Queue,
+    pub backlog: &'a dyn Backlog,
     pub bodies: &'a BodyCache,
+}
+
+impl<'a> SourceQueue<'a> {
+    /// The exchange that routes the letters; `None` if the dead letter exchange was removed.
+    fn exchange(self) -> Option<&'a str> {
+        match &self.spec.settings {
+            TypeSettings::Delay(settings) => Some(&settings.exchange),
+            _ => Some(&self.spec.dead_letter.as_ref()?.exchange),
+        }
+    }
 }
 
 /// The result of publishing one dead letter to one target.
@@ -155,6 +231,9 @@ pub struct Forwarder {
     unrouted: VecDeque<PendingLetter>,
     lanes: BTreeMap<QueueId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
+    /// The final results for `fanouts` that are not in `progress` yet. While all targets keep up,
+    /// the other results follow at once, so recording these would only cost log entries.
+    unreported: BTreeSet<(Seq, QueueId)>,
     unroutable: Vec<PendingLetter>,
     /// The fan-outs that wait for [`Admission`], so that they do not hold up the other messages.
     held: VecDeque<PendingLetter>,
@@ -166,15 +245,23 @@ pub struct Forwarder {
     keeps_unroutable: bool,
     reroute_at: Timestamp,
     missing_bodies: Vec<Seq>,
-    finished: Vec<Seq>,
+    progress: ForwardProgress,
     deadline: Option<Timestamp>,
     warn_pending_at: Timestamp,
     warn_dropped_at: Timestamp,
 }
 
 impl Forwarder {
-    pub fn push(&mut self, seq: Seq, reason: DeadLetterReason) {
-        self.unrouted.push_back(PendingLetter { seq, reason });
+    pub fn push(&mut self, seq: Seq, cause: Cause) {
+        self.unrouted.push_back(PendingLetter { seq, cause });
+    }
+
+    /// Adds a letter that an earlier leader has forwarded to the sorted targets `confirmed`.
+    pub fn resume(&mut self, seq: Seq, cause: Cause, confirmed: &[QueueId]) {
+        if !confirmed.is_empty() {
+            self.fanouts.insert(seq, Fanout { targets: confirmed.to_vec(), unsettled: 0 });
+        }
+        self.push(seq, cause);
     }
 
     /// Whether no dead letter is waiting or in flight.
@@ -205,9 +292,8 @@ impl Forwarder {
         self.missing_bodies.iter().copied()
     }
 
-    /// Takes the dead letters that the queue can release.
-    pub fn take_finished(&mut self) -> Vec<Seq> {
-        std::mem::take(&mut self.finished)
+    pub fn take_progress(&mut self) -> ForwardProgress {
+        std::mem::take(&mut self.progress)
     }
 
     /// Sends a bounded number of dead letters. Returns whether bodies must be read.
@@ -219,11 +305,14 @@ impl Forwarder {
         }
         self.retry_unroutable(cx, source);
         // A leader that cannot commit must not run ahead: the next leader would repeat everything.
-        if self.finished.len() < MAX_BATCH_MESSAGES {
+        if self.progress.len() < MAX_BATCH_MESSAGES {
             self.send(cx, source);
         }
+        if !self.unreported.is_empty() && self.lanes.values().any(|lane| lane.is_lagging(cx.now)) {
+            self.progress.confirmed.extend(std::mem::take(&mut self.unreported));
+        }
         // A late result or a previous leader may have released a message that is still listed here.
-        let is_released = |seq: &mut Seq| source.queue.dead_letter_reason(*seq).is_none();
+        let is_released = |seq: &mut Seq| source.backlog.letter_bytes(*seq).is_none();
         let released = self.missing_bodies.extract_if(.., is_released).collect();
         self.remove(&released);
         self.lanes.retain(|_, lane| !lane.is_empty());
@@ -246,18 +335,18 @@ impl Forwarder {
     pub fn on_result(&mut self, cx: &ShardContext, source: SourceQueue<'_>, result: ForwardResult) {
         let ForwardResult { seq, target, accepted } = result;
         let Some(lane) = self.lanes.get_mut(&target) else { return };
-        let at_least_once = source.queue.settings().at_least_once;
+        let mode = source.backlog.mode();
         let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
-        let retry = accepted.is_none() || (refusal.is_some() && at_least_once);
+        let retry = accepted.is_none() || (refusal.is_some() && mode != ForwardMode::AtMostOnce);
         if !lane.on_result(cx.now, seq, retry) {
             return;
         }
         if retry {
             // A message that can never fit must not block the smaller ones behind it.
             if let Some(limit) = refusal.and_then(|target| target.max_bytes)
-                && let Some(header) =
-                    lane.backlog.front().and_then(|first| source.queue.message_meta(first.seq))
-                && u64::from(header.bytes) > limit
+                && let Some(bytes) =
+                    lane.backlog.front().and_then(|first| source.backlog.letter_bytes(first.seq))
+                && u64::from(bytes) > limit
             {
                 lane.backlog.rotate_left(1);
             }
@@ -270,10 +359,13 @@ impl Forwarder {
             && fanout.unsettled > 1
         {
             fanout.unsettled -= 1;
+            if !matches!(source.spec.settings, TypeSettings::Classic(_)) {
+                self.unreported.insert((seq, target));
+            }
             return;
         }
         self.finish(seq);
-        if at_least_once && !source.spec.settings.is_delay_queue {
+        if mode == ForwardMode::AtLeastOnce {
             cx.discards.add_confirmed();
         }
     }
@@ -282,7 +374,7 @@ impl Forwarder {
     /// number.
     pub fn drop_unreadable(&mut self, seqs: &BTreeSet<Seq>) -> usize {
         let removed = self.remove(seqs);
-        self.finished.extend(&removed);
+        self.progress.finished.extend(&removed);
         removed.len()
     }
 
@@ -399,7 +491,7 @@ impl Forwarder {
             self.deadline = Some(cx.now + Millis(1));
             return Err(SendBlocked::Throttled);
         }
-        let Some(destination) = &source.spec.dead_letter else {
+        let Some(exchange) = source.exchange() else {
             pass.steps += 1;
             return Ok(None);
         };
@@ -407,7 +499,7 @@ impl Forwarder {
         drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
             let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
-            let routed = RoutedLetter::new(cx, source.spec, destination, letter, &body.message);
+            let routed = RoutedLetter::new(cx, source.spec, exchange, letter, &body.message);
             pass.steps += routed.routing_steps / ROUTING_STEPS_PER_MESSAGE;
             pass.routed = Some(routed);
         }
@@ -447,15 +539,21 @@ impl Forwarder {
                 }
             }
         }
+        // What an earlier leader has delivered does not make up for routes that may be outdated.
+        let is_unroutable = routed.is_some_and(|routed| routed.targets.is_empty())
+            && (fanout.targets.is_empty() || obsolete.is_none());
         if fanout.unsettled > 0 {
             if fanout.targets.len() > 1 {
                 self.fanouts.insert(letter.seq, fanout);
             }
-        } else if !fanout.targets.is_empty() {
-            self.finish(letter.seq);
-        } else if routed.is_some() && self.keeps_unroutable {
+        } else if is_unroutable && self.keeps_unroutable {
             self.routing.keeps_unroutable = true;
             self.unroutable.push(letter);
+            if !fanout.targets.is_empty() {
+                self.fanouts.insert(letter.seq, fanout);
+            }
+        } else if !fanout.targets.is_empty() {
+            self.finish(letter.seq);
         } else {
             let reason =
                 routed.map_or(DiscardReason::DeadLetterUnroutable, |routed| routed.discard_reason);
@@ -466,7 +564,10 @@ impl Forwarder {
 
     fn finish(&mut self, seq: Seq) {
         self.fanouts.remove(&seq);
-        self.finished.push(seq);
+        self.unreported
+            .extract_if((seq, QueueId(0))..=(seq, QueueId(u64::MAX)), |_| true)
+            .for_each(drop);
+        self.progress.finished.push(seq);
     }
 
     /// Removes messages that wait to be sent, and returns those that were found.
@@ -482,6 +583,7 @@ impl Forwarder {
             letters.retain(|letter| !seqs.contains(&letter.seq));
         }
         self.fanouts.retain(|seq, _| !removed.contains(seq));
+        self.unreported.retain(|(seq, _)| !removed.contains(seq));
         self.missing_bodies.retain(|seq| !removed.contains(seq));
         removed
     }
@@ -489,7 +591,7 @@ impl Forwarder {
     /// Routes the unroutable dead letters again if the outcome may have changed.
     fn retry_unroutable(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
         if self.unroutable.is_empty() {
-            if source.queue.settings().at_least_once {
+            if source.backlog.mode() != ForwardMode::AtMostOnce {
                 self.routing = RoutingVersion::current(cx, source);
             }
             return;
@@ -501,8 +603,8 @@ impl Forwarder {
         self.routing = current;
         // Every body is read again, so under constant metadata churn the pause grows with the
         // backlog: one second per 5,000 messages or 20 MB, up to a minute.
-        let delay_ms =
-            source.queue.dead_letter_count() / 5 + source.queue.dead_letter_bytes() / 20_000;
+        let backlog = source.backlog.totals();
+        let delay_ms = backlog.messages / 5 + backlog.bytes / 20_000;
         self.reroute_at = cx.now + Millis(delay_ms.min(60_000));
         for letter in std::mem::take(&mut self.unroutable).into_iter().rev() {
             self.unrouted.push_front(letter);
@@ -514,7 +616,7 @@ impl Forwarder {
         if self.warn_dropped_at <= cx.now {
             self.warn_dropped_at = cx.now + WARN_INTERVAL;
             let (queue, vhost, reason) = (&source.spec.name, &source.spec.vhost, reason.label());
-            if source.spec.settings.is_delay_queue {
+            if source.backlog.mode() == ForwardMode::Delayed {
                 tracing::warn!(%queue, %vhost, reason,
                     "dropping delayed messages that are due; check the bindings of their exchange");
             } else {
@@ -543,8 +645,8 @@ impl Forwarder {
         if self.warn_pending_at <= cx.now {
             self.warn_pending_at = cx.now + WARN_INTERVAL;
             let (queue, vhost) = (&source.spec.name, &source.spec.vhost);
-            let pending = source.queue.dead_letter_count();
-            if source.spec.settings.is_delay_queue {
+            let pending = source.backlog.totals().messages;
+            if source.backlog.mode() == ForwardMode::Delayed {
                 tracing::warn!(%queue, %vhost, pending, cause,
                     "cannot forward delayed messages that are due; they are kept until this is resolved");
             } else {

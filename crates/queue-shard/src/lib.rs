@@ -38,6 +38,7 @@ pub mod queue_type;
 pub mod read_retry;
 pub mod router;
 pub mod rpc;
+pub mod settings;
 mod shard;
 pub mod shards;
 mod sparse_map;

@@ -10,7 +10,8 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::settings::{Retention, Semantics, Settings};
+
+use crate::settings::TypeSettings;
 
 /// The parts of a queue's declaration and effective policies that its shard needs.
 #[derive(Debug, Clone)]
@@ -20,7 +21,7 @@ pub struct QueueSpec {
     pub name: Name,
     /// Whether persistent messages survive a restart.
     pub durable: bool,
-    pub settings: Settings,
+    pub settings: TypeSettings,
     pub dead_letter: Option<DeadLetterTarget>,
     pub placement: Placement,
 }
@@ -29,11 +30,11 @@ impl QueueSpec {
     /// Builds the shard's description of `queue`, with policies and defaults resolved.
     pub fn new(state: &State, queue: &Queue, default_consumer_timeout: Option<Millis>) -> Self {
         let effective = state.effective_queue(queue);
+        let settings = TypeSettings::new(queue, &effective, default_consumer_timeout);
         let dead_letter = effective.dead_letter_exchange.map(|exchange| DeadLetterTarget {
             exchange,
             routing_key: effective.dead_letter_routing_key,
         });
-        let is_stream = queue.kind == QueueKind::Stream;
         Self {
             id: queue.id,
             vhost: Arc::clone(&queue.vhost),
@@ -46,44 +47,8 @@ impl QueueSpec {
                     Placement::Quorum { members: queue.members.clone(), initial_leader: None }
                 }
             },
-            settings: Settings {
-                max_length: effective.max_length,
-                max_length_bytes: effective.max_bytes,
-                overflow: effective.overflow,
-                message_ttl: effective.ttl,
-                expires: effective.expires,
-                dead_letter: dead_letter.is_some(),
-                at_least_once: effective.dead_letters_at_least_once,
-                delivery_limit: effective
-                    .delivery_limit
-                    .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-                delayed_retry: effective.delayed_retry,
-                max_priority: effective.max_priority,
-                single_active_consumer: effective.single_active_consumer,
-                consumer_timeout: effective
-                    .consumer_timeout
-                    .or(default_consumer_timeout)
-                    .filter(|_| !is_stream),
-                auto_delete: queue.auto_delete,
-                is_delay_queue: queue.delayed_exchange.is_some(),
-                deduplication: effective.deduplication.map(Arc::new),
-                retention: is_stream.then(|| Retention {
-                    max_bytes: effective.max_bytes,
-                    // `u64::MAX` means no limit, and must equal its decoded form.
-                    max_age: effective.max_age.filter(|age| age.0 < u64::MAX),
-                }),
-                // A forced shrink gives the group a new address.
-                shrink_epoch: queue
-                    .members
-                    .first()
-                    .filter(|_| is_stream)
-                    .map_or(0, |member| member.group),
-                ..Settings::new(match queue.kind {
-                    QueueKind::Classic => Semantics::Classic,
-                    QueueKind::Quorum | QueueKind::Stream => Semantics::Quorum,
-                })
-            },
-            dead_letter,
+            dead_letter: dead_letter.filter(|_| settings.queue().is_some()),
+            settings,
         }
     }
 }

@@ -4,9 +4,10 @@
 use admin_api::browse::SeqRange;
 pub use admin_api::unacknowledged::Holder;
 use admin_api::unacknowledged::{HeldMessage, UnacknowledgedPage, UnacknowledgedQuery};
-use model::id::{ConsumerId, Seq};
+use model::id::Seq;
 use model::time::Timestamp;
 use queue_core::queue::Queue;
+use queue_core::queue::browse::HolderId;
 use tokio::sync::oneshot;
 
 use crate::command::send_reply;
@@ -19,12 +20,20 @@ pub struct UnacknowledgedRequest {
 }
 
 impl UnacknowledgedRequest {
-    /// Sends the page. `find_holder` gets no consumer for a message fetched by `basic.get`.
+    /// Replies for a queue type that does not track unacknowledged messages.
+    pub fn reply_empty(self, now: Timestamp) {
+        send_reply(
+            self.reply_tx,
+            UnacknowledgedPage { messages: Vec::new(), next: None, now: now.0 },
+        );
+    }
+
+    /// Sends the page.
     pub fn reply(
         self,
         queue: &Queue,
         now: Timestamp,
-        find_holder: impl Fn(Option<ConsumerId>, Seq) -> Holder,
+        describe_holder: impl Fn(HolderId, Seq) -> Holder,
     ) {
         let UnacknowledgedQuery { range, max_messages, .. } = self.query;
         let last = range.last.min(queue.last_seq().map_or(0, |seq| seq.0));
@@ -33,17 +42,13 @@ impl UnacknowledgedRequest {
         let messages = unsettled
             .by_ref()
             .take(max_messages.clamp(1, UnacknowledgedPage::MAX_MESSAGES))
-            .map(|(seq, meta, consumer)| HeldMessage {
+            .map(|(seq, meta, holder)| HeldMessage {
                 seq: seq.0,
                 body_bytes: meta.bytes,
                 redelivered: meta.delivered,
                 delivery_count: meta.delivery_count,
-                delivered_at: queue.delivered_at(consumer, seq).map(|at| at.0),
-                holder: if queue.is_acquired(seq) {
-                    Holder::Move
-                } else {
-                    find_holder(consumer, seq)
-                },
+                delivered_at: queue.delivered_at(holder, seq).map(|at| at.0),
+                holder: describe_holder(holder, seq),
             })
             .collect();
         let next = unsettled.next().map(|(seq, ..)| SeqRange { first: seq.0, last });

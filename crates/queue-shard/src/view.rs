@@ -20,10 +20,11 @@ pub struct QueueView {
     pub unsettled_bytes: u64,
     /// See [`Queue::ready_by_priority`]. Empty for a classic queue.
     pub ready_by_priority: Vec<(u8, u64)>,
-    /// Requeued messages of a quorum queue that are waiting for delayed redelivery.
+    /// Requeued messages of a quorum queue that are waiting for delayed redelivery, or the pending
+    /// messages of a delay queue.
     pub delayed: u64,
     pub delayed_bytes: u64,
-    /// Dead letters that their targets have not confirmed yet.
+    /// Dead letters or due messages that their targets have not confirmed yet.
     pub dead_letters: u64,
     pub dead_letter_bytes: u64,
     /// Keys that make a publish a duplicate. `None` unless deduplication is in effect.
@@ -66,7 +67,7 @@ pub struct QueueView {
 }
 
 impl QueueView {
-    /// Fills in the statistics that are common to all queue types.
+    /// Fills in the statistics that are common to classic and quorum queues.
     pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
         let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));
         let ids = consumers.iter().map(|consumer| consumer.id);

@@ -18,8 +18,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
 use model::id::{ConsumerId, Seq};
+use model::settings::Retention;
 use model::time::{Millis, Timestamp};
-use queue_core::settings::Retention;
 
 use crate::options::{ConsumerOptions, Start};
 

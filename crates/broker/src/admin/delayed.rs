@@ -6,9 +6,9 @@ use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedPosition, DelayedQu
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use metadata::refusal::Refusal;
-use model::id::{ConnectionId, QueueId, Seq};
+use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue_shard::command::{Command, MoveCommand, MoveResult, MoveStep, QueueOp};
+use queue_shard::command::{Command, QueueOp};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -83,12 +83,8 @@ fn describe(
 
 /// See [`admin_api::AdminApi::cancel_delayed`].
 pub(super) async fn cancel(node: &Node, queue: QueueId, id: u64) -> Result<bool, Refusal> {
-    let command =
-        MoveCommand { connection: ConnectionId(0), step: MoveStep::Remove, seqs: vec![Seq(id)] };
-    match call(node, queue, |reply_tx| QueueOp::Move { command, reply_tx }).await {
-        Some(MoveResult::Applied(removed)) => Ok(!removed.is_empty()),
-        _ => Err(unavailable(node, queue)),
-    }
+    let cancel = |reply_tx| QueueOp::CancelDelayed { seq: Seq(id), reply_tx };
+    call(node, queue, cancel).await.ok_or_else(|| unavailable(node, queue))
 }
 
 /// See [`admin_api::AdminApi::purge_delayed`].

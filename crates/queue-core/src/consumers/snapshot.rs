@@ -2,9 +2,7 @@
 //!
 //! ```text
 //!  next join order · consumer count · per consumer, by ID:
-//!      ID · flags, subscription · join order · unsent bytes · unsettled since
-//!      unsettled count, runs · overdue count, sequence numbers
-//!      standing credit and its state, if any
+//!      header · unsettled count, runs · state of the standing credit, if any
 //!  priority count · per priority, highest first: rotation length, IDs in rotation order
 //!  flags (active, draining) · ID of the active consumer, if any
 //! ```
@@ -15,29 +13,33 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use super::{Consumer, Consumers, SingleActivePolicy};
 use crate::command::Subscription;
 use crate::credit::Credit;
 use crate::error::DecodeError;
-use crate::message::NEVER;
 use crate::unsettled::Unsettled;
 use crate::varint::{self, Reader};
-
-const REQUIRES_GRANTS: u8 = 1;
-const NO_ACK: u8 = 1 << 1;
-const EXCLUSIVE: u8 = 1 << 2;
-const CANCELLED: u8 = 1 << 3;
-const DEMAND_SENT: u8 = 1 << 4;
-const TIMEOUT: u8 = 1 << 5;
-const UNSETTLED_SINCE: u8 = 1 << 6;
-const CREDIT: u8 = 1 << 7;
 
 const ACTIVE: u8 = 1;
 const DRAINING: u8 = 1 << 1;
 
 /// Exceeds the largest window plus the largest delivery.
 const MAX_UNSENT_BYTES: u64 = 1 << 34;
+
+/// The part of a consumer's state that has no list of messages with metadata.
+#[derive(Serialize, Deserialize)]
+struct Header {
+    subscription: Subscription,
+    join_order: u64,
+    demand_sent: bool,
+    unsent_bytes: u64,
+    cancelled: bool,
+    overdue: BTreeSet<Seq>,
+    unsettled_since: Timestamp,
+}
 
 impl Consumers {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -139,75 +141,31 @@ impl Consumers {
 
 impl Consumer {
     fn encode(&self, out: &mut Vec<u8>) {
-        let subscription = &self.subscription;
-        let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        varint::put(out, subscription.consumer.0);
-        out.push(
-            flag(subscription.requires_grants, REQUIRES_GRANTS)
-                | flag(subscription.no_ack, NO_ACK)
-                | flag(subscription.exclusive, EXCLUSIVE)
-                | flag(self.cancelled, CANCELLED)
-                | flag(self.demand_sent, DEMAND_SENT)
-                | flag(subscription.timeout.is_some(), TIMEOUT)
-                | flag(subscription.credit_bytes > 0, CREDIT)
-                | flag(self.unsettled_since != NEVER, UNSETTLED_SINCE),
-        );
-        varint::put(out, subscription.prefetch.into());
-        varint::put_signed(out, subscription.priority.into());
-        varint::put(out, subscription.window_bytes.into());
-        if let Some(timeout) = subscription.timeout {
-            varint::put(out, timeout.0);
-        }
-        varint::put(out, self.join_order);
-        varint::put(out, self.unsent_bytes);
-        if self.unsettled_since != NEVER {
-            varint::put(out, self.unsettled_since.0);
-        }
+        let header = Header {
+            subscription: self.subscription,
+            join_order: self.join_order,
+            demand_sent: self.demand_sent,
+            unsent_bytes: self.unsent_bytes,
+            cancelled: self.cancelled,
+            overdue: self.overdue.clone(),
+            unsettled_since: self.unsettled_since,
+        };
+        varint::put_derived(out, &header);
         self.unsettled.encode(out);
-        varint::put_len(out, self.overdue.len());
-        let mut previous = 0;
-        for seq in &self.overdue {
-            varint::put_delta(out, previous, seq.0);
-            previous = seq.0;
-        }
-        if subscription.credit_bytes > 0 {
-            varint::put(out, subscription.credit_bytes.into());
+        if self.subscription.credit_bytes > 0 {
             self.credit.encode(out);
         }
     }
 
     fn decode(max_unsettled: u64, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let consumer = ConsumerId(reader.take()?);
-        let flags = reader.byte()?;
-        let has = |flag| flags & flag != 0;
-        let mut subscription = Subscription {
-            consumer,
-            requires_grants: has(REQUIRES_GRANTS),
-            no_ack: has(NO_ACK),
-            exclusive: has(EXCLUSIVE),
-            prefetch: reader.take_as()?,
-            priority: i32::try_from(reader.signed()?)
-                .map_err(|_| DecodeError::Value("consumer priority out of range"))?,
-            window_bytes: reader.take_as()?,
-            credit_bytes: 0,
-            timeout: has(TIMEOUT).then(|| reader.millis()).transpose()?,
-        };
-        let join_order = reader.take()?;
-        let unsent_bytes = reader.take()?;
-        let unsettled_since = if has(UNSETTLED_SINCE) { reader.timestamp()? } else { NEVER };
+        let header: Header = reader.take_derived()?;
+        let Header { subscription, unsent_bytes, cancelled, overdue, .. } = header;
         let unsettled = Unsettled::decode(max_unsettled, reader)?;
-        let mut overdue = BTreeSet::new();
-        let mut previous = 0;
-        for _ in 0..reader.take()? {
-            previous = reader.take_delta(previous)?;
-            overdue.insert(Seq(previous));
-        }
-        let cancelled = has(CANCELLED);
-        let mut credit = Credit::default();
-        if has(CREDIT) {
-            subscription.credit_bytes = reader.take_as::<u32>()?.max(1);
-            credit = Credit::decode(max_unsettled - unsettled.len() as u64, reader)?;
-        }
+        let credit = if subscription.credit_bytes > 0 {
+            Credit::decode(max_unsettled - unsettled.len() as u64, reader)?
+        } else {
+            Credit::default()
+        };
         if unsent_bytes > MAX_UNSENT_BYTES {
             return Err(DecodeError::Value("unsent bytes of a consumer out of range"));
         }
@@ -216,20 +174,20 @@ impl Consumer {
                 "cancelled consumer has overdue or no unsettled messages",
             ));
         }
-        if has(DEMAND_SENT) && (subscription.no_ack || !subscription.requires_grants) {
+        if header.demand_sent && (subscription.no_ack || !subscription.requires_grants) {
             return Err(DecodeError::Value("demand flag on a consumer that requires no grants"));
         }
         Ok(Self {
             subscription,
-            join_order,
+            join_order: header.join_order,
             unsettled,
             grant: 0,
-            demand_sent: has(DEMAND_SENT),
+            demand_sent: header.demand_sent,
             unsent_bytes,
             credit,
             cancelled,
             overdue,
-            unsettled_since,
+            unsettled_since: header.unsettled_since,
             in_rotation: false,
         })
     }

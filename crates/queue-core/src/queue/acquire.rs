@@ -12,7 +12,7 @@ use crate::message::Message;
 
 impl Queue {
     /// Whether `seq` is held by [`crate::command::Command::Acquire`].
-    pub fn is_acquired(&self, seq: Seq) -> bool {
+    pub(super) fn is_acquired(&self, seq: Seq) -> bool {
         self.acquired.find(seq).is_some()
     }
 

@@ -19,6 +19,17 @@ pub enum Stage {
     DeadLetter,
 }
 
+/// The holder of an unsettled message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HolderId {
+    /// A consumer, which may have been cancelled since.
+    Consumer(ConsumerId),
+    /// A connection that fetched the message with `basic.get`.
+    Get,
+    /// A move that is copying the message to another queue.
+    Move,
+}
+
 /// Messages in ascending order, each with a label such as its stage.
 type Source<'a, T> = Box<dyn Iterator<Item = (Seq, MessageMeta, T)> + 'a>;
 
@@ -59,20 +70,21 @@ impl Queue {
         merge(sources)
     }
 
-    /// Like [`Queue::browse`], but visits only unsettled messages and yields their holders: `None`
-    /// for `basic.get` or a move. [`MessageMeta::delivered`] does not count the current delivery.
+    /// Like [`Queue::browse`], but visits only unsettled messages and yields their holders.
+    /// [`MessageMeta::delivered`] does not count the current delivery.
     pub fn browse_unsettled(
         &self,
         first: Seq,
-    ) -> impl Iterator<Item = (Seq, MessageMeta, Option<ConsumerId>)> {
+    ) -> impl Iterator<Item = (Seq, MessageMeta, HolderId)> {
         let mut sources = Vec::new();
-        for run in
-            self.unsettled_gets.runs_from(first).into_iter().chain(self.acquired.runs_from(first))
-        {
-            sources.push(to_source(run, None, false));
+        for run in self.unsettled_gets.runs_from(first) {
+            sources.push(to_source(run, HolderId::Get, false));
+        }
+        for run in self.acquired.runs_from(first) {
+            sources.push(to_source(run, HolderId::Move, false));
         }
         for consumer in self.consumers.iter() {
-            let holder = Some(consumer.subscription.consumer);
+            let holder = HolderId::Consumer(consumer.subscription.consumer);
             for run in consumer.unsettled.runs_from(first) {
                 sources.push(to_source(run, holder, false));
             }
@@ -83,12 +95,11 @@ impl Queue {
     }
 
     /// When `holder` received an unsettled message. `None` while the message waits for credit.
-    pub fn delivered_at(&self, holder: Option<ConsumerId>, seq: Seq) -> Option<Timestamp> {
+    pub fn delivered_at(&self, holder: HolderId, seq: Seq) -> Option<Timestamp> {
         match holder {
-            Some(id) => self.consumers.get(id)?.unsettled.delivered_at(seq),
-            None => {
-                self.unsettled_gets.delivered_at(seq).or_else(|| self.acquired.delivered_at(seq))
-            }
+            HolderId::Consumer(id) => self.consumers.get(id)?.unsettled.delivered_at(seq),
+            HolderId::Get => self.unsettled_gets.delivered_at(seq),
+            HolderId::Move => self.acquired.delivered_at(seq),
         }
     }
 }

@@ -16,11 +16,7 @@ impl Queue {
     /// The time at which [`crate::command::Command::Tick`] is due, if any. Cheap enough to call
     /// after every command. The deadline may be early, in which case the tick does nothing.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let next_message = if self.settings.is_delay_queue {
-            self.schedule_deadline()
-        } else {
-            self.ready.deadline().min(self.delayed.deadline())
-        };
+        let next_message = self.ready.deadline().min(self.delayed.deadline());
         let next = next_message.min(self.next_timeout).min(self.idle_deadline());
         (next != NEVER).then_some(next)
     }
@@ -108,9 +104,6 @@ impl Queue {
     }
 
     pub(super) fn tick(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
-        if self.settings.is_delay_queue {
-            return self.forward_due(now, effects);
-        }
         self.check_consumer_timeouts(now, effects);
         self.catch_up(now, effects);
         if self.idle_deadline() <= now {

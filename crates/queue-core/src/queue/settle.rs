@@ -218,7 +218,8 @@ impl Queue {
     fn finish_settlement(&mut self, now: Timestamp, more: bool, effects: &mut Vec<Effect>) {
         if more {
             self.dispatch_deferred = true;
-        } else if self.dispatch_deferred || !self.ready.is_empty() || self.retry_deadline() <= now {
+        } else if self.dispatch_deferred || !self.ready.is_empty() || self.delayed.deadline() <= now
+        {
             self.catch_up(now, effects);
         }
     }

@@ -1,17 +1,16 @@
 //! Snapshot encoding of a queue.
 //!
 //! ```text
-//!  version · flags · settings · [last seq] · [highest delivered] · last used at · [next timeout]
-//!  unsettled count · arrival times · ready messages · delayed messages · consumers
-//!  unsettled `basic.get` messages · [pending dead letters] · [acquired messages]
+//!  header · arrival times · ready messages · delayed messages · consumers
+//!  unsettled `basic.get` messages · pending dead letters · acquired messages
 //! ```
-//!
-//! Fields in brackets are present only if their flag is set.
 //!
 //! A decoded queue behaves exactly like the original and encodes to the same bytes. Memory layout
 //! and spare capacity are omitted, so replicas with the same history produce identical snapshots.
 
 use model::id::Seq;
+use model::time::Timestamp;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::Queue;
 use crate::arrivals::ArrivalIndex;
@@ -19,22 +18,38 @@ use crate::consumers::Consumers;
 use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
-use crate::message::{Message, NEVER};
+use crate::message::Message;
 use crate::ready::ReadyMessages;
 use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
 use crate::varint::{self, Reader};
 
-const VERSION: u8 = 1;
+/// The part of the state that has no list of messages.
+#[derive(Serialize, Deserialize)]
+struct Header {
+    settings: Settings,
+    last_seq: Option<Seq>,
+    highest_delivered: Option<Seq>,
+    dispatch_deferred: bool,
+    expired: bool,
+    last_used_at: Timestamp,
+    next_timeout: Timestamp,
+    unsettled_count: u64,
+}
 
-const LAST_SEQ: u8 = 1;
-const HIGHEST_DELIVERED: u8 = 1 << 1;
-const DISPATCH_DEFERRED: u8 = 1 << 2;
-const EXPIRED: u8 = 1 << 3;
-const TIMEOUT: u8 = 1 << 4;
-const DEAD_LETTERS: u8 = 1 << 5;
-const ACQUIRED: u8 = 1 << 6;
-const KNOWN_FLAGS: u8 = (1 << 7) - 1;
+impl Serialize for Queue {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut out = Vec::new();
+        self.encode(&mut out);
+        serializer.serialize_bytes(&out)
+    }
+}
+
+impl<'de> Deserialize<'de> for Queue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Self::decode(Deserialize::deserialize(deserializer)?).map_err(de::Error::custom)
+    }
+}
 
 impl Queue {
     /// Appends a snapshot to `out`. The bytes depend only on the command history, even if the queue
@@ -43,86 +58,52 @@ impl Queue {
     /// A message in a long backlog takes about three bytes, or almost none if its metadata equals
     /// its predecessor's. A TTL or a failed delivery adds a few bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        out.push(VERSION);
-        out.push(
-            flag(self.last_seq.is_some(), LAST_SEQ)
-                | flag(self.highest_delivered.is_some(), HIGHEST_DELIVERED)
-                | flag(self.dispatch_deferred, DISPATCH_DEFERRED)
-                | flag(self.expired, EXPIRED)
-                | flag(self.next_timeout != NEVER, TIMEOUT)
-                | flag(!self.dead_letters.is_empty(), DEAD_LETTERS)
-                | flag(!self.acquired.is_empty(), ACQUIRED),
-        );
-        let settings = self.settings.encode();
-        varint::put_len(out, settings.len());
-        out.extend(settings);
-        for seq in [self.last_seq, self.highest_delivered].into_iter().flatten() {
-            varint::put(out, seq.0);
-        }
-        varint::put(out, self.last_used_at.0);
-        if self.next_timeout != NEVER {
-            varint::put(out, self.next_timeout.0);
-        }
-        varint::put(out, self.unsettled_count);
+        let header = Header {
+            settings: self.settings.clone(),
+            last_seq: self.last_seq,
+            highest_delivered: self.highest_delivered,
+            dispatch_deferred: self.dispatch_deferred,
+            expired: self.expired,
+            last_used_at: self.last_used_at,
+            next_timeout: self.next_timeout,
+            unsettled_count: self.unsettled_count,
+        };
+        varint::put_derived(out, &header);
         self.arrivals.encode(out);
         self.ready.encode(out);
         self.delayed.encode(out);
         self.consumers.encode(out);
         self.unsettled_gets.encode(out);
-        if !self.dead_letters.is_empty() {
-            self.dead_letters.encode(out);
-        }
-        if !self.acquired.is_empty() {
-            self.acquired.encode(out);
-        }
+        self.dead_letters.encode(out);
+        self.acquired.encode(out);
     }
 
     /// Decodes a snapshot written by [`Queue::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let reader = &mut Reader::new(bytes);
-        let version = reader.byte()?;
-        if version != VERSION {
-            return Err(DecodeError::Version(version));
-        }
-        let flags = reader.flags(KNOWN_FLAGS)?;
-        let has = |flag| flags & flag != 0;
-        let settings_len = reader.take_as()?;
-        let settings = Settings::decode(reader.bytes(settings_len)?)?;
+        let header: Header = reader.take_derived()?;
+        let Header { settings, last_seq, unsettled_count, .. } = header;
         if settings != settings.clone().normalize() {
             return Err(DecodeError::Value("settings are not valid for the queue type"));
         }
-        let last_seq = has(LAST_SEQ).then(|| reader.take()).transpose()?.map(Seq);
         if last_seq == Some(Seq(u64::MAX)) {
             return Err(DecodeError::Value("sequence numbers are exhausted"));
         }
-        let highest_delivered = has(HIGHEST_DELIVERED).then(|| reader.take()).transpose()?.map(Seq);
-        let last_used_at = reader.timestamp()?;
-        let next_timeout = if has(TIMEOUT) { reader.timestamp()? } else { NEVER };
-        let unsettled_count = reader.take()?;
         let arrivals = ArrivalIndex::decode(reader)?;
         let ready = ReadyMessages::decode(settings.semantics, reader)?;
         let delayed = DelayedMessages::decode(reader)?;
         let consumers =
             Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
         let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
-        let dead_letters = if has(DEAD_LETTERS) {
-            PendingDeadLetters::decode(reader)?
-        } else {
-            PendingDeadLetters::default()
-        };
-        if has(DEAD_LETTERS) && dead_letters.is_empty() {
-            return Err(DecodeError::Value("empty dead letter section"));
-        }
-        let acquired = has(ACQUIRED).then(|| Unsettled::decode(unsettled_count, reader));
-        let acquired = acquired.transpose()?.unwrap_or_default();
+        let dead_letters = PendingDeadLetters::decode(reader)?;
+        let acquired = Unsettled::decode(unsettled_count, reader)?;
         reader.finish()?;
         let mut queue = Self {
             last_seq,
-            highest_delivered,
-            dispatch_deferred: has(DISPATCH_DEFERRED),
-            expired: has(EXPIRED),
-            next_timeout,
+            highest_delivered: header.highest_delivered,
+            dispatch_deferred: header.dispatch_deferred,
+            expired: header.expired,
+            next_timeout: header.next_timeout,
             ready,
             arrivals,
             delayed,
@@ -131,7 +112,7 @@ impl Queue {
             unsettled_gets,
             acquired,
             unsettled_count,
-            ..Self::new(settings, last_used_at)
+            ..Self::new(settings, header.last_used_at)
         };
         let unsettled_messages = queue.unsettled_messages();
         if unsettled_messages.len() as u64 != unsettled_count {

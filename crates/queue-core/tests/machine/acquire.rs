@@ -5,7 +5,7 @@ use model::time::Millis;
 use queue_core::command::{Command, Outcome, Reply};
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
-use queue_core::queue::browse::Stage;
+use queue_core::queue::browse::{HolderId, Stage};
 use queue_core::settings::Settings;
 
 use crate::fixture::{Fixture, classic, deliver, detach, quorum, release, subscription};
@@ -40,8 +40,10 @@ fn acquired_message_is_listed_as_unsettled_but_not_as_delivered() {
     let queue = &fixture.queue;
     let browsed = queue.browse(Seq(1)).map(|(_, meta, stage)| (meta.delivered, stage));
     assert!(browsed.eq([(false, Stage::Ready), (false, Stage::Unsettled)]));
-    assert!(queue.browse_unsettled(Seq(1)).map(|(seq, ..)| seq).eq([Seq(2)]));
-    assert!(queue.delivered_at(None, Seq(2)).is_some());
+    assert!(
+        queue.browse_unsettled(Seq(1)).map(|(seq, _, by)| (seq.0, by)).eq([(2, HolderId::Move)])
+    );
+    assert!(queue.delivered_at(HolderId::Move, Seq(2)).is_some());
 }
 
 #[test]

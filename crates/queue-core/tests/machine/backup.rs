@@ -5,6 +5,7 @@ use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Reply, RestoredState};
 use queue_core::effect::DeadLetterReason;
+use queue_core::queue::browse::HolderId;
 use queue_core::settings::Settings;
 
 use crate::fixture::{Fixture, dead_lettered, quorum, redeliver, subscription};
@@ -36,9 +37,9 @@ fn unsettled_messages_are_listed_with_holder_and_delivery_time() {
         .map(|(seq, meta, holder)| (seq.0, meta.delivered, holder, queue.delivered_at(holder, seq)))
         .collect();
     let expected = [
-        (2, false, Some(ConsumerId(1)), Some(Timestamp(1_000))),
-        (3, false, None, Some(Timestamp(1_010))),
-        (4, false, Some(ConsumerId(2)), Some(Timestamp(1_010))),
+        (2, false, HolderId::Consumer(ConsumerId(1)), Some(Timestamp(1_000))),
+        (3, false, HolderId::Get, Some(Timestamp(1_010))),
+        (4, false, HolderId::Consumer(ConsumerId(2)), Some(Timestamp(1_010))),
     ];
     assert_eq!(listed, expected);
 }

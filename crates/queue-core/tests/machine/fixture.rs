@@ -1,5 +1,7 @@
 //! Test fixture: a queue, a manual clock and shorthands for commands and effects.
 
+use std::collections::BTreeSet;
+
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
@@ -27,10 +29,11 @@ pub(crate) fn subscription(consumer: u64) -> Subscription {
     Subscription::new(ConsumerId(consumer))
 }
 
-pub(crate) fn detach(consumers: &[u64], gets: &[u64], failed: bool) -> Command {
+/// Lists each of `held` both as fetched and as acquired.
+pub(crate) fn detach(consumers: &[u64], held: &[u64], failed: bool) -> Command {
     let consumers = consumers.iter().copied().map(ConsumerId).collect();
-    let gets = gets.iter().copied().map(Seq).collect();
-    Command::Detach(Box::new(Detach { consumers, gets, failed }))
+    let gets: BTreeSet<Seq> = held.iter().copied().map(Seq).collect();
+    Command::Detach(Box::new(Detach { consumers, acquired: gets.clone(), gets, failed }))
 }
 
 pub(crate) fn deliver(consumer: u64, seq: u64) -> Effect {

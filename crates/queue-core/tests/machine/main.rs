@@ -14,4 +14,3 @@ mod proptests;
 mod regressions;
 mod requeue;
 mod rules;
-mod schedule;

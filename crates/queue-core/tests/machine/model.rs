@@ -492,7 +492,6 @@ impl Model {
         }
         match command {
             Command::Enqueue(incoming) => self.enqueue(incoming),
-            Command::CancelDelayed { .. } => unreachable!("delay queues are not modelled"),
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),
@@ -645,7 +644,7 @@ impl Model {
     }
 
     fn detach(&mut self, detach: &Detach) -> Reply {
-        for &seq in &detach.gets {
+        for &seq in &detach.acquired {
             if self.is_acquired(seq) {
                 self.message(seq).state = MessageState::Ready;
                 self.mark_used();

@@ -69,8 +69,6 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         proptest::bool::weighted(0.3),
     );
     (limits, times, rest).prop_map(move |(limits, times, rest)| Settings {
-        retention: None,
-        shrink_epoch: 0,
         max_length: limits.0,
         max_length_bytes: limits.1,
         overflow: limits.2,
@@ -89,8 +87,6 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         dead_letter: rest.0 != rest.3,
         at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
-        is_delay_queue: false,
-        deduplication: None,
         semantics,
     })
 }
@@ -562,11 +558,7 @@ proptest! {
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_does_not_panic(mut bytes in vec(any::<u8>(), 0..60), version in any::<bool>()) {
-        if version && !bytes.is_empty() {
-            bytes[0] = 1;
-        }
-        drop(Settings::decode(&bytes));
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in vec(any::<u8>(), 0..60)) {
         drop(Queue::decode(&bytes));
     }
 }

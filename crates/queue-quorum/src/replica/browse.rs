@@ -1,4 +1,4 @@
-//! Reads the messages of a quorum queue without changing them.
+//! Reads the messages of a quorum queue or delay queue without changing them.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ impl Replica {
     pub(crate) fn browse(&self, cx: &ShardContext, queue: QueueId, request: BrowseRequest) {
         let Some(leader) = &self.leader else { return };
         let now = cx.now.max(self.machine.timestamp());
-        let mut batch = request.select(self.machine.queue(), &self.bodies, now);
+        let messages = self.machine.store().browse(request.cursor);
+        let mut batch = request.select(messages, self.machine.last_seq(), &self.bodies, now);
         let (mut reads, body_index) =
             (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
         let fitting = batch.entries.iter().take_while(|entry| {
@@ -46,6 +47,9 @@ impl Replica {
             return;
         }
         let (machine, now) = (&self.machine, cx.now.max(self.machine.timestamp()));
-        request.reply(machine.queue(), now, |consumer, seq| machine.find_holder(consumer, seq));
+        match machine.queue() {
+            Some(queue) => request.reply(queue, now, |id, seq| machine.describe_holder(id, seq)),
+            None => request.reply_empty(now),
+        }
     }
 }

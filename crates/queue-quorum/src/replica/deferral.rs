@@ -69,7 +69,8 @@ impl Deferral {
         now: Timestamp,
         delay: Millis,
     ) -> bool {
-        let queue = machine.queue();
+        // Only quorum queues replicate reports and acknowledgements.
+        let Some(queue) = machine.queue() else { return false };
         let needs_acks =
             !queue.has_available_consumer() && (queue.ready_count() > 0 || has_uncommitted);
         self.is_urgent = self.is_urgent

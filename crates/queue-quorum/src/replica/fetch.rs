@@ -283,7 +283,7 @@ impl Replica {
         match candidates.min_by_key(|(node, _)| (Some(*node) <= last_peer, *node)) {
             Some((node, seqs)) => {
                 (fetch.in_flight, fetch.last_peer) = (Some(node), Some(node));
-                let sizes = seqs.iter().filter_map(|seq| self.machine.message_size(*seq));
+                let sizes = seqs.iter().filter_map(|seq| self.machine.store().message_size(*seq));
                 let timeout = FETCH_TIMEOUT_MS + sizes.max().unwrap_or(0) / MIN_BYTES_PER_MS;
                 fetch.deadline = Some(Timestamp(cx.now.0 + timeout));
                 host.fetch_bodies(node, spec.id, seqs);
@@ -364,7 +364,7 @@ impl Replica {
                 (Some(body), _) => resolved.push((seq, Some(body.message.clone()))),
                 (None, Some(_)) => {
                     // The leader requests the bodies that do not fit again.
-                    let size = self.machine.message_size(seq).unwrap_or(MAX_READ_BYTES);
+                    let size = self.machine.store().message_size(seq).unwrap_or(MAX_READ_BYTES);
                     batch.add(&body_index, seq, size, MAX_READ_BYTES);
                 }
                 (None, None) => resolved.push((seq, None)),
@@ -412,7 +412,7 @@ impl Replica {
             }
             _ => true,
         });
-        let dead_letters = leader.dead_letters.drop_unreadable(lost);
+        let dead_letters = leader.forwarder.drop_unreadable(lost);
         if ranges.is_empty() && dead_letters == 0 {
             return; // Only read-ahead failed; it is retried on demand.
         }
@@ -440,7 +440,7 @@ impl Replica {
         }
         // The connection never sees these deliveries, so it cannot return their credit and grants.
         for (consumer, seq) in deliveries {
-            let bytes = self.machine.queue().dropped_delivery_bytes(seq);
+            let bytes = self.machine.queue().map_or(0, |queue| queue.dropped_delivery_bytes(seq));
             self.submit_internal(QueueCommand::Sent { consumer, messages: 1, bytes });
             self.notify_consumer(spec.id, consumer, QueueEvent::GrantUnused { consumer, count: 1 });
         }

@@ -1,12 +1,14 @@
-//! Connects a quorum queue's leader to its dead-letter [`Forwarder`].
+//! Connects the leader to the [`Forwarder`] of its dead letters or due messages.
 //!
-//! Pending dead letters are replicated state. [`QueueCommand::AckDeadLetters`] removes them once
-//! they are forwarded, so a new leader continues where the last one stopped.
+//! These are replicated state. [`QueueCommand::Forwarded`] removes them once they are forwarded, and
+//! records the targets that have confirmed the others, so a new leader continues where the last one
+//! stopped.
 
+use model::id::Seq;
 use model::time::Timestamp;
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::forwarder::{ForwardResult, Forwarder, SourceQueue};
+use queue_shard::forwarder::{Cause, ForwardResult, Forwarder, SourceQueue};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::spec::QueueSpec;
 
@@ -17,13 +19,13 @@ impl Replica {
     /// When the next read, body fetch or dead letter is due for a retry.
     pub(crate) fn retry_deadline(&self) -> Option<Timestamp> {
         let leader = self.leader.as_ref()?;
-        let forward_deadline = leader.dead_letters.deadline();
+        let forward_deadline = leader.forwarder.deadline();
         self.read_retry_at.into_iter().chain(forward_deadline).chain(self.fetch.deadline()).min()
     }
 
     /// See [`Forwarder::stalled_since`].
     pub(crate) fn forwarding_stalled_since(&self) -> Option<Timestamp> {
-        self.leader.as_ref()?.dead_letters.stalled_since()
+        self.leader.as_ref()?.forwarder.stalled_since()
     }
 
     /// Clears the retry timers that are due. [`Replica::poll`] then performs the retries.
@@ -44,11 +46,18 @@ impl Replica {
         &'a mut self,
         spec: &'a QueueSpec,
     ) -> Option<(&'a mut Forwarder, SourceQueue<'a>)> {
-        let source = SourceQueue { spec, queue: self.machine.queue(), bodies: &self.bodies };
-        Some((&mut self.leader.as_mut()?.dead_letters, source))
+        let source =
+            SourceQueue { spec, backlog: self.machine.store().backlog()?, bodies: &self.bodies };
+        Some((&mut self.leader.as_mut()?.forwarder, source))
     }
 
-    pub(crate) fn forward_dead_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
+    pub(super) fn push_letter(&mut self, seq: Seq, cause: Cause) {
+        if let Some(leader) = &mut self.leader {
+            leader.forwarder.push(seq, cause);
+        }
+    }
+
+    pub(crate) fn forward_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
         if let Some((forwarder, source)) = self.forwarder(spec)
             && forwarder.pump(cx, source)
         {
@@ -67,8 +76,8 @@ impl Replica {
         }
     }
 
-    /// Stops forwarding after a purge, and returns how many dead letters that removed.
-    pub(super) fn purge_dead_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> u64 {
+    /// Stops forwarding after a purge, and returns how many messages that removed.
+    pub(super) fn purge_letters(&mut self, cx: &mut ShardContext, spec: &QueueSpec) -> u64 {
         let Some((forwarder, source)) = self.forwarder(spec) else { return 0 };
         forwarder.abandon(cx, source, DiscardReason::Purged)
     }
@@ -76,20 +85,21 @@ impl Replica {
     /// On the leader, counts the remaining messages as discarded when the queue is removed from the
     /// metadata.
     pub(crate) fn count_deleted(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
-        let Some((forwarder, source)) = self.forwarder(spec) else { return };
-        forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
-        let queue = self.machine.queue();
-        let live = self.machine.ready_count() + queue.delayed_count() + queue.unsettled_count();
-        cx.discards.add(DiscardReason::QueueDeleted, live);
+        if let Some((forwarder, source)) = self.forwarder(spec) {
+            forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
+        }
+        if self.leader.is_some() {
+            cx.discards.add(DiscardReason::QueueDeleted, self.machine.store().message_count());
+        }
     }
 }
 
 impl LeaderState {
-    /// Adds the finished dead letters to the next log entry.
-    pub(super) fn ack_dead_letters(&mut self) {
-        let seqs = self.dead_letters.take_finished();
-        if !seqs.is_empty() {
-            self.internal_commands.push(QueueCommand::AckDeadLetters { seqs });
+    /// Adds the forwarder's progress to the next log entry.
+    pub(super) fn record_forwarded(&mut self) {
+        let progress = self.forwarder.take_progress();
+        if progress.len() > 0 {
+            self.internal_commands.push(QueueCommand::Forwarded(progress));
         }
     }
 }

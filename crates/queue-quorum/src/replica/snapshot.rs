@@ -1,11 +1,10 @@
 //! Replica snapshots: the encoded state machine and the log entries that have live messages.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use model::DecodeError;
 use queue_shard::body_cache::BodyCache;
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::command;
-use queue_shard::rpc::version::{self, FormatError};
+use queue_shard::rpc::version::FormatError;
 use raft::api::BodyRecord;
 
 use super::Replica;
@@ -41,11 +40,8 @@ impl Replica {
 }
 
 pub(crate) fn encode(machine: &QueueStateMachine, spans: impl Iterator<Item = EntrySpan>) -> Bytes {
-    let mut out = BytesMut::new();
-    out.put_u8(machine.version());
-    let machine = machine.encode();
-    command::put_bytes(&mut out, &machine);
-    command::put_bytes(&mut out, &entry_span::encode(spans));
+    let mut out = machine.encode();
+    out.extend_from_slice(&entry_span::encode(spans));
     out.freeze()
 }
 
@@ -56,10 +52,10 @@ pub(crate) fn decode(
     records: Vec<BodyRecord>,
     body_index: &mut BodyIndex,
 ) -> Result<QueueStateMachine, FormatError> {
-    version::check(state.try_get_u8()?, max_version)?;
-    let machine = QueueStateMachine::decode(command::take_bytes(&mut state)?, max_version)?;
-    let spans = entry_span::decode(&command::take_bytes(&mut state)?, machine.last_seq())
+    let machine = QueueStateMachine::decode(&mut state, max_version)?;
+    let spans = entry_span::decode(&state, machine.last_seq())
         .ok_or(DecodeError("invalid list of log entries"))?;
-    body_index.install(&spans, records, machine.live_ranges(), |seq| machine.is_live(seq))?;
+    body_index
+        .install(&spans, records, machine.store().live_ranges(), |seq| machine.is_live(seq))?;
     Ok(machine)
 }

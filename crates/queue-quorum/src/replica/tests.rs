@@ -108,7 +108,7 @@ fn new_leader_restarts_queue_expiry() {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
-        settings: Settings { expires, ..Settings::new(Semantics::Quorum) },
+        settings: Settings { expires, ..Settings::new(Semantics::Quorum) }.into(),
         dead_letter: None,
         placement: Placement::Quorum {
             members: vec![metadata::objects::member::Member::initial(QueueId(1), NodeId(1))],
@@ -125,7 +125,7 @@ fn new_leader_restarts_queue_expiry() {
         machine.apply(entry, &mut outputs).expect("valid entry");
         let has_expired =
             outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired)));
-        (has_expired, machine.queue().next_deadline())
+        (has_expired, machine.queue().unwrap().next_deadline())
     };
     assert_eq!(expired(1, 1000), (false, Some(Timestamp(2500))));
     // A long election.
@@ -135,8 +135,9 @@ fn new_leader_restarts_queue_expiry() {
 #[test]
 fn settings_that_are_reverted_before_they_commit_are_restored() {
     for is_proposed in [false, true] {
-        let (spec, mut changed) = (at_least_once_spec(), at_least_once_spec());
-        changed.settings.max_length = Some(1);
+        let spec = at_least_once_spec();
+        let changed =
+            QueueSpec { settings: Settings::new(Semantics::Quorum).into(), ..spec.clone() };
         let mut replica = Replica::new(StreamId(1), Arc::default());
         replica.leader = Some(leader_state());
         replica.configure(&spec);
@@ -149,7 +150,7 @@ fn settings_that_are_reverted_before_they_commit_are_restored() {
         for entry in first.into_iter().chain(replica.next_proposal(Timestamp(1))) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
         }
-        assert_eq!(*replica.machine.queue().settings(), spec.settings);
+        assert_eq!(replica.machine.settings(), Some(&spec.settings));
     }
 }
 
@@ -164,7 +165,8 @@ fn at_least_once_spec() -> QueueSpec {
             at_least_once: true,
             overflow: model::settings::Overflow::RejectPublish,
             ..Settings::new(Semantics::Quorum)
-        },
+        }
+        .into(),
         dead_letter: None,
         placement: Placement::Quorum {
             members: vec![metadata::objects::member::Member::initial(QueueId(9), NodeId(1))],
@@ -176,7 +178,7 @@ fn at_least_once_spec() -> QueueSpec {
 #[test]
 fn new_leader_takes_over_pending_dead_letters() {
     let spec = QueueSpec {
-        settings: Settings { at_least_once: false, ..at_least_once_spec().settings },
+        settings: Settings { dead_letter: true, ..Settings::new(Semantics::Quorum) }.into(),
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
@@ -200,7 +202,7 @@ fn new_leader_takes_over_pending_dead_letters() {
     ];
     let mut entry = BytesMut::new();
     command::begin_entry(&mut entry, LATEST, Timestamp(1));
-    let settings = QueueCommand::Configure(spec.settings.encode().into());
+    let settings = QueueCommand::configure(&spec.settings);
     command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&settings));
     command::write_batch(&mut entry, LOST_BOOT, 1, commands.iter());
     replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("valid entry");
@@ -209,7 +211,7 @@ fn new_leader_takes_over_pending_dead_letters() {
     assert!(replica.is_live(Seq(1)));
     replica.become_leader(3, &spec);
     let leader = replica.leader.as_mut().expect("the replica is leader");
-    assert_eq!(leader.dead_letters.drop_unreadable(&[Seq(1)].into()), 1);
+    assert_eq!(leader.forwarder.drop_unreadable(&[Seq(1)].into()), 1);
     let entry = replica.next_proposal(Timestamp(2)).expect("a command is pending");
     let mut outputs = Vec::new();
     replica.machine.apply(entry, &mut outputs).expect("valid entry");
@@ -274,21 +276,21 @@ fn stopped_replica_produces_no_snapshot() {
 #[test]
 fn leader_of_unused_queue_proposes_nothing() {
     let plain = QueueSpec {
-        settings: Settings { max_length: Some(7), ..Settings::new(Semantics::Quorum) },
+        settings: Settings { max_length: Some(7), ..Settings::new(Semantics::Quorum) }.into(),
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
     replica.become_leader(1, &plain);
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the queue is unused");
-    let shorter = Settings { max_length: Some(5), ..plain.settings.clone() };
-    replica.configure(&QueueSpec { settings: shorter, ..plain.clone() });
+    let shorter = Settings { max_length: Some(5), ..Settings::new(Semantics::Quorum) };
+    replica.configure(&QueueSpec { settings: shorter.into(), ..plain.clone() });
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "a policy change does not count as use");
     replica.submit_internal(QueueCommand::Tick);
     let mut machine = QueueStateMachine::new(LATEST);
     let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
     machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(
-        machine.queue().settings().max_length,
+        machine.queue().unwrap().settings().max_length,
         Some(5),
         "the first entry has the latest settings"
     );
@@ -299,7 +301,8 @@ fn leader_of_unused_queue_proposes_nothing() {
 #[test]
 fn new_leader_proposes_missed_settings() {
     let with_max_length = |max_length| QueueSpec {
-        settings: Settings { max_length: Some(max_length), ..Settings::new(Semantics::Quorum) },
+        settings: Settings { max_length: Some(max_length), ..Settings::new(Semantics::Quorum) }
+            .into(),
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
@@ -307,7 +310,7 @@ fn new_leader_proposes_missed_settings() {
         if let Some(entry) = replica.next_proposal(Timestamp(1)) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
         }
-        replica.machine.queue().settings().max_length
+        replica.machine.queue().unwrap().settings().max_length
     };
     replica.become_leader(1, &with_max_length(7));
     replica.submit_internal(QueueCommand::Tick);
@@ -428,7 +431,7 @@ fn acknowledgement_shares_an_entry_with_the_next_publish() {
     assert!(!leader.commit(1));
     leader.publish(1);
     assert!(leader.commit(2));
-    let queue = leader.replica.machine.queue();
+    let queue = leader.replica.machine.queue().unwrap();
     assert_eq!((queue.ready_count(), queue.unsettled_count()), (0, 1));
     assert_eq!(leader.replica.flush_deadline(), None);
 }
@@ -441,7 +444,7 @@ fn acknowledgement_is_proposed_after_the_delay() {
     assert_eq!(leader.replica.flush_deadline(), Some(Timestamp(25)));
     assert!(!leader.commit(24));
     assert!(leader.commit(25));
-    assert_eq!(leader.replica.machine.queue().unsettled_count(), 0);
+    assert_eq!(leader.replica.machine.queue().unwrap().unsettled_count(), 0);
 }
 
 #[test]

@@ -8,12 +8,11 @@ use std::collections::{BTreeSet, VecDeque};
 
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::{Millis, Timestamp};
-use queue_shard::rpc::command::{PublishedMessage, put_len};
+use queue_shard::rpc::command::PublishedMessage;
+use serde::{Deserialize, Serialize};
 
 use super::QueueStateMachine;
 use super::keys::MessageKey;
@@ -44,11 +43,19 @@ impl PublishKey {
 }
 
 /// The keys in the deduplication window.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "VecDeque<(Timestamp, MessageKey)>")]
 pub(super) struct RecentKeys {
+    #[serde(skip)]
     keys: BTreeSet<MessageKey>,
     /// Each key with the time at which it was accepted, oldest first.
     order: VecDeque<(Timestamp, MessageKey)>,
+}
+
+impl From<VecDeque<(Timestamp, MessageKey)>> for RecentKeys {
+    fn from(order: VecDeque<(Timestamp, MessageKey)>) -> Self {
+        Self { keys: order.iter().map(|(_, key)| *key).collect(), order }
+    }
 }
 
 impl RecentKeys {
@@ -76,22 +83,6 @@ impl RecentKeys {
             self.order.shrink_to(self.order.len() * 2);
         }
     }
-
-    pub(super) fn encode(&self, out: &mut BytesMut) {
-        put_len(out, self.order.len());
-        for (accepted_at, key) in &self.order {
-            out.put_u64_le(accepted_at.0);
-            key.encode(out);
-        }
-    }
-
-    pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut order = VecDeque::new();
-        for _ in 0..bytes.try_get_u32_le()? {
-            order.push_back((Timestamp(bytes.try_get_u64_le()?), MessageKey::decode(bytes)?));
-        }
-        Ok(Self { keys: order.iter().map(|(_, key)| *key).collect(), order })
-    }
 }
 
 impl QueueStateMachine {
@@ -100,11 +91,13 @@ impl QueueStateMachine {
         self.duplicate_count
     }
 
-    /// The number of keys that currently make a publish a duplicate. `None` unless deduplication is
-    /// in effect.
-    pub(crate) fn deduplication_key_count(&self) -> Option<u64> {
-        let is_enabled = self.queue.settings().deduplication.is_some();
-        is_enabled.then(|| (self.recent_keys.len() + self.keys.len()) as u64)
+    /// The number of keys that currently make a publish a duplicate.
+    pub(super) fn deduplication_key_count(&self) -> u64 {
+        (self.recent_keys.len() + self.keys.len()) as u64
+    }
+
+    pub(super) fn deduplication(&self) -> Option<&Deduplication> {
+        self.settings()?.deduplication()
     }
 
     /// When an entry should be applied to remove expired keys.
@@ -114,7 +107,7 @@ impl QueueStateMachine {
     }
 
     fn window(&self) -> Option<DeduplicationWindow> {
-        self.queue.settings().deduplication.as_ref()?.window
+        self.deduplication()?.window
     }
 
     pub(super) fn is_duplicate(&self, PublishKey { key, is_exempt }: PublishKey) -> bool {
@@ -125,9 +118,9 @@ impl QueueStateMachine {
             return self.recent_keys.keys.contains(&key);
         }
         // A message that will no longer be delivered cannot stand in for the new one.
-        self.keys.get(key).and_then(|seq| self.queue.message_meta(seq)).is_some_and(|holder| {
-            holder.dead_letter_reason.is_none()
-                && holder.expires_at.is_none_or(|expires_at| expires_at > self.timestamp)
+        self.keys.get(key).and_then(|seq| self.queue()?.message_meta(seq)).is_some_and(|original| {
+            original.dead_letter_reason.is_none()
+                && original.expires_at.is_none_or(|expires_at| expires_at > self.timestamp)
         })
     }
 
@@ -153,7 +146,7 @@ impl QueueStateMachine {
         fn mode(settings: &Deduplication) -> (&str, bool) {
             (&settings.header, settings.window.is_some())
         }
-        if previous.map(mode) != self.queue.settings().deduplication.as_deref().map(mode) {
+        if previous.map(mode) != self.deduplication().map(mode) {
             self.recent_keys = RecentKeys::default();
             self.keys = super::MessageKeys::default();
         }

@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
 use model::id::Seq;
-use queue_shard::rpc::command::put_len;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// The first 128 bits of a key's SHA-256, so that every key takes the same memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct MessageKey([u8; 16]);
 
 impl MessageKey {
@@ -17,21 +15,21 @@ impl MessageKey {
         let digest = Sha256::digest(key);
         Self(std::array::from_fn(|index| digest[index]))
     }
-
-    pub(super) fn encode(self, out: &mut BytesMut) {
-        out.put_slice(&self.0);
-    }
-
-    pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        Ok(Self(bytes.try_get_u128()?.to_be_bytes()))
-    }
 }
 
-/// A one-to-one map between keys and the messages that hold them.
-#[derive(Debug, Clone, Default)]
+/// A one-to-one map between keys and the messages that have them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<Seq, MessageKey>")]
 pub(crate) struct MessageKeys {
+    #[serde(skip)]
     by_key: BTreeMap<MessageKey, Seq>,
     by_seq: BTreeMap<Seq, MessageKey>,
+}
+
+impl From<BTreeMap<Seq, MessageKey>> for MessageKeys {
+    fn from(by_seq: BTreeMap<Seq, MessageKey>) -> Self {
+        Self { by_key: by_seq.iter().map(|(seq, key)| (*key, *seq)).collect(), by_seq }
+    }
 }
 
 impl MessageKeys {
@@ -47,7 +45,7 @@ impl MessageKeys {
         self.by_key.get(&key).copied()
     }
 
-    /// Gives `key` to the new message `seq`, and returns the previous holder.
+    /// Gives `key` to the new message `seq`, and returns the message that had it.
     pub(crate) fn insert(&mut self, key: MessageKey, seq: Seq) -> Option<Seq> {
         self.by_seq.insert(seq, key);
         self.by_key.insert(key, seq).inspect(|previous| _ = self.by_seq.remove(previous))
@@ -64,22 +62,5 @@ impl MessageKeys {
     pub(crate) fn retain(&mut self, is_live: impl Fn(Seq) -> bool) {
         self.by_seq.retain(|seq, _| is_live(*seq));
         self.by_key.retain(|_, seq| is_live(*seq));
-    }
-
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
-        put_len(out, self.by_seq.len());
-        for (seq, key) in &self.by_seq {
-            out.put_u64_le(seq.0);
-            key.encode(out);
-        }
-    }
-
-    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut keys = Self::default();
-        for _ in 0..bytes.try_get_u32_le()? {
-            let seq = Seq(bytes.try_get_u64_le()?);
-            keys.insert(MessageKey::decode(bytes)?, seq);
-        }
-        Ok(keys)
     }
 }

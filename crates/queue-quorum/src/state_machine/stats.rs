@@ -1,11 +1,10 @@
 //! Message counters of a quorum queue. They are replicated, so they survive a change of leader.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
 use queue_shard::totals::Counters;
+use serde::{Deserialize, Serialize};
 
 /// Counts since the queue was created. See [`Counters`] for the fields.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Stats {
     pub(crate) enqueued: u64,
     pub(crate) delivered: u64,
@@ -32,32 +31,5 @@ impl Stats {
             acknowledged: self.acknowledged,
             ..*local
         }
-    }
-
-    fn fields_mut(&mut self) -> [&mut u64; 8] {
-        [
-            &mut self.enqueued,
-            &mut self.delivered,
-            &mut self.delivered_no_ack,
-            &mut self.gets,
-            &mut self.gets_no_ack,
-            &mut self.gets_empty,
-            &mut self.redelivered,
-            &mut self.acknowledged,
-        ]
-    }
-
-    pub fn encode(mut self, out: &mut BytesMut) {
-        for field in self.fields_mut() {
-            out.put_u64_le(*field);
-        }
-    }
-
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut stats = Self::default();
-        for field in stats.fields_mut() {
-            *field = bytes.try_get_u64_le()?;
-        }
-        Ok(stats)
     }
 }

@@ -1,108 +1,92 @@
-//! Applies the commands of a stream.
+//! The store of a stream.
 //!
 //! Subscriptions are replicated as for a quorum queue, so that they are listed, counted and cleaned
 //! up in the same way. Deliveries and settlements are not: each consumer's node reads on its own.
 
+use std::ops::RangeInclusive;
+
+use admin_api::browse::Cursor;
 use admin_api::stream::{OffsetCommand, OffsetReply, StreamStats, TrackedOffset};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
-use model::id::{ConsumerId, Seq};
+use model::id::{ConsumerId, QueueId, Seq};
+use model::settings::Retention;
 use model::time::Timestamp;
+use queue_core::command::Detach;
 use queue_core::effect::Effect;
-use queue_core::settings::Retention;
-use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage};
+use queue_shard::browse::Messages;
+use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult};
+use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::stream::StreamProgress;
+use queue_shard::settings::{StreamSettings, TypeSettings};
+use queue_shard::view::{ConsumerView, QueueView};
+use serde::{Deserialize, Serialize};
 use stream_core::log::StreamLog;
 use stream_core::options::{self, ConsumerOptions};
 
-use super::{Output, QueueStateMachine};
+use super::Output;
+use super::stats::Stats;
+use super::store::{Context, MessageStore, Published};
 
-/// Appends a publish. A message from a backup keeps its offset if that is still unused.
-pub(crate) fn append(
-    stream: &mut StreamLog,
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct StreamStore {
+    #[serde(with = "super::codec::stream_log")]
+    pub(crate) log: StreamLog,
     retention: Retention,
-    now: Timestamp,
-    seq: Seq,
-    PublishedMessage { message, restored, .. }: &PublishedMessage,
-) {
-    let mut bytes = message.encoded_len();
-    if restored.is_some()
-        && let Some(headers) = Properties::find_headers(message.properties())
-        && let Some(offset) = table::get(headers, options::OFFSET).and_then(|v| v.as_integer())
-    {
-        stream.skip_to(u64::try_from(offset).unwrap_or(0));
-        // The backup added this header, which must not push a full stream over its size limit.
-        let others = table::without_key(headers, options::OFFSET).len();
-        bytes -= headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 };
-    }
-    stream.append(now, seq, bytes as u64, retention);
+    /// See [`StreamSettings::shrink_epoch`].
+    shrink_epoch: u64,
 }
 
-impl QueueStateMachine {
-    /// The log of a stream. `None` for a quorum queue, and until the settings have been applied.
-    pub fn stream(&self) -> Option<&StreamLog> {
-        self.stream.as_deref()
+impl StreamStore {
+    pub(crate) fn new(settings: &StreamSettings) -> Self {
+        Self::with_log(settings, StreamLog::default())
     }
 
-    pub(crate) fn stream_stats(&self) -> Option<StreamStats> {
-        let stream = self.stream()?;
+    pub(crate) fn with_log(settings: &StreamSettings, log: StreamLog) -> Self {
+        Self { log, retention: settings.retention, shrink_epoch: settings.shrink_epoch }
+    }
+
+    /// Appends a publish. A message from a backup keeps its offset if that is still unused.
+    pub(crate) fn append(&mut self, now: Timestamp, seq: Seq, publish: &PublishedMessage) {
+        let PublishedMessage { message, restored, .. } = publish;
+        let mut bytes = message.encoded_len();
+        if restored.is_some()
+            && let Some(headers) = Properties::find_headers(message.properties())
+            && let Some(offset) = table::get(headers, options::OFFSET).and_then(|v| v.as_integer())
+        {
+            self.log.skip_to(u64::try_from(offset).unwrap_or(0));
+            // The backup added this header, which must not push a full stream over its size limit.
+            let others = table::without_key(headers, options::OFFSET).len();
+            bytes -= headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 };
+        }
+        self.log.append(now, seq, bytes as u64, self.retention);
+    }
+
+    fn stats(&self) -> StreamStats {
+        let stream = &self.log;
         let slowest = stream.tracked().values().min();
-        Some(StreamStats {
+        StreamStats {
             first_offset: stream.first_offset(),
             next_offset: stream.next_offset(),
             first_timestamp_ms: stream.first_timestamp().map(|at| at.0),
             segments: stream.segment_count() as u64,
             tracked_offsets: stream.tracked().len() as u64,
             max_lag: slowest.map_or(0, |offset| stream.count_from(*offset)),
-        })
-    }
-
-    /// Removes the messages that exceed the limits of a stream.
-    pub(super) fn apply_retention(&mut self, outputs: &mut Vec<Output>) {
-        let (Some(stream), Some(retention)) = (&mut self.stream, self.queue.settings().retention)
-        else {
-            return;
-        };
-        while let Some(removed) = stream.pop_excess(self.timestamp, retention) {
-            let (first, last) = removed.into_inner();
-            self.effects.push(Effect::Release { first, last });
         }
-        self.emit_effects(outputs);
     }
 
-    /// When an entry must be applied to remove the old messages of an idle stream.
-    pub(super) fn retention_deadline(&self) -> Option<Timestamp> {
-        self.stream()?.next_deadline(self.queue.settings().retention?)
-    }
-
-    /// Chooses the first offset of a stream consumer. Returns `false` if it must be refused.
-    pub(super) fn subscribe_to_stream(&mut self, spec: &ConsumerSpec) -> bool {
-        let Some(stream) = &mut self.stream else { return true };
-        // The consumer's node has validated the arguments.
-        let options = ConsumerOptions::parse(&spec.arguments).unwrap_or_default();
-        stream.subscribe(self.timestamp, spec.consumer, &spec.tag, &options).is_some()
-    }
-
-    /// Reports the first offset of a stream consumer to its node.
-    pub(super) fn emit_start(&self, consumer: ConsumerId, outputs: &mut Vec<Output>) {
-        let offset = self.stream().and_then(|stream| stream.start_of(consumer));
-        outputs.extend(offset.map(|offset| Output::Started { consumer, offset }));
-    }
-
-    pub(super) fn apply_progress(&mut self, progress: &StreamProgress) {
-        let Some(stream) = &mut self.stream else { return };
-        self.stats.delivered = self.stats.delivered.saturating_add(progress.delivered);
-        self.stats.acknowledged = self.stats.acknowledged.saturating_add(progress.acknowledged);
+    fn apply_progress(&mut self, stats: &mut Stats, progress: &StreamProgress) {
+        let stream = &mut self.log;
+        stats.delivered = stats.delivered.saturating_add(progress.delivered);
+        stats.acknowledged = stats.acknowledged.saturating_add(progress.acknowledged);
         for (name, offset) in &progress.offsets {
             stream.advance_tracked(name, *offset);
         }
     }
 
-    pub(super) fn apply_offset_command(&mut self, command: &OffsetCommand) -> Reply {
-        let Some(stream) = self.stream.as_mut().filter(|_| !self.is_deleted) else {
-            return Reply::Empty;
-        };
+    fn apply_offset_command(&mut self, command: &OffsetCommand) -> Reply {
+        let stream = &mut self.log;
         Reply::Offsets(match command {
             OffsetCommand::List => {
                 let describe = |(name, &offset): (&String, &u64)| TrackedOffset {
@@ -130,5 +114,132 @@ impl QueueStateMachine {
                 OffsetReply::Changed
             }
         })
+    }
+}
+
+impl MessageStore for StreamStore {
+    fn configure(&mut self, _: &mut Context<'_>, settings: &TypeSettings) {
+        let TypeSettings::Stream(settings) = settings else { return };
+        if settings.shrink_epoch != self.shrink_epoch {
+            self.log.skip_lost_offsets();
+        }
+        (self.retention, self.shrink_epoch) = (settings.retention, settings.shrink_epoch);
+    }
+
+    fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
+        self.append(cx.now, seq, &publish);
+        Published::Stored
+    }
+
+    fn apply(&mut self, cx: &mut Context<'_>, stats: &mut Stats, command: QueueCommand) {
+        match command {
+            QueueCommand::Progress(progress) => self.apply_progress(stats, &progress),
+            QueueCommand::Offsets(command) => cx.reply(self.apply_offset_command(&command)),
+            other => cx.ignore(&other),
+        }
+    }
+
+    /// Removes the messages that exceed the retention limits.
+    fn finish_entry(&mut self, cx: &mut Context<'_>) {
+        while let Some(removed) = self.log.pop_excess(cx.now, self.retention) {
+            cx.release(removed);
+        }
+    }
+
+    /// A stream counts as empty, because consuming does not remove its messages.
+    fn delete(
+        &mut self,
+        cx: &mut Context<'_>,
+        conditions: DeleteConditions,
+        consumers: &[ConsumerId],
+    ) -> DeleteResult {
+        if conditions.unused && !consumers.is_empty() {
+            return DeleteResult::InUse;
+        }
+        for &consumer in consumers {
+            cx.outputs.push(Output::Effect(Effect::ConsumerCancelled { consumer }));
+        }
+        DeleteResult::Deleted(0)
+    }
+
+    fn next_deadline(&self) -> Option<Timestamp> {
+        self.log.next_deadline(self.retention)
+    }
+
+    fn message_size(&self, seq: Seq) -> Option<u64> {
+        self.log.estimated_bytes(seq)
+    }
+
+    fn live_ranges(&self) -> Box<dyn Iterator<Item = RangeInclusive<Seq>> + '_> {
+        Box::new(self.log.seq_ranges())
+    }
+
+    fn body_bytes(&self) -> u64 {
+        self.log.bytes()
+    }
+
+    fn message_count(&self) -> u64 {
+        self.log.count_from(0)
+    }
+
+    fn ready_count(&self) -> u64 {
+        self.message_count()
+    }
+
+    fn view(&self, id: QueueId, consumers: Vec<ConsumerView>) -> QueueView {
+        QueueView {
+            id,
+            ready: self.ready_count(),
+            ready_bytes: self.log.bytes(),
+            stream: Some(self.stats()),
+            consumers,
+            ..QueueView::default()
+        }
+    }
+
+    /// A stream is browsed by offset, through the same reads as its consumers.
+    fn browse(&self, _: Cursor) -> Messages<'_> {
+        Box::new(std::iter::empty())
+    }
+
+    /// Chooses the first offset of the consumer.
+    fn subscribe(&mut self, cx: &mut Context<'_>, spec: &ConsumerSpec) -> ConsumeResult {
+        // The consumer's node has validated the arguments.
+        let options = ConsumerOptions::parse(&spec.arguments).unwrap_or_default();
+        if self.log.subscribe(cx.now, spec.consumer, &spec.tag, &options).is_none() {
+            return ConsumeResult::TooManyOffsets;
+        }
+        self.repeat_notifications(cx, spec.consumer);
+        ConsumeResult::Subscribed
+    }
+
+    fn repeat_subscribe(
+        &self,
+        cx: &mut Context<'_>,
+        consumer: ConsumerId,
+        was_refused: bool,
+    ) -> ConsumeResult {
+        if was_refused && self.log.start_of(consumer).is_none() {
+            return ConsumeResult::TooManyOffsets;
+        }
+        // If the subscription was removed since, the sender learns that when it attaches.
+        self.repeat_notifications(cx, consumer);
+        ConsumeResult::Subscribed
+    }
+
+    /// Reports the first offset of a consumer to its node.
+    fn repeat_notifications(&self, cx: &mut Context<'_>, consumer: ConsumerId) {
+        let offset = self.log.start_of(consumer);
+        cx.outputs.extend(offset.map(|offset| Output::Started { consumer, offset }));
+    }
+
+    fn cancel(&mut self, _: &mut Context<'_>, spec: &ConsumerSpec) {
+        self.log.unsubscribe(spec.consumer);
+    }
+
+    fn detach(&mut self, _: &mut Context<'_>, detach: &Detach) {
+        for consumer in &detach.consumers {
+            self.log.unsubscribe(*consumer);
+        }
     }
 }

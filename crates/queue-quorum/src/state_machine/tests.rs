@@ -1,9 +1,11 @@
 //! Tests of the state machine under node failures, resends and leader changes.
 
 use bytes::BytesMut;
+use client_api::request::{Flow, Outcome};
 use model::message::Message;
 use model::time::Millis;
-use queue_shard::command::{MoveCommand, MoveStep};
+use queue_shard::command::{MoveCommand, MoveStep, Settlement};
+use queue_shard::rpc::command::AckMode;
 use queue_shard::rpc::version::{INITIAL, LATEST};
 
 use super::*;
@@ -23,11 +25,22 @@ impl Fixture {
         Self::with_settings(&Settings::new(Semantics::Quorum))
     }
 
-    fn with_settings(settings: &Settings) -> Self {
+    fn with_settings(settings: &(impl Clone + Into<TypeSettings>)) -> Self {
         let mut fixture = Self { machine: QueueStateMachine::new(LATEST), last: BTreeMap::new() };
         fixture.apply_internal(QueueCommand::Version(LATEST));
-        fixture.apply_internal(QueueCommand::Configure(settings.encode().into()));
+        fixture.configure(settings);
         fixture
+    }
+
+    fn configure(&mut self, settings: &(impl Clone + Into<TypeSettings>)) {
+        self.apply_internal(QueueCommand::configure(&settings.clone().into()));
+    }
+
+    /// Passes the state through a snapshot.
+    fn reload(&mut self) {
+        let state = self.machine.encode().freeze();
+        self.machine = QueueStateMachine::decode(&mut state.clone(), LATEST).unwrap();
+        assert_eq!(self.machine.encode(), state);
     }
 
     fn apply(&mut self, sender: NodeBoot, first: u64, commands: &[QueueCommand]) -> Vec<Output> {
@@ -112,16 +125,16 @@ fn late_settle_ignores_message_fetched_by_another_node() {
     fixture.apply_next(A, &[publish(), get()]);
     fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
     fixture.apply_next(B, &[get()]);
-    assert_eq!(fixture.machine.queue().unsettled_count(), 1);
+    assert_eq!(fixture.machine.queue().unwrap().unsettled_count(), 1);
     let outputs = fixture.apply_next(A, &[settle(None, 1, Outcome::Return)]);
     assert_eq!(
-        fixture.machine.queue().unsettled_count(),
+        fixture.machine.queue().unwrap().unsettled_count(),
         1,
         "B still holds the message: {outputs:?}"
     );
     fixture.apply_next(B, &[settle(None, 1, Outcome::Accept)]);
     assert_eq!(
-        (fixture.machine.queue().unsettled_count(), fixture.machine.holders().count()),
+        (fixture.machine.queue().unwrap().unsettled_count(), fixture.machine.holders().count()),
         (0, 0)
     );
 }
@@ -135,7 +148,7 @@ fn late_detach_ignores_message_fetched_by_another_node() {
     fixture.apply_next(B, &[QueueCommand::get(ConnectionId(10), AckMode::Client, u64::MAX)]);
     let detach = Box::new(Detach { gets: [Seq(1)].into(), ..Detach::default() });
     fixture.apply_next(A, &[QueueCommand::Detach { connection, detach }]);
-    assert_eq!(fixture.machine.queue().unsettled_count(), 1);
+    assert_eq!(fixture.machine.queue().unwrap().unsettled_count(), 1);
 }
 
 fn move_step(connection: u64, step: MoveStep, seqs: &[u64]) -> QueueCommand {
@@ -169,13 +182,27 @@ fn only_the_move_that_holds_a_message_removes_it() {
     assert!(!outputs.iter().any(|output| matches!(output, Output::GetDelivery(_))));
     assert_eq!(replies(&fixture.apply(A, 4, &commands)), ["Empty"; 4], "duplicates change nothing");
 
-    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    fixture.reload();
     fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
     let late = fixture.apply_next(A, &[move_step(7, MoveStep::Remove, &[2])]);
     assert_eq!(replies(&late), ["Moved([])"]);
-    let ready = (0..).map_while(|position| fixture.machine.queue().peek(position));
+    let ready = (0..).map_while(|position| fixture.machine.queue().unwrap().peek(position));
     let ready: Vec<_> = ready.map(|(seq, meta)| (seq.0, meta.delivered)).collect();
     assert_eq!(ready, [(1, false), (2, false)]);
+}
+
+#[test]
+fn acquired_message_is_put_back_only_by_its_own_move() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[publish(), move_step(7, MoveStep::Acquire, &[1])]);
+    let as_get = Detach { gets: [Seq(1)].into(), ..Detach::default() };
+    let as_move = Detach { acquired: [Seq(1)].into(), ..Detach::default() };
+    for (connection, detach, held) in [(7, as_get, 1), (8, as_move.clone(), 1), (7, as_move, 0)] {
+        let (connection, detach) = (ConnectionId(connection), Box::new(detach));
+        fixture.apply_next(A, &[QueueCommand::Detach { connection, detach }]);
+        assert_eq!(fixture.machine.holders().count(), held);
+    }
+    assert_eq!(fixture.machine.store().ready_count(), 1);
 }
 
 #[test]
@@ -189,7 +216,7 @@ fn restarts_of_consumer_nodes_do_not_use_up_the_delivery_limit() {
     fixture.apply_next(A, &vec![publish(); 8]);
     fixture.apply_internal(QueueCommand::NodeRestarted { current: NodeBoot { boot: 2, ..A } });
     fixture.apply_next(NodeBoot { boot: 2, ..B }, &[QueueCommand::Hello]);
-    let ready = (0..).map_while(|position| fixture.machine.queue().peek(position));
+    let ready = (0..).map_while(|position| fixture.machine.queue().unwrap().peek(position));
     assert_eq!(ready.map(|(seq, _)| seq.0).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6, 7, 8]);
 }
 
@@ -226,6 +253,7 @@ fn attach_skips_received_deliveries() {
         fixture
             .machine
             .queue()
+            .unwrap()
             .unsettled_deliveries(ConsumerId(consumer))
             .map(|held| held.seq)
             .collect()
@@ -290,8 +318,7 @@ fn deletion_survives_snapshot() {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &[consume(A, 1, 1), publish()]);
     fixture.apply_next(A, &[QueueCommand::Delete(DeleteConditions::default())]);
-    let state = Bytes::from(fixture.machine.encode());
-    fixture.machine = QueueStateMachine::decode(state, LATEST).expect("valid snapshot");
+    fixture.reload();
     assert!(fixture.machine.is_deleted());
     let reply = |outputs: Vec<Output>| {
         let reply = outputs.into_iter().find_map(|output| match output {
@@ -360,12 +387,10 @@ fn refused_publish_is_refused_again_on_resend() {
     let publishes = [publish(), publish(), publish(), publish()];
     assert_eq!(applied_and_refused(&fixture.apply_next(A, &publishes)), ((1, 4), vec![2, 3, 4]));
     // Remove the length limit.
-    fixture
-        .apply_internal(QueueCommand::Configure(Settings::new(Semantics::Quorum).encode().into()));
-    let state = Bytes::from(fixture.machine.encode());
-    fixture.machine = QueueStateMachine::decode(state, LATEST).expect("valid snapshot");
+    fixture.configure(&Settings::new(Semantics::Quorum));
+    fixture.reload();
     assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes)), ((1, 4), vec![2, 3, 4]));
-    assert_eq!(fixture.machine.queue().ready_count(), 1);
+    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 1);
     // The applied range must not include commands whose refusals are not repeated.
     assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes[..2])), ((1, 2), vec![2]));
 }
@@ -384,7 +409,7 @@ fn refused_delete_is_reevaluated_on_resend() {
         [QueueCommand::Delete(DeleteConditions { empty: true, ..DeleteConditions::default() })];
     assert_eq!(deleted(&fixture.apply_next(A, &delete)), Some(DeleteResult::NotEmpty));
     assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::NotEmpty));
-    assert_eq!(fixture.machine.queue().ready_count(), 1);
+    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 1);
     fixture.apply_next(B, &[QueueCommand::Purge]);
     assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::Deleted(0)));
 }
@@ -412,13 +437,13 @@ fn version_is_upgraded_by_entry_and_never_decreases() {
         machine.apply(entry(INITIAL, &late), &mut outputs).expect("supported version");
     }
     machine.apply(entry(next, &QueueCommand::Tick), &mut outputs).expect("supported version");
-    let state = Bytes::from(machine.encode());
+    let mut state = machine.encode().freeze();
     assert_eq!(
-        QueueStateMachine::decode(state.clone(), next).expect("supported version").version(),
+        QueueStateMachine::decode(&mut state.clone(), next).expect("supported version").version(),
         next
     );
     let newer = FormatError::UnsupportedVersion { found: next, max_version: LATEST };
-    assert_eq!(QueueStateMachine::decode(state, LATEST).err(), Some(newer));
+    assert_eq!(QueueStateMachine::decode(&mut state, LATEST).err(), Some(newer));
 }
 
 #[test]
@@ -454,7 +479,7 @@ fn malformed_commands_are_rejected_and_rest_of_entry_is_applied() {
     let first = fixture.apply(A, 1, &commands);
     // Bodies are found by their position among the publishes, so the rejected one counts.
     assert!(first.iter().any(|output| matches!(output, Output::Stored { seq: Seq(2), .. })));
-    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    fixture.reload();
     for outputs in [first, fixture.apply(A, 1, &commands)] {
         assert!(outputs.iter().any(|output| matches!(output, Output::Refused { number: 1, .. })));
         assert!(outputs.iter().any(|output| matches!(output, Output::Reply { number: 2, .. })));
@@ -507,7 +532,10 @@ fn unknown_command_kinds_are_rejected_with_a_reply() {
             let is_rejection =
                 |output: &Output| matches!(output, Output::Reply { reply: Reply::Lost, .. });
             assert!(outputs.iter().any(is_rejection), "kind {kind}: {outputs:?}");
-            assert!(machine.queue().peek(0).is_some(), "kind {kind} blocked the next command");
+            assert!(
+                machine.queue().unwrap().peek(0).is_some(),
+                "kind {kind} blocked the next command"
+            );
         }
     }
 }
@@ -517,9 +545,18 @@ fn snapshot_matches_golden() {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &[consume(A, 1, 1), publish(), publish(), publish()]);
     fixture.apply_next(B, &[QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX)]);
-    let state = Bytes::from(fixture.machine.encode());
-    golden::assert_bytes("queue-snapshots", &[("State", state.clone())]);
-    assert_eq!(state, QueueStateMachine::decode(state.clone(), LATEST).unwrap().encode());
+    fixture.apply_next(B, &[move_step(7, MoveStep::Acquire, &[3])]);
+    let mut stream = Fixture::with_settings(&stream::settings(0));
+    stream.apply_next(A, &[consume(A, 1, 1), publish()]);
+    let mut delay = Fixture::with_settings(&delay::settings(None, None));
+    delay.apply_next(A, &[delay::schedule("5", "a"), delay::schedule("50", "b")]);
+    delay.tick(10);
+    let states =
+        [("Quorum", fixture), ("Stream", stream), ("Delay", delay)].map(|(name, mut fixture)| {
+            fixture.reload();
+            (name, fixture.machine.encode().freeze())
+        });
+    golden::assert_bytes("queue-snapshots", &states);
 }
 
 fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
@@ -531,32 +568,6 @@ fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
     QueueCommand::Publish(publish)
 }
 
-#[test]
-fn delay_ids_replace_and_cancel_once_and_survive_a_snapshot() {
-    let settings = Settings {
-        is_delay_queue: true,
-        max_length: Some(2),
-        overflow: model::settings::Overflow::RejectPublish,
-        ..Settings::new(Semantics::Quorum)
-    };
-    let mut fixture = Fixture::with_settings(&settings);
-    let schedule = |id| publish_with_headers(&[("x-delay", "50"), ("x-delay-id", id)]);
-    let cancel = |id| publish_with_headers(&[("x-delay-cancel", id)]);
-    let pending = |fixture: &Fixture| -> Vec<u64> {
-        fixture.machine.queue().browse(Seq(0)).map(|(seq, ..)| seq.0).collect()
-    };
-    let commands = [cancel("a"), schedule("a"), schedule("b"), schedule("a"), schedule("c")];
-    fixture.apply_next(A, &commands);
-    assert_eq!(pending(&fixture), [3, 4]);
-    fixture.apply(A, 1, &commands);
-    assert_eq!(pending(&fixture), [3, 4], "resent commands have no effect");
-
-    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
-    fixture.apply_next(B, &[cancel("a")]);
-    assert_eq!(pending(&fixture), [3]);
-    fixture.apply_next(B, &[QueueCommand::Purge]);
-    assert!(fixture.machine.keys().is_empty());
-}
-
 mod deduplication;
+mod delay;
 mod stream;

@@ -81,7 +81,8 @@ impl Lane {
         self.backlog.iter().take(self.window)
     }
 
-    fn is_lagging(&self, now: Timestamp) -> bool {
+    /// Whether the target has failed or stalled, and has not caught up since.
+    pub(super) fn is_lagging(&self, now: Timestamp) -> bool {
         self.catching_up || self.progress_at + STALL_TIMEOUT <= now
     }
 

@@ -1,4 +1,4 @@
-//! Builds a dead letter and finds its target queues.
+//! Builds a dead letter or a due message, and finds its target queues.
 
 use std::sync::{Arc, Weak};
 
@@ -7,7 +7,7 @@ use metadata::routes::VhostRoutes;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 
-use super::{PendingLetter, SourceQueue};
+use super::{Cause, ForwardMode, PendingLetter, SourceQueue};
 use crate::command::{Content, Enqueue};
 use crate::context::ShardContext;
 use crate::dead_letter::{self, DeathInfo};
@@ -34,20 +34,21 @@ impl RoutedLetter {
     pub(super) fn new(
         cx: &ShardContext,
         spec: &QueueSpec,
-        destination: &DeadLetterTarget,
+        exchange: &str,
         letter: PendingLetter,
         message: &Message,
     ) -> Self {
-        let PendingLetter { seq, reason } = letter;
-        if spec.settings.is_delay_queue {
-            return Self::for_due_message(cx, spec, &destination.exchange, seq, message);
-        }
-        let routing_key = destination.routing_key.as_deref();
+        let PendingLetter { seq, cause } = letter;
+        let reason = match cause {
+            Cause::DeadLetter(reason) => reason,
+            Cause::Due => return Self::for_due_message(cx, spec, exchange, seq, message),
+        };
+        let routing_key =
+            spec.dead_letter.as_ref().and_then(|target| target.routing_key.as_deref());
         let time = runtime::clock::to_wall_time(cx.now.0) / 1000;
         let death = DeathInfo { queue: &spec.name, reason, time, routing_key };
-        let dead = dead_letter::build_dead_letter(message, &destination.exchange, death);
-        let (matched, routing_steps) =
-            cx.router.dead_letter_targets(&spec.vhost, &destination.exchange, &dead);
+        let dead = dead_letter::build_dead_letter(message, exchange, death);
+        let (matched, routing_steps) = cx.router.dead_letter_targets(&spec.vhost, exchange, &dead);
         let acyclic =
             matched.iter().filter(|(_, name)| !dead_letter::is_cycle(&dead.message, name));
         let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
@@ -102,8 +103,7 @@ impl RoutedLetter {
 /// Whether unroutable messages are kept and routed again. Only at-least-once dead-lettering always
 /// keeps them, but no queue drops a message whose binding this node may not know yet.
 pub(super) fn keeps_unroutable(cx: &ShardContext, source: SourceQueue<'_>) -> bool {
-    let settings = source.queue.settings();
-    (settings.at_least_once && !settings.is_delay_queue) || !cx.cluster.has_current_metadata()
+    source.backlog.mode() == ForwardMode::AtLeastOnce || !cx.cluster.has_current_metadata()
 }
 
 /// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle

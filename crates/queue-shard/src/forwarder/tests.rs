@@ -15,6 +15,8 @@ use crate::body_cache::CachedBody;
 use crate::command::{QueueCounts, QueueOp};
 use crate::spec::{DeadLetterTarget, Placement};
 
+const EXPIRED: Cause = Cause::DeadLetter(DeadLetterReason::Expired);
+
 /// A forwarder with simulated target queues.
 struct Fixture {
     cx: ShardContext,
@@ -26,6 +28,8 @@ struct Fixture {
     pending_receipts: Vec<ForwardReceipt>,
     /// The targets whose consumers keep up.
     draining: Vec<QueueId>,
+    /// What the queue has recorded from [`ForwardProgress::confirmed`].
+    confirmed: BTreeMap<Seq, Vec<QueueId>>,
 }
 
 impl Fixture {
@@ -39,14 +43,14 @@ impl Fixture {
         };
         let dead_letter = Some(DeadLetterTarget { exchange: "".into(), routing_key: None });
         Self {
-            queue: Queue::new(settings, cx.now),
+            queue: Queue::new(settings.clone(), cx.now),
             cx,
             spec: QueueSpec {
                 id: QueueId(100),
                 vhost: "/".into(),
                 name: "q".into(),
                 durable: true,
-                settings: Settings { dead_letter: true, ..Settings::new(Semantics::Classic) },
+                settings: settings.into(),
                 dead_letter,
                 placement: Placement::Home(NodeId(1)),
             },
@@ -55,6 +59,7 @@ impl Fixture {
             last_seq: Seq(0),
             pending_receipts: Vec::new(),
             draining: Vec::new(),
+            confirmed: BTreeMap::new(),
         }
     }
 
@@ -97,14 +102,14 @@ impl Fixture {
             self.queue.apply(self.cx.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());
             self.bodies
                 .insert(self.last_seq, CachedBody { message: message.clone(), journalled: true });
-            self.forwarder.push(self.last_seq, DeadLetterReason::Expired);
+            self.forwarder.push(self.last_seq, EXPIRED);
         }
     }
 
     /// Advances the clock by `millis` and runs one batch.
     fn run_batch(&mut self, millis: u64) {
         self.cx.now = self.cx.now + Millis(millis);
-        let source = SourceQueue { spec: &self.spec, queue: &self.queue, bodies: &self.bodies };
+        let source = SourceQueue { spec: &self.spec, backlog: &self.queue, bodies: &self.bodies };
         self.forwarder.pump(&mut self.cx, source);
         let mut batches = VecDeque::new();
         self.cx.inbox.drain_into(&mut batches);
@@ -126,7 +131,11 @@ impl Fixture {
                 other => panic!("{other:?}"),
             }
         }
-        for seq in self.forwarder.take_finished() {
+        let progress = self.forwarder.take_progress();
+        for (seq, target) in progress.confirmed {
+            self.confirmed.entry(seq).or_default().push(target);
+        }
+        for seq in progress.finished {
             self.queue.apply(self.cx.now, QueueCommand::AckDeadLetter { seq }, &mut Vec::new());
         }
     }
@@ -145,6 +154,17 @@ impl Fixture {
             }
         }
         seen
+    }
+
+    fn change_leader(&mut self) {
+        self.forwarder = Forwarder::default();
+        for (seq, _) in self.queue.dead_letters() {
+            self.forwarder.resume(
+                seq,
+                EXPIRED,
+                self.confirmed.get(&seq).map_or(&[], Vec::as_slice),
+            );
+        }
     }
 
     fn discarded(&self, reason: DiscardReason) -> u64 {
@@ -180,6 +200,46 @@ fn a_refusing_target_causes_no_duplicates_in_the_others() {
         assert!(fixture.pending_receipts.is_empty());
         assert_eq!(fixture.queue.dead_letter_count(), 0);
     }
+}
+
+#[test]
+fn a_new_leader_skips_the_targets_that_have_confirmed() {
+    let mut fixture = Fixture::new(true);
+    let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.expire(3, 1);
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+    fixture.serve(b, Some(false));
+    fixture.change_leader();
+    assert_eq!(fixture.serve(b, Some(true)), [1, 2, 3]);
+    assert!(fixture.pending_receipts.is_empty());
+    assert_eq!(fixture.queue.dead_letter_count(), 0);
+}
+
+#[test]
+fn a_new_leader_without_routes_keeps_a_partly_confirmed_letter() {
+    let mut fixture = Fixture::new(true);
+    fixture.expire(1, 1);
+    fixture.confirmed.insert(Seq(1), vec![QueueId(77)]);
+    fixture.change_leader();
+    fixture.run_batch(0);
+    let b = fixture.declare("b");
+    assert_eq!(fixture.serve(b, Some(true)), [1]);
+}
+
+#[test]
+fn confirmations_are_not_recorded_while_all_targets_keep_up() {
+    let mut fixture = Fixture::new(true);
+    fixture.declare("a");
+    fixture.declare("b");
+    fixture.expire(1, 1);
+    fixture.run_batch(0);
+    while let Some(receipt) = fixture.pending_receipts.pop() {
+        receipt.complete(true);
+        fixture.run_batch(1);
+        fixture.run_batch(1);
+    }
+    assert_eq!((fixture.queue.dead_letter_count(), fixture.confirmed.len()), (0, 0));
+    assert!(fixture.forwarder.unreported.is_empty());
 }
 
 #[test]
@@ -240,9 +300,8 @@ fn only_large_fanout_loops_are_cut() {
 }
 
 #[test]
-fn during_an_alarm_a_due_message_for_several_queues_waits() {
+fn during_an_alarm_a_letter_for_several_queues_waits() {
     let mut fixture = Fixture::new(true);
-    fixture.spec.settings.is_delay_queue = true;
     fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
     let (a, _) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(2, 1);

@@ -683,6 +683,7 @@ impl QueueClient {
             (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
             (Waiter::Offsets(_, to), Reply::Offsets(reply)) => send_reply(to, Some(reply)),
             (Waiter::Offsets(_, to), _) => send_reply(to, None),
+            (Waiter::CancelDelayed(to), Reply::DelayedCancelled(found)) => send_reply(to, found),
             (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
             (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
             // Mismatched reply. Dropping the waiter closes its reply channel.
@@ -817,6 +818,7 @@ impl QueueClient {
             Waiter::Cancel(consumer, to) => self.complete_cancel(outboxes, consumer, to, false),
             Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
             Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
+            Waiter::CancelDelayed(to) => send_reply(to, false),
             Waiter::Count(to) => send_reply(to, None),
             Waiter::Offsets(_, to) => send_reply(to, None),
             Waiter::Purge(to) => send_reply(to, None),

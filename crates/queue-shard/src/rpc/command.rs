@@ -24,11 +24,12 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Detach, RestoredState};
 use queue_core::effect::DeadLetterReason;
-use queue_core::settings::Settings;
 
 use crate::command::{DeleteConditions, MoveCommand, MoveStep, Settlement};
+use crate::forwarder::ForwardProgress;
 use crate::rpc::stream::{self, StreamProgress};
 use crate::rpc::version::{self, FormatError};
+use crate::settings::TypeSettings;
 
 /// Bytes before the first batch of an entry.
 pub const ENTRY_HEADER_LEN: usize = 9;
@@ -47,13 +48,11 @@ pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
 ///
 /// Reading one message reads its whole entry, and a delay queue reads in no particular order.
 /// Each reader of a stream keeps one entry in memory.
-pub fn target_entry_bytes(settings: &Settings) -> usize {
-    if settings.is_delay_queue {
-        32 << 10
-    } else if settings.retention.is_some() {
-        512 << 10
-    } else {
-        TARGET_ENTRY_BYTES
+pub fn target_entry_bytes(settings: &TypeSettings) -> usize {
+    match settings {
+        TypeSettings::Classic(_) | TypeSettings::Quorum { .. } => TARGET_ENTRY_BYTES,
+        TypeSettings::Stream(_) => 512 << 10,
+        TypeSettings::Delay(_) => 32 << 10,
     }
 }
 
@@ -104,7 +103,7 @@ pub enum QueueCommand {
     Attach { consumers: Vec<ConsumerId>, received: Vec<SeqRange> },
     /// Does nothing. Replaces an abandoned command to preserve the numbering.
     Noop,
-    /// Leader only: applies new encoded queue settings.
+    /// Leader only: applies new settings, which are an encoded [`TypeSettings`].
     Configure(Bytes),
     /// Leader only: advances time when a deadline is due.
     Tick,
@@ -112,10 +111,12 @@ pub enum QueueCommand {
     NodeRestarted { current: NodeBoot },
     /// Leader only: a node's grace period has ended. Removes its consumers.
     NodeLost { node: NodeId },
-    /// Leader only: removes pending dead letters that have been forwarded.
-    AckDeadLetters { seqs: Vec<Seq> },
+    /// Leader only: records which dead letters or due messages their targets have confirmed.
+    Forwarded(ForwardProgress),
     /// Leader only: upgrades the effective state machine version.
     Version(u8),
+    /// Delay queues only: removes a message that is not due yet.
+    CancelDelayed { seq: Seq },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     Invalid { is_publish: bool, error: DecodeError },
 }
@@ -404,13 +405,14 @@ mod kind {
     pub(super) const COUNT: u8 = 20;
     pub(super) const NODE_RESTARTED: u8 = 21;
     pub(super) const TOUCH: u8 = 22;
-    pub(super) const ACK_DEAD_LETTERS: u8 = 23;
+    pub(super) const FORWARDED: u8 = 23;
     pub(super) const VERSION: u8 = 24;
     pub(super) const ATTACH: u8 = 25;
     pub(super) const CREDIT: u8 = 26;
     pub(super) const MOVE: u8 = 27;
     pub(super) const PROGRESS: u8 = 28;
     pub(super) const OFFSETS: u8 = 29;
+    pub(super) const CANCEL_DELAYED: u8 = 30;
 }
 
 const LEADER_ONLY_KINDS: [u8; 6] = [
@@ -418,13 +420,17 @@ const LEADER_ONLY_KINDS: [u8; 6] = [
     kind::TICK,
     kind::NODE_LOST,
     kind::NODE_RESTARTED,
-    kind::ACK_DEAD_LETTERS,
+    kind::FORWARDED,
     kind::VERSION,
 ];
 
 impl QueueCommand {
     pub fn get(connection: ConnectionId, acks: AckMode, max_bytes: u64) -> Self {
         Self::Get { connection, acks, max_bytes }
+    }
+
+    pub fn configure(settings: &TypeSettings) -> Self {
+        Self::Configure(model::codec::encode(settings))
     }
 
     /// Whether this is a publish, valid or not.
@@ -438,7 +444,9 @@ impl QueueCommand {
             Self::Publish(publish) => publish.message.encoded_len() + 32,
             Self::Settle { ranges, .. } => 32 + ranges.len() * 24,
             Self::Attach { consumers, received } => 32 + consumers.len() * 8 + received.len() * 24,
-            Self::Detach { detach, .. } => 32 + (detach.consumers.len() + detach.gets.len()) * 8,
+            Self::Detach { detach, .. } => {
+                32 + (detach.consumers.len() + detach.gets.len() + detach.acquired.len()) * 8
+            }
             Self::Move(command) => 32 + command.seqs.len() * 8,
             Self::Progress(progress) => 32 + progress.offsets.len() * 64,
             _ => 64,
@@ -574,10 +582,11 @@ impl QueueCommand {
                 put_sender(out, *current);
             }
             Self::NodeLost { node } => put_header(out, kind::NODE_LOST, node.0),
-            Self::AckDeadLetters { seqs } => {
-                out.put_u8(kind::ACK_DEAD_LETTERS);
-                put_seqs(out, seqs);
+            Self::Forwarded(progress) => {
+                out.put_u8(kind::FORWARDED);
+                model::codec::put(out, progress);
             }
+            Self::CancelDelayed { seq } => put_header(out, kind::CANCEL_DELAYED, seq.0),
             Self::Version(version) => out.put_slice(&[kind::VERSION, *version]),
         }
     }
@@ -675,7 +684,8 @@ impl QueueCommand {
             kind::TICK => Self::Tick,
             kind::NODE_RESTARTED => Self::NodeRestarted { current: take_sender(&mut bytes)? },
             kind::NODE_LOST => Self::NodeLost { node: NodeId(bytes.try_get_u64_le()?) },
-            kind::ACK_DEAD_LETTERS => Self::AckDeadLetters { seqs: take_seqs(&mut bytes)? },
+            kind::FORWARDED => Self::Forwarded(model::codec::take(&mut bytes)?),
+            kind::CANCEL_DELAYED => Self::CancelDelayed { seq: Seq(bytes.try_get_u64_le()?) },
             kind::VERSION => Self::Version(bytes.try_get_u8()?),
             _ => return Err(DecodeError("unknown command kind")),
         };
@@ -825,6 +835,7 @@ fn put_detach(out: &mut BytesMut, detach: &Detach) {
     for consumer in &detach.consumers {
         out.put_u64_le(consumer.0);
     }
+    model::codec::put(out, &detach.acquired);
     for seq in &detach.gets {
         out.put_u64_le(seq.0);
     }
@@ -836,6 +847,7 @@ fn take_detach(bytes: &mut Bytes) -> Result<Detach, DecodeError> {
     for _ in 0..bytes.try_get_u32_le()? {
         detach.consumers.insert(ConsumerId(bytes.try_get_u64_le()?));
     }
+    detach.acquired = model::codec::take(bytes)?;
     while bytes.has_remaining() {
         detach.gets.insert(Seq(bytes.try_get_u64_le()?));
     }

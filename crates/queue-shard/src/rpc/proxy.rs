@@ -113,6 +113,9 @@ impl QueueProxy {
                 self.used_at = cx.now;
                 (QueueCommand::Move(command), Waiter::Move(reply_tx))
             }
+            QueueOp::CancelDelayed { seq, reply_tx } => {
+                (QueueCommand::CancelDelayed { seq }, Waiter::CancelDelayed(reply_tx))
+            }
             QueueOp::Purge { reply_tx } => (QueueCommand::Purge, Waiter::Purge(reply_tx)),
             QueueOp::Count { reply_tx } => (QueueCommand::Count, Waiter::Count(reply_tx)),
             QueueOp::Delete { conditions, reply_tx } => {
@@ -120,7 +123,7 @@ impl QueueProxy {
             }
             QueueOp::Touch => {
                 self.used_at = cx.now;
-                if self.spec.settings.expires.is_none() {
+                if !self.spec.settings.can_expire() {
                     return;
                 }
                 (QueueCommand::Touch, Waiter::None)

@@ -87,6 +87,8 @@ pub enum Reply {
     Offsets(OffsetReply),
     Purged(u64),
     Deleted(DeleteResult),
+    /// Whether the message to cancel was still pending.
+    DelayedCancelled(bool),
 }
 
 const UNKNOWN_EVENT: DecodeError = DecodeError("unknown event kind");
@@ -114,6 +116,7 @@ mod kind {
     pub(super) const TOO_LARGE: u8 = 25;
     pub(super) const MOVED: u8 = 26;
     pub(super) const OFFSETS: u8 = 27;
+    pub(super) const DELAYED_CANCELLED: u8 = 28;
 }
 
 impl InternalEvent for QueueResponse {}
@@ -279,6 +282,10 @@ impl QueueEvent {
                 }
                 Reply::Lost => put_header(out, kind::LOST, *number),
                 Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
+                Reply::DelayedCancelled(found) => {
+                    put_header(out, kind::DELAYED_CANCELLED, *number);
+                    out.put_u8(u8::from(*found));
+                }
                 Reply::Moved(seqs) => {
                     put_header(out, kind::MOVED, *number);
                     put_seqs(out, seqs);
@@ -359,6 +366,7 @@ impl QueueEvent {
             kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
+            kind::DELAYED_CANCELLED => reply(Reply::DelayedCancelled(bytes.try_get_u8()? != 0)),
             kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
             kind::OFFSETS => reply(Reply::Offsets(stream::take_offset_reply(&mut bytes)?)),
             kind::PURGED => reply(Reply::Purged(bytes.try_get_u64_le()?)),
@@ -549,7 +557,7 @@ mod tests {
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
             E::Reply { reply: Reply::Purged(..) | Reply::Moved(..) | Reply::Offsets(..), .. }
                 | E::Started { .. },
-            E::Reply { reply: Reply::Deleted(..), .. },
+            E::Reply { reply: Reply::Deleted(..) | Reply::DelayedCancelled(..), .. },
         };
         golden::assert_values(
             "queue-events",

@@ -500,7 +500,7 @@ impl TestCluster {
     pub(super) async fn declare_classic(&self, queue: QueueId) {
         for node in &self.nodes {
             node.post(Command::Open(Box::new(QueueSpec {
-                settings: Settings::new(Semantics::Classic),
+                settings: Settings::new(Semantics::Classic).into(),
                 placement: Placement::Home(NodeId(1)),
                 ..*TestNode::spec(queue, Vec::new())
             })));
@@ -667,7 +667,7 @@ impl TestNode {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
-            settings: Settings::new(Semantics::Quorum),
+            settings: Settings::new(Semantics::Quorum).into(),
             dead_letter: None,
             placement: Placement::Quorum { members, initial_leader: None },
         })

@@ -1,15 +1,21 @@
 //! Tests of message deduplication.
 
-use std::sync::Arc;
-
 use model::settings::{Deduplication, DeduplicationWindow, Overflow};
 
 use super::*;
 
-fn settings(window: Option<(u32, Option<u64>)>) -> Settings {
+fn plain() -> Settings {
+    Settings::new(Semantics::Quorum)
+}
+
+fn deduplicating(queue: Settings, window: Option<(u32, Option<u64>)>) -> TypeSettings {
     let window = window.map(|(size, ttl)| DeduplicationWindow { size, ttl: ttl.map(Millis) });
-    let deduplication = Some(Arc::new(Deduplication { header: "id".to_owned(), window }));
-    Settings { deduplication, ..Settings::new(Semantics::Quorum) }
+    let deduplication = Some(Deduplication { header: "id".to_owned(), window });
+    TypeSettings::Quorum { queue, deduplication }
+}
+
+fn settings(window: Option<(u32, Option<u64>)>) -> TypeSettings {
+    deduplicating(plain(), window)
 }
 
 fn keyed(key: &str) -> QueueCommand {
@@ -24,14 +30,6 @@ impl Fixture {
             .filter(|key| self.apply_next(A, &[keyed(key)]).iter().any(is_stored))
             .collect()
     }
-
-    fn reload(&mut self) {
-        self.machine = QueueStateMachine::decode(self.machine.encode().into(), LATEST).unwrap();
-    }
-
-    fn configure(&mut self, settings: &Settings) {
-        self.apply_internal(QueueCommand::Configure(settings.encode().into()));
-    }
 }
 
 #[test]
@@ -40,7 +38,7 @@ fn duplicate_is_confirmed_but_not_enqueued() {
     fixture.apply_next(A, &[keyed("a"), publish(), publish(), keyed(""), keyed("")]);
     let outputs = fixture.apply_next(B, &[keyed("a")]);
     assert!(matches!(outputs[..], [Output::Dropped { .. }, Output::Applied { .. }]), "{outputs:?}");
-    assert_eq!(fixture.machine.queue().ready_count(), 5, "messages without a key pass");
+    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 5, "messages without a key pass");
 }
 
 #[test]
@@ -68,8 +66,8 @@ fn key_expires_from_its_first_publish() {
 fn refused_publish_can_be_retried() {
     for window in [None, Some((9, None))] {
         let overflow = Overflow::RejectPublish;
-        let full = Settings { max_length: Some(0), overflow, ..settings(window) };
-        let mut fixture = Fixture::with_settings(&full);
+        let full = Settings { max_length: Some(0), overflow, ..plain() };
+        let mut fixture = Fixture::with_settings(&deduplicating(full, window));
         assert_eq!(fixture.enqueued("a"), "");
         fixture.configure(&settings(window));
         assert_eq!(fixture.enqueued("aa"), "a");
@@ -85,18 +83,18 @@ fn key_without_a_window_is_held_until_the_message_is_acknowledged() {
     fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Return)]);
     assert_eq!(fixture.enqueued("a"), "");
     fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Accept)]);
-    assert_eq!(fixture.machine.deduplication_key_count(), Some(0));
+    assert_eq!(fixture.machine.deduplication_key_count(), 0);
     assert_eq!(fixture.enqueued("aa"), "a");
 }
 
 #[test]
 fn key_without_a_window_is_freed_when_the_message_is_dropped_or_dead_lettered() {
     for dead_letter in [false, true] {
-        let limited = Settings { max_length: Some(1), dead_letter, ..settings(None) };
-        assert_eq!(Fixture::with_settings(&limited).enqueued("abba"), "aba");
+        let limited = Settings { max_length: Some(1), dead_letter, ..plain() };
+        assert_eq!(Fixture::with_settings(&deduplicating(limited, None)).enqueued("abba"), "aba");
 
-        let expiring = Settings { message_ttl: Some(Millis(5)), dead_letter, ..settings(None) };
-        let mut fixture = Fixture::with_settings(&expiring);
+        let expiring = Settings { message_ttl: Some(Millis(5)), dead_letter, ..plain() };
+        let mut fixture = Fixture::with_settings(&deduplicating(expiring, None));
         assert_eq!(fixture.enqueued("aa"), "a");
         fixture.machine.timestamp = Timestamp(7);
         assert_eq!(fixture.enqueued("aa"), "a");
@@ -115,7 +113,7 @@ fn returning_messages_are_not_duplicates() {
         QueueCommand::Publish(PublishedMessage { restored, ..original }),
     ];
     fixture.apply_next(A, &commands);
-    assert_eq!(fixture.machine.queue().ready_count(), 4);
+    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 4);
 }
 
 #[test]
@@ -135,7 +133,7 @@ fn salvaged_queue_accepts_a_lost_message_again() {
     let settings = settings(Some((9, None)));
     let mut fixture = Fixture::with_settings(&settings);
     assert_eq!(fixture.enqueued("a"), "a");
-    let empty = Queue::new(settings, Timestamp(1));
-    fixture.machine = fixture.machine.with_contents(empty, None, MessageKeys::default(), Seq(9));
+    let empty = Store::new(&settings, Timestamp(1));
+    fixture.machine = fixture.machine.with_store(settings, empty, Seq(9));
     assert_eq!(fixture.enqueued("aa"), "a");
 }

@@ -1,17 +1,13 @@
 //! Tests of the commands of a stream.
 
 use queue_core::command::RestoredState;
-use queue_core::settings::Retention;
 use queue_shard::dead_letter::with_header;
+use queue_shard::settings::StreamSettings;
 
 use super::*;
 
-fn settings(shrink_epoch: u64) -> Settings {
-    Settings {
-        retention: Some(Retention::default()),
-        shrink_epoch,
-        ..Settings::new(Semantics::Quorum)
-    }
+pub(super) fn settings(shrink_epoch: u64) -> TypeSettings {
+    TypeSettings::Stream(StreamSettings { shrink_epoch, ..StreamSettings::default() })
 }
 
 fn offsets(fixture: &Fixture) -> Vec<u64> {
@@ -31,12 +27,12 @@ fn resent_publish_takes_no_offset() {
 fn restored_message_keeps_its_offset_and_size() {
     let mut fixture = Fixture::with_settings(&settings(0));
     fixture.apply_next(A, &[publish()]);
-    let size = fixture.machine.body_bytes();
+    let size = fixture.machine.store().body_bytes();
     let QueueCommand::Publish(mut restored) = publish() else { unreachable!() };
     restored.restored = Some(RestoredState::default());
     restored.message = with_header(&restored.message, "x-stream-offset", 40_i64.into());
     fixture.apply_next(A, &[QueueCommand::Publish(restored)]);
-    assert_eq!((offsets(&fixture), fixture.machine.body_bytes()), (vec![0, 40], 2 * size));
+    assert_eq!((offsets(&fixture), fixture.machine.store().body_bytes()), (vec![0, 40], 2 * size));
 }
 
 #[test]
@@ -44,7 +40,7 @@ fn forced_shrink_skips_offsets_once() {
     let mut fixture = Fixture::with_settings(&settings(0));
     for _ in 0..3 {
         fixture.apply_next(A, &[publish()]);
-        fixture.apply_internal(QueueCommand::Configure(settings(7).encode().into()));
+        fixture.configure(&settings(7));
     }
     assert_eq!(offsets(&fixture), [0, (1 << 30) + 1, (1 << 30) + 2]);
 }
@@ -68,8 +64,26 @@ fn resent_subscription_of_a_lost_node_is_cancelled_but_not_refused() {
 fn first_offset_is_repeated_after_a_leader_change() {
     let mut fixture = Fixture::with_settings(&settings(0));
     fixture.apply_next(A, &[publish(), consume(A, 5, 1), publish()]);
-    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    fixture.reload();
     let attach = QueueCommand::Attach { consumers: vec![ConsumerId(5)], received: Vec::new() };
     let outputs = fixture.apply_next(A, &[attach]);
     assert!(outputs.iter().any(|output| matches!(output, Output::Started { offset: 1, .. })));
+}
+
+#[test]
+fn deletion_respects_and_cancels_consumers() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    fixture.apply_next(A, &[consume(A, 5, 1)]);
+    let outputs = fixture.apply_next(A, &[QueueCommand::Delete(DeleteConditions::UNUSED)]);
+    assert_eq!(replies(&outputs), ["Deleted(InUse)"]);
+    let outputs = fixture.apply_next(A, &[QueueCommand::Delete(DeleteConditions::default())]);
+    assert!(matches!(outputs[0], Output::Effect(Effect::ConsumerCancelled { .. })), "{outputs:?}");
+}
+
+#[test]
+fn requests_for_other_types_get_a_reply() {
+    let get = QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX);
+    let commands = [get, move_step(7, MoveStep::Acquire, &[1]), QueueCommand::Purge];
+    let outputs = Fixture::with_settings(&settings(0)).apply_next(A, &commands);
+    assert_eq!(replies(&outputs), ["Empty", "Empty", "Purged(0)"]);
 }

@@ -37,6 +37,7 @@ pub enum Waiter {
     },
     /// Dropped if the reply is lost, so that the caller repeats the step.
     Move(oneshot::Sender<MoveResult>),
+    CancelDelayed(oneshot::Sender<bool>),
     Count(oneshot::Sender<Option<QueueCounts>>),
     Offsets(OffsetCommand, oneshot::Sender<Option<OffsetReply>>),
     Purge(oneshot::Sender<Option<u64>>),
@@ -48,6 +49,7 @@ impl Waiter {
     pub(super) fn is_abandoned(&self) -> bool {
         match self {
             Self::Get { reply_to, .. } => reply_to.is_closed(),
+            Self::CancelDelayed(reply_to) => reply_to.is_closed(),
             Self::Count(reply_to) => reply_to.is_closed(),
             Self::Offsets(_, reply_to) => reply_to.is_closed(),
             Self::Purge(reply_to) => reply_to.is_closed(),

@@ -50,6 +50,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             detach: Box::new(Detach {
                 consumers: [ConsumerId(1), ConsumerId(3)].into(),
                 gets: [Seq(4)].into(),
+                acquired: [Seq(5)].into(),
                 failed: true,
             }),
         },
@@ -88,7 +89,11 @@ fn sample_commands() -> Vec<QueueCommand> {
         QueueCommand::Tick,
         QueueCommand::NodeRestarted { current: NodeBoot { node: NodeId(6), boot: 2 } },
         QueueCommand::NodeLost { node: NodeId(6) },
-        QueueCommand::AckDeadLetters { seqs: vec![Seq(4), Seq(9)] },
+        QueueCommand::Forwarded(ForwardProgress {
+            finished: vec![Seq(4), Seq(9)],
+            confirmed: vec![(Seq(5), QueueId(6))],
+        }),
+        QueueCommand::CancelDelayed { seq: Seq(4) },
         QueueCommand::Version(3),
     ]
 }
@@ -165,14 +170,14 @@ fn check_batches_rejects_invalid_and_leader_only_commands() {
         out
     };
     let is_leader_only = |command: &QueueCommand| {
-        use QueueCommand::{AckDeadLetters, Configure, NodeLost, NodeRestarted, Tick, Version};
+        use QueueCommand::{Configure, Forwarded, NodeLost, NodeRestarted, Tick, Version};
         matches!(
             command,
             Configure(_)
                 | Tick
                 | NodeRestarted { .. }
                 | NodeLost { .. }
-                | AckDeadLetters { .. }
+                | Forwarded(_)
                 | Version(_)
         )
     };
@@ -244,7 +249,7 @@ fn commands_match_golden() {
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
-        C::AckDeadLetters { .. }, C::Version(..),
+        C::Forwarded(..), C::CancelDelayed { .. }, C::Version(..),
         C::Noop | C::Invalid { .. } | C::Move(..) | C::Progress(..) | C::Offsets(..),
     };
     golden::assert_values(

@@ -1,0 +1,405 @@
+//! The store of a delay queue, which holds the messages of a delayed exchange.
+//!
+//! ```text
+//!  publish ─► pending ── Tick ─► due ── all targets have confirmed ─► released
+//!                └────────── cancelled or replaced ───────────────────────┘
+//! ```
+//!
+//! The leader's forwarder routes the due messages. Because the log orders a cancellation against
+//! the tick, a message is either cancelled or forwarded, never both.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{Bound, RangeInclusive};
+
+use admin_api::browse::Cursor;
+use amqp_codec::delay::DelayRequest;
+use amqp_codec::properties::Properties;
+use model::id::{ConsumerId, QueueId, Seq};
+use model::time::{Millis, Timestamp};
+use queue_core::effect::DeadLetterReason;
+use queue_core::meta::{MessageMeta, SizeClass};
+use queue_core::queue::browse::Stage;
+use queue_shard::browse::Messages;
+use queue_shard::command::{DeleteConditions, DeleteResult};
+use queue_shard::discards::DiscardReason;
+use queue_shard::forwarder::{Backlog, Cause, ForwardMode};
+use queue_shard::rpc::command::{PublishedMessage, QueueCommand};
+use queue_shard::rpc::response::Reply;
+use queue_shard::settings::{DelaySettings, TypeSettings};
+use queue_shard::view::{ConsumerView, MessageTotals, QueueView};
+use serde::{Deserialize, Serialize};
+
+use super::Output;
+use super::keys::{MessageKey, MessageKeys};
+use super::stats::Stats;
+use super::store::{Context, MessageStore, Published};
+
+/// Ticks are due only at multiples of this, because each is a log entry and costs a sync.
+const TICK_RESOLUTION_MS: u64 = 10;
+/// Bounds the work of one tick, since a whole backlog can be due after an outage.
+const MAX_DUE_PER_TICK: usize = 4096;
+/// The body of a new message is not cached if it is due later than this.
+const CACHED_DELAY: Millis = Millis(10_000);
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+struct DelayedMessage {
+    due_at: Timestamp,
+    /// Body size.
+    bytes: u32,
+    properties: SizeClass,
+}
+
+impl DelayedMessage {
+    /// Listings and backups show the due time as the expiry time.
+    fn meta(self) -> MessageMeta {
+        MessageMeta {
+            bytes: self.bytes,
+            properties: self.properties,
+            priority: 0,
+            expires_at: Some(self.due_at),
+            delivery_count: 0,
+            delivered: false,
+            dead_letter_reason: None,
+        }
+    }
+}
+
+/// What a publish asks of a delay queue.
+#[derive(Debug, Clone, Copy)]
+enum Request {
+    /// Adds a pending message, which replaces the one with the same `x-delay-id`.
+    Schedule(DelayedMessage, Option<MessageKey>),
+    /// Adds a message that was already due when it was backed up.
+    RestoreDue(DelayedMessage),
+    /// Cancels the pending message with this `x-delay-id`.
+    Cancel(MessageKey),
+}
+
+impl Request {
+    fn new(now: Timestamp, publish: &PublishedMessage) -> Self {
+        let properties = publish.message.properties();
+        let (delay, id) = match Properties::find_headers(properties).and_then(DelayRequest::parse) {
+            Some(DelayRequest::Cancel { id }) => return Self::Cancel(MessageKey::new(&id)),
+            Some(DelayRequest::Schedule { delay, id }) => (delay, id),
+            None => (Millis(0), None),
+        };
+        let delay = match publish.restored {
+            // The TTL of a restored message is its remaining delay.
+            Some(_) => publish.ttl.unwrap_or_default(),
+            // Entry timestamps are rounded down, which must not make a message early.
+            None => delay + Millis(1),
+        };
+        let message = DelayedMessage {
+            due_at: now + delay,
+            bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
+            properties: SizeClass::from_len(properties.len()),
+        };
+        if publish.restored.is_some_and(|state| state.dead_letter_reason.is_some()) {
+            return Self::RestoreDue(message);
+        }
+        Self::Schedule(message, id.map(|id| MessageKey::new(&id)))
+    }
+}
+
+/// Messages by sequence number and by due time. Snapshots contain only `by_seq`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(from = "BTreeMap<Seq, DelayedMessage>")]
+struct MessageIndex {
+    by_seq: BTreeMap<Seq, DelayedMessage>,
+    #[serde(skip)]
+    by_time: BTreeSet<(Timestamp, Seq)>,
+    /// Total body size.
+    #[serde(skip)]
+    bytes: u64,
+}
+
+impl From<BTreeMap<Seq, DelayedMessage>> for MessageIndex {
+    fn from(by_seq: BTreeMap<Seq, DelayedMessage>) -> Self {
+        Self {
+            by_time: by_seq.iter().map(|(seq, message)| (message.due_at, *seq)).collect(),
+            bytes: by_seq.values().map(|message| u64::from(message.bytes)).sum(),
+            by_seq,
+        }
+    }
+}
+
+impl MessageIndex {
+    fn len(&self) -> u64 {
+        self.by_seq.len() as u64
+    }
+
+    fn insert(&mut self, seq: Seq, message: DelayedMessage) {
+        self.by_seq.insert(seq, message);
+        self.by_time.insert((message.due_at, seq));
+        self.bytes += u64::from(message.bytes);
+    }
+
+    fn remove(&mut self, seq: Seq) -> Option<DelayedMessage> {
+        let message = self.by_seq.remove(&seq)?;
+        self.by_time.remove(&(message.due_at, seq));
+        self.bytes -= u64::from(message.bytes);
+        Some(message)
+    }
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct DelayStore {
+    pub(crate) settings: DelaySettings,
+    pending: MessageIndex,
+    /// The messages that wait for their targets.
+    due: MessageIndex,
+    /// The `x-delay-id` of the pending messages.
+    keys: MessageKeys,
+}
+
+impl DelayStore {
+    pub(crate) fn new(settings: DelaySettings) -> Self {
+        Self {
+            settings,
+            pending: MessageIndex::default(),
+            due: MessageIndex::default(),
+            keys: MessageKeys::default(),
+        }
+    }
+
+    /// Keeps only the messages whose bodies a salvage has found.
+    pub(crate) fn retain(&mut self, is_stored: impl Fn(Seq) -> bool) {
+        for index in [&mut self.pending, &mut self.due] {
+            index.by_seq.retain(|seq, _| is_stored(*seq));
+            *index = std::mem::take(&mut index.by_seq).into();
+        }
+        self.keys.retain(is_stored);
+    }
+
+    /// Adds a salvaged publish, regardless of the limits. It does not cancel or replace a message:
+    /// it may be a resent duplicate, which would remove a later one.
+    pub(crate) fn add_salvaged(&mut self, now: Timestamp, seq: Seq, publish: &PublishedMessage) {
+        match Request::new(now, publish) {
+            Request::Schedule(message, key) => _ = self.schedule(seq, message, key),
+            Request::RestoreDue(message) => self.due.insert(seq, message),
+            Request::Cancel(_) => {}
+        }
+    }
+
+    /// Adds a pending message, and returns the one that had its key.
+    fn schedule(
+        &mut self,
+        seq: Seq,
+        message: DelayedMessage,
+        key: Option<MessageKey>,
+    ) -> Option<Seq> {
+        self.pending.insert(seq, message);
+        self.keys.insert(key?, seq)
+    }
+
+    /// Whether `new` is within the limits, or replaces a message without getting closer to one.
+    fn fits(&self, new: DelayedMessage, key: Option<MessageKey>) -> bool {
+        let DelaySettings { max_length, max_length_bytes, .. } = self.settings;
+        let old = key.and_then(|key| self.pending.by_seq.get(&self.keys.get(key)?));
+        if old.is_some_and(|old| new.bytes <= old.bytes || max_length_bytes.is_none()) {
+            return true;
+        }
+        max_length.is_none_or(|max| self.pending.len() + self.due.len() < max)
+            && max_length_bytes.is_none_or(|max| self.body_bytes() + u64::from(new.bytes) <= max)
+    }
+
+    fn take_pending(&mut self, seq: Seq) -> Option<DelayedMessage> {
+        self.keys.release(seq, seq);
+        self.pending.remove(seq)
+    }
+
+    /// Removes a message, and returns whether it was pending.
+    fn cancel_pending(&mut self, cx: &mut Context<'_>, seq: Seq) -> bool {
+        let is_pending = self.take_pending(seq).is_some();
+        if is_pending {
+            cx.outputs
+                .push(Output::Discarded { reason: DiscardReason::DelayedCancelled, count: 1 });
+            cx.release(seq..=seq);
+        }
+        is_pending
+    }
+
+    /// Removes and returns all pending messages.
+    fn discard_pending(&mut self, cx: &mut Context<'_>, reason: DiscardReason) -> MessageIndex {
+        cx.outputs.push(Output::Discarded { reason, count: self.pending.len() });
+        self.keys = MessageKeys::default();
+        std::mem::take(&mut self.pending)
+    }
+
+    fn tick(&mut self, cx: &mut Context<'_>) {
+        let elapsed = self.pending.by_time.iter().take_while(|(due_at, _)| *due_at <= cx.now);
+        let seqs: Vec<Seq> = elapsed.take(MAX_DUE_PER_TICK).map(|(_, seq)| *seq).collect();
+        for seq in seqs {
+            if let Some(message) = self.take_pending(seq) {
+                self.due.insert(seq, message);
+                cx.outputs.push(Output::Due { seq });
+            }
+        }
+    }
+
+    /// The reply excludes the due messages: only the leader knows which were already forwarded.
+    fn purge(&mut self, cx: &mut Context<'_>) {
+        let pending = self.discard_pending(cx, DiscardReason::Purged);
+        let due = std::mem::take(&mut self.due);
+        cx.outputs.push(Output::DuePurged);
+        for index in [&due, &pending] {
+            let seqs: Vec<Seq> = index.by_seq.keys().copied().collect();
+            for run in seqs.chunk_by(|seq, next| seq.next() == *next) {
+                cx.release(run[0]..=run[run.len() - 1]);
+            }
+        }
+        cx.reply(Reply::Purged(pending.len()));
+    }
+
+    fn describe(&self, seq: Seq) -> Option<(Seq, MessageMeta, Stage)> {
+        if let Some(message) = self.pending.by_seq.get(&seq) {
+            return Some((seq, message.meta(), Stage::Delayed));
+        }
+        // The backup format has no state for a due message, and stores it as an expired one.
+        let DelayedMessage { bytes, properties, .. } = *self.due.by_seq.get(&seq)?;
+        let meta = MessageMeta::dead_letter(bytes, properties, DeadLetterReason::Expired);
+        Some((seq, meta, Stage::DeadLetter))
+    }
+}
+
+impl MessageStore for DelayStore {
+    fn configure(&mut self, _: &mut Context<'_>, settings: &TypeSettings) {
+        if let TypeSettings::Delay(settings) = settings {
+            self.settings = settings.clone();
+        }
+    }
+
+    fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
+        match Request::new(cx.now, &publish) {
+            Request::Schedule(message, key) => {
+                if publish.restored.is_none() && !self.fits(message, key) {
+                    return Published::Refused;
+                }
+                if message.due_at <= cx.now + CACHED_DELAY {
+                    cx.outputs.push(Output::Stored { seq, publish });
+                }
+                if let Some(replaced) = self.schedule(seq, message, key) {
+                    self.cancel_pending(cx, replaced);
+                }
+                Published::Stored
+            }
+            Request::RestoreDue(message) => {
+                self.due.insert(seq, message);
+                cx.outputs.extend([Output::Stored { seq, publish }, Output::Due { seq }]);
+                Published::Stored
+            }
+            Request::Cancel(key) => {
+                if let Some(cancelled) = self.keys.get(key) {
+                    self.cancel_pending(cx, cancelled);
+                }
+                Published::Executed
+            }
+        }
+    }
+
+    fn apply(&mut self, cx: &mut Context<'_>, _: &mut Stats, command: QueueCommand) {
+        match command {
+            QueueCommand::Tick => self.tick(cx),
+            QueueCommand::Purge => self.purge(cx),
+            QueueCommand::CancelDelayed { seq } => {
+                let was_pending = self.cancel_pending(cx, seq);
+                cx.reply(Reply::DelayedCancelled(was_pending));
+            }
+            other => cx.ignore(&other),
+        }
+    }
+
+    /// The due messages remain, so that the leader can finish forwarding them.
+    fn delete(
+        &mut self,
+        cx: &mut Context<'_>,
+        conditions: DeleteConditions,
+        _: &[ConsumerId],
+    ) -> DeleteResult {
+        if conditions.empty && self.pending.len() > 0 {
+            return DeleteResult::NotEmpty;
+        }
+        DeleteResult::Deleted(self.discard_pending(cx, DiscardReason::QueueDeleted).len())
+    }
+
+    fn next_deadline(&self) -> Option<Timestamp> {
+        let (due_at, _) = self.pending.by_time.first()?;
+        due_at.0.checked_next_multiple_of(TICK_RESOLUTION_MS).map(Timestamp)
+    }
+
+    fn message_size(&self, seq: Seq) -> Option<u64> {
+        self.describe(seq).map(|(_, meta, _)| meta.size())
+    }
+
+    fn live_ranges(&self) -> Box<dyn Iterator<Item = RangeInclusive<Seq>> + '_> {
+        Box::new(self.pending.by_seq.keys().chain(self.due.by_seq.keys()).map(|&seq| seq..=seq))
+    }
+
+    fn body_bytes(&self) -> u64 {
+        self.pending.bytes + self.due.bytes
+    }
+
+    fn message_count(&self) -> u64 {
+        self.pending.len()
+    }
+
+    fn view(&self, id: QueueId, _: Vec<ConsumerView>) -> QueueView {
+        QueueView {
+            id,
+            delayed: self.pending.len(),
+            delayed_bytes: self.pending.bytes,
+            dead_letters: self.due.len(),
+            dead_letter_bytes: self.due.bytes,
+            ..QueueView::default()
+        }
+    }
+
+    fn browse(&self, cursor: Cursor) -> Messages<'_> {
+        let seqs: Box<dyn Iterator<Item = Seq>> = match cursor {
+            Cursor::Due(after) => {
+                let after = Bound::Excluded((Timestamp(after.due_ms), Seq(after.id)));
+                Box::new(self.pending.by_time.range((after, Bound::Unbounded)).map(|(_, seq)| *seq))
+            }
+            Cursor::Range(range) => {
+                let first_from = |first: Seq| {
+                    let indexes = [&self.pending, &self.due].into_iter();
+                    indexes.filter_map(|index| Some(*index.by_seq.range(first..).next()?.0)).min()
+                };
+                let first = first_from(Seq(range.first));
+                let seqs = std::iter::successors(first, move |seq| first_from(seq.next()));
+                Box::new(seqs.take_while(move |seq| seq.0 <= range.last))
+            }
+            // No message is ever ready.
+            Cursor::Position(_) => Box::new(std::iter::empty()),
+        };
+        Box::new(seqs.filter_map(|seq| self.describe(seq)))
+    }
+
+    fn backlog(&self) -> Option<&dyn Backlog> {
+        Some(self)
+    }
+
+    fn letters(&self) -> Vec<(Seq, Cause)> {
+        self.due.by_time.iter().map(|(_, seq)| (*seq, Cause::Due)).collect()
+    }
+
+    fn remove_letter(&mut self, cx: &mut Context<'_>, seq: Seq) {
+        if self.due.remove(seq).is_some() {
+            cx.release(seq..=seq);
+        }
+    }
+}
+
+impl Backlog for DelayStore {
+    fn mode(&self) -> ForwardMode {
+        ForwardMode::Delayed
+    }
+
+    fn letter_bytes(&self, seq: Seq) -> Option<u32> {
+        self.due.by_seq.get(&seq).map(|message| message.bytes)
+    }
+
+    fn totals(&self) -> MessageTotals {
+        MessageTotals { messages: self.due.len(), bytes: self.due.bytes }
+    }
+}
