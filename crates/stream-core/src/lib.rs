@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Like `queue-core`, this crate has no clock, randomness or I/O. `queue-quorum` replicates the
-//! log, and `queue-stream` drives the rest.
+//! log, and `queue_quorum::stream` drives the rest.
 
 pub mod cursor;
 pub mod log;
