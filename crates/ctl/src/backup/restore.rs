@@ -218,10 +218,10 @@ impl Backup {
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
         self.reader.position = self.queues[index].position;
-        let is_delay_queue = self.queues[index].queue.delayed_exchange.is_some();
+        let has_due_times = self.queues[index].queue.delayed_exchange.is_some();
         let mut read_at_ms = None;
         while let Some((kind, payload)) = read_content(&mut self.reader)? {
-            if kind == Kind::Time && is_delay_queue {
+            if kind == Kind::Time && has_due_times {
                 read_at_ms = Some(parse_number(&payload)?);
             } else if kind == Kind::Page {
                 let mut page = decode_page(payload)?;
