@@ -111,7 +111,7 @@ impl MoveHost for Mutex<Queues> {
                     _,
                     QueueOp::Request(QueueCommand::Detach { connection, detach }, _),
                 ) => {
-                    for seq in &detach.gets {
+                    for seq in &detach.acquired {
                         if let Some(holder) = queues.source.get_mut(&seq.0) {
                             holder.take_if(|holder| *holder == connection);
                         }

@@ -38,12 +38,13 @@ use model::message::Message;
 use model::time::Timestamp;
 use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply as CoreReply};
 use queue_core::queue::Queue;
+use queue_core::settings::Settings;
 use queue_shard::body_cache::{BodyCache, MemoryUsage};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Content, DeleteConditions, DeleteResult, Enqueue, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::forwarder::Forwarder;
+use queue_shard::forwarder::{Cause, Forwarder};
 use queue_shard::head_timestamp::{self, HeadTimestamp};
 use queue_shard::read_retry::ReadFailures;
 use queue_shard::rpc::command::SeqRange;
@@ -89,8 +90,10 @@ pub struct ClassicQueue {
     last_consumer_gone: bool,
     /// Cancelled consumers that may still hold unsettled messages.
     cancelled_holders: Vec<(ConsumerId, ConnectionId)>,
-    /// The connection that holds each fetched or acquired message, by sequence number.
+    /// The connection that holds each fetched message, by sequence number.
     get_holders: BTreeMap<u64, ConnectionId>,
+    /// The connection of the move that holds each acquired message.
+    move_holders: BTreeMap<Seq, ConnectionId>,
     active_consumer: Option<ConsumerId>,
     /// The highest sequence number that a previous boot may have delivered.
     delivered_before_restart: Option<Seq>,
@@ -128,7 +131,7 @@ pub struct ClassicQueue {
 
 impl ClassicQueue {
     pub fn new(spec: QueueSpec, now: Timestamp) -> Self {
-        let state_machine = Queue::new(spec.settings.clone(), now);
+        let state_machine = Queue::new(queue_settings(&spec), now);
         Self {
             spec,
             state_machine,
@@ -142,6 +145,7 @@ impl ClassicQueue {
             last_consumer_gone: false,
             cancelled_holders: Vec::new(),
             get_holders: BTreeMap::new(),
+            move_holders: BTreeMap::new(),
             active_consumer: None,
             delivered_before_restart: None,
             outgoing: DeliveryQueue::default(),
@@ -206,7 +210,7 @@ impl ClassicQueue {
             return false;
         }
         if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
-            self.forwarder.push(seq, reason);
+            self.forwarder.push(seq, Cause::DeadLetter(reason));
         }
         self.state_machine.record_arrival(seq, arrived_at);
         true
@@ -274,10 +278,7 @@ impl ClassicQueue {
         if !self.get_holders.is_empty() {
             let gets = ranges.iter().filter(|range| range.holder.is_none());
             for seq in gets.flat_map(SeqRange::seqs) {
-                // After a failover or a broken link a move may have acquired the message.
-                if !self.state_machine.is_acquired(Seq(seq)) {
-                    self.get_holders.remove(&seq);
-                }
+                self.get_holders.remove(&seq);
             }
         }
         tracing::trace!(target: "message_path", "settle");
@@ -420,7 +421,7 @@ impl ClassicQueue {
 
     /// Applies changed settings or a new dead-letter target.
     pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
-        let settings = spec.settings.clone();
+        let settings = queue_settings(&spec);
         self.spec = spec;
         if *self.state_machine.settings() != settings {
             self.apply(cx, CoreCommand::Configure(settings));
@@ -462,7 +463,7 @@ impl ClassicQueue {
         cx.pinned_buffers.extend(std::iter::repeat_n(id, self.bodies.take_new_pins()));
         cx.pending_counters.add_difference(&self.counters, &self.reported_counters);
         self.reported_counters = self.counters;
-        self.capacity.observe(cx.now, &self.state_machine);
+        self.capacity.observe(cx.now, self.state_machine.consumer_count(), self.ready());
     }
 
     pub fn view(&self, cx: &ShardContext) -> QueueView {
@@ -488,6 +489,10 @@ impl ClassicQueue {
             ..QueueView::from_state_machine(self.spec.id, &self.state_machine, consumers)
         }
     }
+}
+
+fn queue_settings(spec: &QueueSpec) -> Settings {
+    spec.settings.queue().expect("only classic queues have a home node").clone()
 }
 
 #[cfg(test)]

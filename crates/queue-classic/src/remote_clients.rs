@@ -411,9 +411,7 @@ mod tests {
             let (mut cx, _) = test_context();
             let mut queues =
                 ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
-            let mut spec = test_spec("");
-            (spec.settings.max_length, spec.settings.overflow) = (Some(0), overflow);
-            queues.open(&mut cx, spec);
+            queues.open(&mut cx, crate::tests::limited_spec(Some(0), overflow));
             let mut encoded = bytes::BytesMut::new();
             let publish = QueueCommand::Publish(PublishedMessage {
                 persistent: true,

@@ -28,6 +28,7 @@ use queue_shard::discards::DiscardReason;
 use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
+use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 use stream_core::log::{SKIP_UNIT, StreamLog};
@@ -147,7 +148,7 @@ impl RpcQueue for StreamQueue {
     type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
-        spec.settings.retention.is_some()
+        matches!(spec.settings, TypeSettings::Stream(_))
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {

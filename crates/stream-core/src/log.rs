@@ -17,12 +17,12 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::MessageHeaders;
 use amqp_codec::table;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
+use model::settings::Retention;
 use model::time::{Millis, Timestamp};
-use queue_core::settings::Retention;
 
 use crate::options::{ConsumerOptions, OFFSET, Start};
 
@@ -46,7 +46,7 @@ const EXPIRY_DELAY_MS: RangeInclusive<u64> = 1000..=60_000;
 /// The size of a message from a backup, in bytes. The backup added the offset header, which must
 /// not push a full stream over its size limit.
 pub fn restored_len(message: &Message) -> usize {
-    let added = Properties::find_headers(message.properties()).map_or(0, |headers| {
+    let added = message.headers().map_or(0, |headers| {
         let others = table::without_key(headers, OFFSET).len();
         headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 }
     });

@@ -6,9 +6,8 @@ use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedPosition, DelayedQu
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use metadata::refusal::Refusal;
-use model::id::{ConnectionId, QueueId, Seq};
+use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue_shard::command::{MoveCommand, MoveStep};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 
@@ -83,10 +82,8 @@ fn describe(
 
 /// See [`admin_api::AdminApi::cancel_delayed`].
 pub(super) async fn cancel(node: &Node, queue: QueueId, id: u64) -> Result<bool, Refusal> {
-    let command =
-        MoveCommand { connection: ConnectionId(0), step: MoveStep::Remove, seqs: vec![Seq(id)] };
-    match browse::call(node, queue, QueueCommand::Move(command)).await {
-        Some(Reply::Moved(removed)) => Ok(!removed.is_empty()),
+    match browse::call(node, queue, QueueCommand::CancelDelayed { seq: Seq(id) }).await {
+        Some(Reply::DelayedCancelled(was_pending)) => Ok(was_pending),
         _ => Err(unavailable(node, queue)),
     }
 }

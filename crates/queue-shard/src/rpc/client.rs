@@ -840,7 +840,7 @@ impl QueueClient {
                 QueueCommand::Cancel { .. } => Reply::Cancelled(false),
                 QueueCommand::Purge => Reply::Purged(0),
                 // Dropping the request makes its caller repeat the step.
-                QueueCommand::Move(_) => continue,
+                QueueCommand::Move(_) | QueueCommand::CancelDelayed { .. } => continue,
                 _ => {
                     self.retry(now, request);
                     continue;

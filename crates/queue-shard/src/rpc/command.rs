@@ -26,12 +26,13 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use model::{DecodeError, codec};
 use queue_core::command::{Detach, RestoredState};
-use queue_core::settings::Settings;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
+use crate::forwarder::ForwardProgress;
 use crate::rpc::stream::StreamProgress;
 use crate::rpc::version::{self, FormatError};
+use crate::settings::TypeSettings;
 
 /// Bytes before the first batch of an entry.
 pub const ENTRY_HEADER_LEN: usize = 9;
@@ -50,13 +51,11 @@ pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
 ///
 /// Reading one message reads its whole entry, and a delay queue reads in no particular order.
 /// Each reader of a stream keeps one entry in memory.
-pub fn target_entry_bytes(settings: &Settings) -> usize {
-    if settings.is_delay_queue {
-        32 << 10
-    } else if settings.retention.is_some() {
-        512 << 10
-    } else {
-        TARGET_ENTRY_BYTES
+pub fn target_entry_bytes(settings: &TypeSettings) -> usize {
+    match settings {
+        TypeSettings::Classic(_) | TypeSettings::Quorum { .. } => TARGET_ENTRY_BYTES,
+        TypeSettings::Stream(_) => 512 << 10,
+        TypeSettings::Delay(_) => 32 << 10,
     }
 }
 
@@ -94,8 +93,6 @@ pub enum QueueCommand {
     Progress(Box<StreamProgress>),
     /// Streams only: lists or changes the tracked offsets.
     Offsets(OffsetCommand),
-    /// Removes all but the newest `keep` keys from the deduplication window.
-    ForgetKeys { keep: u32 },
     /// A connection ended abruptly: removes its consumers and requeues its messages.
     ConnectionLost { connection: ConnectionId },
     /// Requests the message and consumer counts.
@@ -114,7 +111,7 @@ pub enum QueueCommand {
     Attach { consumers: Vec<ConsumerId>, received: Vec<SeqRange> },
     /// Does nothing. Replaces an abandoned command to preserve the numbering.
     Noop,
-    /// Leader only: applies new encoded queue settings.
+    /// Leader only: applies new settings, which are an encoded [`TypeSettings`].
     Configure(#[serde(with = "codec::byte_string")] Bytes),
     /// Leader only: advances time when a deadline is due.
     Tick,
@@ -122,10 +119,14 @@ pub enum QueueCommand {
     NodeRestarted { current: NodeBoot },
     /// Leader only: a node's grace period has ended. Removes its consumers.
     NodeLost { node: NodeId },
-    /// Leader only: removes pending dead letters that have been forwarded.
-    AckDeadLetters { seqs: Vec<Seq> },
+    /// Leader only: records which dead letters or due messages their targets have confirmed.
+    Forwarded(ForwardProgress),
     /// Leader only: upgrades the effective state machine version.
     Version(u8),
+    /// Delay queues only: removes a message that is not due yet.
+    CancelDelayed { seq: Seq },
+    /// Removes all but the newest `keep` keys from the deduplication window.
+    ForgetKeys { keep: u32 },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]
@@ -385,6 +386,10 @@ pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, Forma
 impl QueueCommand {
     pub fn get(connection: ConnectionId, acks: AckMode, max_bytes: u64) -> Self {
         Self::Get { connection, acks, max_bytes }
+    }
+
+    pub fn configure(settings: &TypeSettings) -> Self {
+        Self::Configure(model::codec::encode(settings))
     }
 
     /// Whether this is a publish, valid or not.

@@ -87,6 +87,8 @@ pub enum Reply {
     Offsets(OffsetReply),
     Purged(u64),
     Deleted(DeleteResult),
+    /// Whether the message to cancel was still pending.
+    DelayedCancelled(bool),
     /// The queue is deleted, or the node that serves it is unreachable.
     NoQueue,
 }
@@ -269,6 +271,8 @@ mod tests {
                 reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
                 reply(Reply::Empty),
                 reply(Reply::Lost),
+                reply(Reply::NoQueue),
+                reply(Reply::DelayedCancelled(true)),
                 reply(Reply::SingleActive),
                 reply(Reply::Purged(7)),
                 reply(Reply::Deleted(DeleteResult::Deleted(7))),
@@ -331,6 +335,7 @@ mod tests {
             E::Reply { reply: Reply::Purged(..), .. }, E::Reply { reply: Reply::Moved(..), .. },
             E::Reply { reply: Reply::Offsets(..), .. }, E::Started { .. },
             E::Reply { reply: Reply::NoQueue, .. },
+            E::Reply { reply: Reply::DelayedCancelled(..), .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };
         golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {

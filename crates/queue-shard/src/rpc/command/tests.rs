@@ -53,6 +53,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             detach: Box::new(Detach {
                 consumers: [ConsumerId(1), ConsumerId(3)].into(),
                 gets: [Seq(4)].into(),
+                acquired: [Seq(5)].into(),
                 failed: true,
             }),
         },
@@ -91,7 +92,11 @@ fn sample_commands() -> Vec<QueueCommand> {
         QueueCommand::Tick,
         QueueCommand::NodeRestarted { current: NodeBoot { node: NodeId(6), boot: 2 } },
         QueueCommand::NodeLost { node: NodeId(6) },
-        QueueCommand::AckDeadLetters { seqs: vec![Seq(4), Seq(9)] },
+        QueueCommand::Forwarded(ForwardProgress {
+            finished: vec![Seq(4), Seq(9)],
+            confirmed: vec![(Seq(5), QueueId(6))],
+        }),
+        QueueCommand::CancelDelayed { seq: Seq(4) },
         QueueCommand::Version(3),
     ]
 }
@@ -168,14 +173,14 @@ fn check_batches_rejects_invalid_and_leader_only_commands() {
         out
     };
     let is_leader_only = |command: &QueueCommand| {
-        use QueueCommand::{AckDeadLetters, Configure, NodeLost, NodeRestarted, Tick, Version};
+        use QueueCommand::{Configure, Forwarded, NodeLost, NodeRestarted, Tick, Version};
         matches!(
             command,
             Configure(_)
                 | Tick
                 | NodeRestarted { .. }
                 | NodeLost { .. }
-                | AckDeadLetters { .. }
+                | Forwarded(_)
                 | Version(_)
         )
     };
@@ -256,7 +261,8 @@ fn commands_match_golden() {
         C::Offsets(OffsetCommand::Set { name: name(), offset: 2 }),
         C::Offsets(OffsetCommand::Delete { name: name() }),
         C::Offsets(OffsetCommand::NextOffset),
-        C::Offsets(OffsetCommand::SkipLost { next_offset: 2 }),
+        C::Offsets(OffsetCommand::SkipTo { next_offset: 2 }),
+        C::ForgetKeys { keep: 2 },
     ]);
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
@@ -264,8 +270,8 @@ fn commands_match_golden() {
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
-        C::AckDeadLetters { .. }, C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
-        C::ForgetKeys { .. }, C::Noop | C::Invalid { .. },
+        C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
+        C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Noop | C::Invalid { .. },
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()
