@@ -397,7 +397,7 @@ tests:
   - name: LeveretReconciliationBlocked
     interval: 1m
     input_series:
-      - series: leveret_reconciliation_queues_blocked{job="leveret", instance="a", reason="dangling"}
+      - series: leveret_reconciliation_queues_blocked{job="leveret", instance="a", reason="node_forgotten"}
         values: 1x90
       - series: leveret_reconciliation_queues_blocked{job="leveret", instance="a", reason="changing"}
         values: 1x90
@@ -408,9 +408,9 @@ tests:
       - eval_time: 15m
         alertname: LeveretReconciliationBlocked
         exp_alerts:
-          - exp_labels: {severity: warning, job: leveret, reason: dangling}
+          - exp_labels: {severity: warning, job: leveret, reason: node_forgotten}
             exp_annotations:
-              summary: "Reconciliation of leveret needs an operator: dangling"
+              summary: "Reconciliation of leveret needs an operator: node_forgotten"
               runbook: docs/monitoring.md#reconciliation
 
   - name: LeveretJournalNotServed

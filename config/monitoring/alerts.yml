@@ -169,7 +169,7 @@ groups:
       - alert: LeveretReconciliationBlocked
         expr: |
           sum by (namespace, job, reason) (
-            leveret_reconciliation_queues_blocked{reason=~"dangling|no_majority|log_too_large|no_space"}
+            leveret_reconciliation_queues_blocked{reason=~"node_forgotten|no_majority|log_too_large|no_space"}
           ) > 0
         for: 15m
         labels:

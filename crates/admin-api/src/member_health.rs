@@ -22,7 +22,7 @@ pub enum MemberHealth {
 
 impl MemberHealth {
     /// The state shown for a member that runs but cannot acknowledge.
-    pub fn impairment(self) -> Option<&'static str> {
+    pub fn warning(self) -> Option<&'static str> {
         match self {
             Self::Ready | Self::Down => None,
             Self::Lagging => Some("lagging"),
@@ -159,9 +159,9 @@ impl ClusterHealth {
         self.node(node) == MemberHealth::Ready
     }
 
-    /// The [impairment](MemberHealth::impairment) of the voter of `queue` on `node`.
-    pub fn impairment(&self, queue: QueueId, node: NodeId) -> Option<&'static str> {
-        self.voter(queue, node)?.health.impairment()
+    /// The [warning](MemberHealth::warning) of the voter of `queue` on `node`.
+    pub fn warning(&self, queue: QueueId, node: NodeId) -> Option<&'static str> {
+        self.voter(queue, node)?.health.warning()
     }
 
     /// Whether `node` is a voter of `queue` that did not respond or whose replica has stopped.
@@ -178,10 +178,10 @@ impl ClusterHealth {
             && others.count() <= voters.len() / 2
     }
 
-    /// Each node that has an impaired voter, with the impairment.
-    pub fn impaired_nodes(&self) -> BTreeMap<NodeId, &'static str> {
+    /// Each node that has a voter with a warning, and that warning.
+    pub fn node_warnings(&self) -> BTreeMap<NodeId, &'static str> {
         let voters = self.groups.values().flatten();
-        voters.filter_map(|(node, voter)| Some((*node, voter.health.impairment()?))).collect()
+        voters.filter_map(|(node, voter)| Some((*node, voter.health.warning()?))).collect()
     }
 }
 

@@ -75,9 +75,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let path = "new-quorum-queue-replicas-have-finished-initial-sync";
             run_health_check(cx, path, "all quorum queue members on the node are voters")?;
         }
-        Command::Check(CheckCommand::CheckForQuorumQueuesWithGhostMembers) => {
+        Command::Check(CheckCommand::CheckForQuorumQueuesWithLostMembers) => {
             let success_message = "all members of quorum queues are on nodes of the cluster";
-            run_health_check(cx, "quorum-queues-without-ghost-members", success_message)?;
+            run_health_check(cx, "quorum-queues-without-lost-members", success_message)?;
         }
         Command::Check(CheckCommand::CheckForQuorumQueuesWithoutAnElectedLeader {
             pattern,
@@ -199,8 +199,8 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
     if terms.next().is_some_and(|first| terms.any(|term| term != first)) {
         columns.push("Last Log Term");
     }
-    if elements(&members).iter().any(|member| member["Impairment"].is_string()) {
-        columns.push("Impairment");
+    if elements(&members).iter().any(|member| member["Warning"].is_string()) {
+        columns.push("Warning");
     }
     cx.print_columns(elements(&members), &columns)
 }

@@ -116,17 +116,17 @@ fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         let when = if index == 0 { "next" } else { "then" };
         rows.push(vec![json!(when), step["step"].clone(), step["reason"].clone()]);
     }
-    let push_skip_reasons = |reasons: &Value, when: &str, rows: &mut Vec<Vec<Value>>| {
+    let push_blockers = |reasons: &Value, when: &str, rows: &mut Vec<Vec<Value>>| {
         for skip in elements(reasons) {
             rows.push(vec![json!(when), json!("nothing more"), skip["reason"].clone()]);
         }
     };
-    push_skip_reasons(&plan["refusals"], "now", &mut rows);
+    push_blockers(&plan["blockers"], "now", &mut rows);
     for reason in elements(&plan["members"]).iter().filter_map(wait_reason) {
         rows.push(vec![json!("now"), json!("wait"), json!(reason)]);
     }
     if rows.iter().any(|row| row[0] == "next") {
-        push_skip_reasons(&plan["afterwards"], "afterwards", &mut rows);
+        push_blockers(&plan["afterwards"], "afterwards", &mut rows);
         rows.push(vec![json!("afterwards"), json!(format!("{size} members")), json!("")]);
     } else if rows.is_empty() {
         let reason = if elements(&plan["members"]).iter().any(|member| member["running"] == false) {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  desired (config, policies) ─────┐
-//!                                  ├─► plan ─► at most one step, and skip reasons
+//!                                  ├─► plan ─► at most one step, and blockers
 //!  observed (Raft members, nodes) ─┘              │
 //!                                                 ▼
 //!                                  scheduler: timing, concurrency, backoff, statistics
@@ -15,11 +15,11 @@
 //! The planner never removes the local node, never shrinks a group to a lower target, and never
 //! removes a member if the running voters would not be a majority afterwards.
 
+pub mod blocker;
 pub mod desired;
 pub mod dry_run;
 pub mod observed;
 pub mod placement;
 pub mod plan;
 pub mod scheduler;
-pub mod skip_reason;
 pub mod step;

@@ -32,7 +32,7 @@ pub struct ObservedState {
     /// is assumed to have space.
     pub disk_headroom: BTreeMap<NodeId, u64>,
     /// Nodes on which adding a member of this queue recently failed.
-    pub avoided: Vec<NodeId>,
+    pub failed_nodes: Vec<NodeId>,
 }
 
 /// The result of checking the group's leadership.
@@ -111,7 +111,7 @@ impl ObservedState {
         self.members.iter().find(|member| member.node == id)
     }
 
-    /// The group size, including lost members, dangling members and learners.
+    /// The group size, including lost members, members of forgotten nodes and learners.
     pub fn size(&self) -> u64 {
         self.members.len() as u64
     }
@@ -127,7 +127,7 @@ impl ObservedState {
     }
 
     /// Whether the member's node has permanently left the cluster.
-    pub fn is_dangling(&self, member: &Member) -> bool {
+    pub fn is_forgotten(&self, member: &Member) -> bool {
         member.data == ReplicaData::Intact && self.node(member.node).is_none()
     }
 

@@ -3,23 +3,23 @@
 //! ```text
 //!  preconditions     nodes known → leader → not in maintenance → no change in progress
 //!  first that fits   replace a member that lost its data
-//!                    remove a dangling member, if auto_remove is on
+//!                    remove a member of a forgotten node, if auto_remove is on
 //!                    relocate a member whose node has been down for replace_after
 //!                    add a member whose node was down at declaration
 //!                    promote a learner that has caught up
 //!                    add a member if the group is below its target size
 //! ```
 //!
-//! Removals come first: growing while ghost members still count can leave the group with an even
+//! Removals come first: growing while lost members still count can leave the group with an even
 //! size or unable to commit.
 
 use model::id::NodeId;
 use model::time::Millis;
 
+use crate::blocker::Blocker;
 use crate::desired::{DesiredState, SafetyLimits};
 use crate::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 use crate::placement;
-use crate::skip_reason::SkipReason;
 use crate::step::{Action, Step, StepReason};
 
 /// The next step for a queue, and the reasons other steps were skipped.
@@ -32,19 +32,19 @@ pub struct Plan {
     pub target: u64,
     pub step: Option<Step>,
     /// If this is empty and there is no step, the queue needs no change.
-    pub skip_reasons: Vec<SkipReason>,
+    pub blockers: Vec<Blocker>,
 }
 
 impl Plan {
     /// Whether the queue needs no attention until the next external event.
     pub fn is_idle(&self) -> bool {
-        self.step.is_none() && !self.skip_reasons.iter().any(SkipReason::is_transient)
+        self.step.is_none() && !self.blockers.iter().any(Blocker::is_transient)
     }
 
     /// Whether growth is waiting for a follower's replication progress. A hibernating leader does
     /// not track progress, so the driver must wake the group.
     pub fn awaits_progress(&self) -> bool {
-        self.skip_reasons.iter().any(|reason| matches!(reason, SkipReason::MemberLags { .. }))
+        self.blockers.iter().any(|reason| matches!(reason, Blocker::MemberLags { .. }))
     }
 
     /// Whether the step places a member on another node, so that it must be planned again with
@@ -62,11 +62,11 @@ impl Plan {
 
 /// Plans the next membership change for a queue.
 pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
-    let mut planner = Planner { desired, observed, skip_reasons: Vec::new() };
+    let mut planner = Planner { desired, observed, blockers: Vec::new() };
     let step = match planner.check_preconditions() {
         Ok(()) => planner.next_step(),
-        Err(skip_reason) => {
-            planner.skip_reasons.push(skip_reason);
+        Err(blocker) => {
+            planner.blockers.push(blocker);
             None
         }
     };
@@ -75,45 +75,45 @@ pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
         voters: observed.members.iter().filter(|member| member.is_voter).count() as u64,
         target: desired.target.effective(),
         step,
-        skip_reasons: planner.skip_reasons,
+        blockers: planner.blockers,
     }
 }
 
 struct Planner<'p> {
     desired: &'p DesiredState,
     observed: &'p ObservedState,
-    skip_reasons: Vec<SkipReason>,
+    blockers: Vec<Blocker>,
 }
 
 impl<'p> Planner<'p> {
-    fn check_preconditions(&self) -> Result<(), SkipReason> {
+    fn check_preconditions(&self) -> Result<(), Blocker> {
         let Self { desired, observed, .. } = self;
         if !desired.enabled {
-            return Err(SkipReason::Disabled);
+            return Err(Blocker::Disabled);
         }
         if observed.nodes.is_empty() {
-            return Err(SkipReason::NodesUnknown);
+            return Err(Blocker::NodesUnknown);
         }
         match observed.leadership {
             Leadership::Local => {}
             Leadership::NotLeader(leader) => {
                 let leader = leader.map(|leader| observed.label(leader));
-                return Err(SkipReason::NotLeader { leader });
+                return Err(Blocker::NotLeader { leader });
             }
-            Leadership::Unconfirmed => return Err(SkipReason::Unconfirmed),
+            Leadership::Unconfirmed => return Err(Blocker::Unconfirmed),
         }
         let local = observed.node(observed.local_id);
         if local.is_some_and(|local| local.is_drained) {
-            return Err(SkipReason::Maintenance { node: observed.label(observed.local_id) });
+            return Err(Blocker::Maintenance { node: observed.label(observed.local_id) });
         }
         if desired.limits.is_none() {
             return Ok(());
         }
         if local.is_none() {
-            return Err(SkipReason::NotInCluster);
+            return Err(Blocker::NotInCluster);
         }
         if observed.is_changing {
-            return Err(SkipReason::Changing);
+            return Err(Blocker::Changing);
         }
         Ok(())
     }
@@ -127,7 +127,7 @@ impl<'p> Planner<'p> {
         }
         // Do not add members while a removal or replacement is outstanding.
         let observed = self.observed;
-        let removal_pending = self.desired.auto_remove && self.dangling().next().is_some();
+        let removal_pending = self.desired.auto_remove && self.forgotten().next().is_some();
         let lost = observed.members.iter().any(|member| member.data != ReplicaData::Intact);
         if removal_pending || lost {
             return None;
@@ -136,7 +136,7 @@ impl<'p> Planner<'p> {
     }
 
     /// Members whose node has left the cluster, including after being wiped.
-    fn dangling(&self) -> impl Iterator<Item = &'p Member> + use<'p> {
+    fn forgotten(&self) -> impl Iterator<Item = &'p Member> + use<'p> {
         let observed = self.observed;
         observed.members.iter().filter(move |member| observed.node(member.host()).is_none())
     }
@@ -150,9 +150,9 @@ impl<'p> Planner<'p> {
         })
     }
 
-    fn no_space(&self, node: &Node) -> SkipReason {
+    fn no_space(&self, node: &Node) -> Blocker {
         let observed = self.observed;
-        SkipReason::NoSpace { node: observed.label(node.id), bytes: observed.transfer_bytes }
+        Blocker::NoSpace { node: observed.label(node.id), bytes: observed.transfer_bytes }
     }
 
     /// Replaces a member that lost its data and whose node is still in the cluster.
@@ -163,13 +163,13 @@ impl<'p> Planner<'p> {
             let Some(node) = observed.node(replacement) else { continue };
             match self.replacement_step(member, node) {
                 Ok(step) => return Some(step),
-                Err(skip_reason) => self.skip_reasons.push(skip_reason),
+                Err(blocker) => self.blockers.push(blocker),
             }
         }
         None
     }
 
-    fn replacement_step(&self, member: &Member, node: &Node) -> Result<Step, SkipReason> {
+    fn replacement_step(&self, member: &Member, node: &Node) -> Result<Step, Blocker> {
         let observed = self.observed;
         let lost = observed.label(member.node);
         self.check_removable(member)?;
@@ -186,20 +186,20 @@ impl<'p> Planner<'p> {
         Ok(Step { action: Action::Replace { lost, replacement }, reason: StepReason::Lost })
     }
 
-    /// Removes a dangling member if `auto_remove` is on.
+    /// Removes a member of a forgotten node if `auto_remove` is on.
     fn plan_remove(&mut self) -> Option<Step> {
-        for member in self.dangling() {
+        for member in self.forgotten() {
             let node = self.observed.label(member.node);
             if !self.desired.auto_remove {
-                self.skip_reasons.push(SkipReason::Dangling { node });
+                self.blockers.push(Blocker::NodeForgotten { node });
                 continue;
             }
             match self.check_removable(member) {
                 Ok(()) => {
                     let action = Action::Remove { node };
-                    return Some(Step { action, reason: StepReason::Dangling });
+                    return Some(Step { action, reason: StepReason::NodeForgotten });
                 }
-                Err(skip_reason) => self.skip_reasons.push(skip_reason),
+                Err(blocker) => self.blockers.push(blocker),
             }
         }
         None
@@ -213,25 +213,25 @@ impl<'p> Planner<'p> {
             let Some(node) = observed.node(host).filter(|node| !node.is_up) else { continue };
             match self.relocation(id, node, delay) {
                 Ok(action) => return Some(Step { action, reason: StepReason::NodeDown }),
-                Err(skip_reason) => self.skip_reasons.push(skip_reason),
+                Err(blocker) => self.blockers.push(blocker),
             }
         }
         None
     }
 
     /// The action for the member `id`, whose node is unreachable.
-    fn relocation(&self, id: NodeId, node: &Node, delay: Millis) -> Result<Action, SkipReason> {
+    fn relocation(&self, id: NodeId, node: &Node, delay: Millis) -> Result<Action, Blocker> {
         let (observed, from) = (self.observed, self.observed.label(id));
         if node.is_drained {
-            return Err(SkipReason::NodeDrained { node: from });
+            return Err(Blocker::NodeDrained { node: from });
         }
         let Some(downtime) = node.downtime else {
-            return Err(SkipReason::DownUnconfirmed { node: from });
+            return Err(Blocker::DownUnconfirmed { node: from });
         };
         let action = match observed.member(id).filter(|member| member.is_voter) {
             // This ends an addition, which is then planned again with another node.
             None => Action::Remove { node: from },
-            Some(_) if observed.outgoing.contains(&id) => return Err(SkipReason::Changing),
+            Some(_) if observed.outgoing.contains(&id) => return Err(Blocker::Changing),
             Some(member) => {
                 self.check_removable(member)?;
                 self.check_can_copy()?;
@@ -239,23 +239,23 @@ impl<'p> Planner<'p> {
             }
         };
         if downtime < delay {
-            return Err(SkipReason::Scheduled { action, remaining: Millis(delay.0 - downtime.0) });
+            return Err(Blocker::Scheduled { action, remaining: Millis(delay.0 - downtime.0) });
         }
         Ok(action)
     }
 
-    fn choose_spare(&self, leaving: NodeId) -> Result<NodeId, SkipReason> {
+    fn choose_spare(&self, leaving: NodeId) -> Result<NodeId, Blocker> {
         let observed = self.observed;
         let spares = self.candidates().filter(|node| !observed.unstarted.contains(&node.id));
         let (spares, full): (Vec<&Node>, Vec<&Node>) =
             spares.partition(|node| observed.has_space(node.id));
-        let (avoided, usable): (Vec<&Node>, Vec<&Node>) =
-            spares.into_iter().partition(|node| observed.avoided.contains(&node.id));
+        let (failed, usable): (Vec<&Node>, Vec<&Node>) =
+            spares.into_iter().partition(|node| observed.failed_nodes.contains(&node.id));
         let chosen = placement::choose(&usable, observed, Some(leaving));
-        chosen.ok_or_else(|| match (avoided.first(), full.first()) {
-            (Some(node), _) => SkipReason::Avoided { node: observed.label(node.id) },
+        chosen.ok_or_else(|| match (failed.first(), full.first()) {
+            (Some(node), _) => Blocker::RecentFailure { node: observed.label(node.id) },
             (None, Some(node)) => self.no_space(node),
-            (None, None) => SkipReason::NoSpare { node: observed.label(leaving) },
+            (None, None) => Blocker::NoSpare { node: observed.label(leaving) },
         })
     }
 
@@ -272,7 +272,7 @@ impl<'p> Planner<'p> {
                     let action = Action::Add { node: observed.label(*id) };
                     return Some(Step { action, reason: StepReason::Unstarted });
                 }
-                Err(skip_reason) => self.skip_reasons.push(skip_reason),
+                Err(blocker) => self.blockers.push(blocker),
             }
         }
         None
@@ -299,36 +299,39 @@ impl<'p> Planner<'p> {
         }
         let (candidates, full): (Vec<&Node>, Vec<&Node>) =
             self.candidates().partition(|node| observed.has_space(node.id));
-        let mut skip_reasons = Vec::new();
+        let mut blockers = Vec::new();
         if candidates.is_empty() || size % 2 == 1 && candidates.len() < 2 {
-            skip_reasons.push(match full.first() {
+            blockers.push(match full.first() {
                 Some(node) => self.no_space(node),
-                None if candidates.is_empty() => SkipReason::NoCandidate { size, target },
-                None => SkipReason::EvenSize { size, target },
+                None if candidates.is_empty() => Blocker::NoCandidate { size, target },
+                None => Blocker::EvenSize { size, target },
             });
         }
         let usable: Vec<&Node> = candidates
             .iter()
             .copied()
-            .filter(|node| self.desired.limits.is_none() || !observed.avoided.contains(&node.id))
+            .filter(|node| {
+                self.desired.limits.is_none() || !observed.failed_nodes.contains(&node.id)
+            })
             .collect();
         if let (Some(first), true) = (candidates.first(), usable.is_empty()) {
-            skip_reasons.push(SkipReason::Avoided { node: observed.label(first.id) });
+            blockers.push(Blocker::RecentFailure { node: observed.label(first.id) });
         }
         // Lag is retried on a short timer, which is pointless while no node can take a member.
-        let blocker = self.check_group_healthy().err().filter(|reason| {
-            skip_reasons.is_empty() || !matches!(reason, SkipReason::MemberLags { .. })
-        });
-        // Do not also report a dangling member as down.
+        let blocker = self
+            .check_group_healthy()
+            .err()
+            .filter(|reason| blockers.is_empty() || !matches!(reason, Blocker::MemberLags { .. }));
+        // Do not also report a member of a forgotten node as down.
         let already_reported = blocker.as_ref().is_some_and(|reason| match reason {
-            SkipReason::MemberDown { node } => {
-                self.skip_reasons.contains(&SkipReason::Dangling { node: node.clone() })
+            Blocker::MemberDown { node } => {
+                self.blockers.contains(&Blocker::NodeForgotten { node: node.clone() })
             }
             _ => false,
         });
-        let can_grow = skip_reasons.is_empty() && blocker.is_none();
-        skip_reasons.extend(blocker.filter(|_| !already_reported));
-        self.skip_reasons.append(&mut skip_reasons);
+        let can_grow = blockers.is_empty() && blocker.is_none();
+        blockers.extend(blocker.filter(|_| !already_reported));
+        self.blockers.append(&mut blockers);
         if !can_grow {
             return None;
         }
@@ -340,64 +343,64 @@ impl<'p> Planner<'p> {
     }
 
     /// Checks that the existing members and the transfer size allow adding a member.
-    fn check_group_healthy(&self) -> Result<(), SkipReason> {
+    fn check_group_healthy(&self) -> Result<(), Blocker> {
         let observed = self.observed;
         let others = || observed.members.iter().filter(|member| member.node != observed.local_id);
-        // Prefer members that may return; dangling members are reported separately.
+        // Prefer members that may return; members of forgotten nodes are reported separately.
         let mut down: Vec<&Member> =
             others().filter(|member| !observed.is_running(member)).collect();
-        down.sort_by_key(|member| observed.is_dangling(member));
+        down.sort_by_key(|member| observed.is_forgotten(member));
         if let Some(down) = down.first() {
-            return Err(SkipReason::MemberDown { node: observed.label(down.node) });
+            return Err(Blocker::MemberDown { node: observed.label(down.node) });
         }
         let Some(limits) = &self.desired.limits else { return Ok(()) };
         if let Some(learner) = self.learner() {
-            return Err(SkipReason::MemberWithoutVote { node: observed.label(learner.node) });
+            return Err(Blocker::MemberWithoutVote { node: observed.label(learner.node) });
         }
         for member in others() {
             let lag = self.lag(member);
             if lag.is_none_or(|lag| lag > limits.max_lag) {
                 let node = observed.label(member.node);
-                return Err(SkipReason::MemberLags { node, lag, limit: limits.max_lag });
+                return Err(Blocker::MemberLags { node, lag, limit: limits.max_lag });
             }
         }
         self.check_transfer_size(limits)
     }
 
     /// Checks that `node` can accept a new member now.
-    fn check_node_ready(&self, node: &Node) -> Result<(), SkipReason> {
+    fn check_node_ready(&self, node: &Node) -> Result<(), Blocker> {
         let label = || self.observed.label(node.id);
         if !node.is_up {
-            return Err(SkipReason::NodeDown { node: label() });
+            return Err(Blocker::NodeDown { node: label() });
         }
         if node.is_drained {
-            return Err(SkipReason::NodeDrained { node: label() });
+            return Err(Blocker::NodeDrained { node: label() });
         }
-        if self.observed.avoided.contains(&node.id) {
-            return Err(SkipReason::Avoided { node: label() });
+        if self.observed.failed_nodes.contains(&node.id) {
+            return Err(Blocker::RecentFailure { node: label() });
         }
         Ok(())
     }
 
     /// Checks that a replacement can be copied now.
-    fn check_can_copy(&self) -> Result<(), SkipReason> {
+    fn check_can_copy(&self) -> Result<(), Blocker> {
         let Some(limits) = &self.desired.limits else { return Ok(()) };
         if let Some(learner) = self.learner() {
-            return Err(SkipReason::MemberWithoutVote { node: self.observed.label(learner.node) });
+            return Err(Blocker::MemberWithoutVote { node: self.observed.label(learner.node) });
         }
         self.check_transfer_size(limits)
     }
 
-    fn check_transfer_size(&self, limits: &SafetyLimits) -> Result<(), SkipReason> {
+    fn check_transfer_size(&self, limits: &SafetyLimits) -> Result<(), Blocker> {
         let bytes = self.observed.transfer_bytes;
         if limits.max_transfer_bytes != 0 && bytes > limits.max_transfer_bytes {
-            return Err(SkipReason::LogTooLarge { bytes, limit: limits.max_transfer_bytes });
+            return Err(Blocker::LogTooLarge { bytes, limit: limits.max_transfer_bytes });
         }
         Ok(())
     }
 
     /// Checks that a majority of the remaining voters would be running without `member`.
-    fn check_removable(&self, member: &Member) -> Result<(), SkipReason> {
+    fn check_removable(&self, member: &Member) -> Result<(), Blocker> {
         if self.desired.limits.is_none() || !member.is_voter {
             return Ok(());
         }
@@ -412,7 +415,7 @@ impl<'p> Planner<'p> {
         if running * 2 > remaining {
             return Ok(());
         }
-        Err(SkipReason::NoMajority { node: observed.label(member.node), running, remaining })
+        Err(Blocker::NoMajority { node: observed.label(member.node), running, remaining })
     }
 
     /// The first learner with intact data.

@@ -1,17 +1,17 @@
-//! Decides when each queue is examined, and limits the number of concurrent steps.
+//! Decides when each queue is checked, and limits the number of concurrent steps.
 //!
 //! ```text
 //!          interval or trigger          a slot is free
-//!  idle ────────────────────────► pass ────────────────► Task::Examine(queue)
-//!    ▲                            │ ▲                        │ Examined(plan)
-//!    │    all queues examined     │ ├──────── no step ───────┤
+//!  idle ────────────────────────► pass ────────────────► Task::Check(queue)
+//!    ▲                            │ ▲                        │ Checked(plan)
+//!    │    all queues checked     │ ├──────── no step ───────┤
 //!    └────────────────────────────┘ │                        ▼
 //!                                   └─ Finished(outcome) ─ Task::Perform(queue, step)
 //! ```
 //!
-//! A pass examines every queue led by this node, pausing at the concurrency limit. Passes run
+//! A pass checks every queue led by this node, pausing at the concurrency limit. Passes run
 //! periodically and after *triggers* (changes that may affect all queues), which are debounced with
-//! a bounded delay. A queue that had a step or a transient skip reason is rechecked individually.
+//! a bounded delay. A queue that had a step or a transient blocker is rechecked individually.
 //!
 //! Failed steps are retried with exponential backoff per queue, and the node on which an addition
 //! failed is temporarily avoided for that queue. The backoff is reset when that node comes back up,
@@ -62,8 +62,8 @@ pub enum Event {
     /// Requests an immediate pass.
     RunNow,
     Reloaded(SchedulerConfig),
-    /// The result of [`Task::Examine`].
-    Examined(QueueId, Box<Plan>),
+    /// The result of [`Task::Check`].
+    Checked(QueueId, Box<Plan>),
     /// The result of [`Task::Perform`].
     Finished {
         queue: QueueId,
@@ -86,8 +86,8 @@ pub enum Outcome {
 /// Work for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Task {
-    /// Compute a plan for the queue and report [`Event::Examined`].
-    Examine(QueueId),
+    /// Compute a plan for the queue and report [`Event::Checked`].
+    Check(QueueId),
     /// Perform the step and report [`Event::Finished`].
     Perform(QueueId, Step),
 }
@@ -100,9 +100,9 @@ pub enum Task {
 pub struct Scheduler {
     config: SchedulerConfig,
     queues: BTreeMap<QueueId, QueueState>,
-    /// Queues that are due to be examined.
+    /// Queues that are due to be checked.
     pending: BTreeSet<QueueId>,
-    examining: BTreeSet<QueueId>,
+    checking: BTreeSet<QueueId>,
     running: BTreeSet<QueueId>,
     /// Planned steps that the driver has not taken yet.
     ready: BTreeMap<QueueId, Step>,
@@ -127,7 +127,7 @@ struct QueueState {
     /// End of the current backoff.
     not_before: Timestamp,
     /// Nodes on which adding a member failed, with the time until which they are avoided.
-    avoided: BTreeMap<NodeId, Timestamp>,
+    failed_nodes: BTreeMap<NodeId, Timestamp>,
     /// The time of this queue's entry in `Scheduler::rechecks`.
     recheck_at: Option<Timestamp>,
 }
@@ -136,7 +136,7 @@ impl QueueState {
     fn reset_backoff(&mut self) {
         self.failures = 0;
         self.not_before = Timestamp(0);
-        self.avoided.clear();
+        self.failed_nodes.clear();
     }
 }
 
@@ -148,7 +148,7 @@ impl Scheduler {
             config,
             queues: BTreeMap::new(),
             pending: BTreeSet::new(),
-            examining: BTreeSet::new(),
+            checking: BTreeSet::new(),
             running: BTreeSet::new(),
             ready: BTreeMap::new(),
             rechecks: BTreeSet::new(),
@@ -175,7 +175,7 @@ impl Scheduler {
             Event::QueueChanged(queue) => self.schedule_recheck(now, queue),
             Event::NodeUp(node) => {
                 for (queue, state) in &mut self.queues {
-                    if state.avoided.remove(&node).is_none() {
+                    if state.failed_nodes.remove(&node).is_none() {
                         continue;
                     }
                     state.reset_backoff();
@@ -196,7 +196,7 @@ impl Scheduler {
                 }
             }
             Event::Reloaded(config) => self.reload(now, config),
-            Event::Examined(queue, plan) => self.on_examined(now, queue, &plan),
+            Event::Checked(queue, plan) => self.on_checked(now, queue, &plan),
             Event::Finished { queue, step, outcome } => {
                 self.on_finished(now, queue, &step, outcome);
             }
@@ -211,7 +211,7 @@ impl Scheduler {
             self.running.insert(queue);
             return Some(Task::Perform(queue, step));
         }
-        if self.running.len() + self.examining.len() >= self.config.concurrency.max(1) {
+        if self.running.len() + self.checking.len() >= self.config.concurrency.max(1) {
             return None;
         }
         while let Some(queue) = self.pending.pop_first() {
@@ -225,8 +225,8 @@ impl Scheduler {
                 self.schedule_at(queue, until);
                 continue;
             }
-            self.examining.insert(queue);
-            return Some(Task::Examine(queue));
+            self.checking.insert(queue);
+            return Some(Task::Check(queue));
         }
         self.finish_pass_if_done(now);
         None
@@ -241,10 +241,10 @@ impl Scheduler {
     }
 
     /// The nodes currently avoided for `queue` after failed steps.
-    pub fn avoided(&self, now: Timestamp, queue: QueueId) -> Vec<NodeId> {
+    pub fn failed_nodes(&self, now: Timestamp, queue: QueueId) -> Vec<NodeId> {
         let state = self.queues.get(&queue);
-        let avoided = state.into_iter().flat_map(|state| &state.avoided);
-        avoided.filter(|(_, until)| **until > now).map(|(node, _)| *node).collect()
+        let failed = state.into_iter().flat_map(|state| &state.failed_nodes);
+        failed.filter(|(_, until)| **until > now).map(|(node, _)| *node).collect()
     }
 
     pub fn is_leader(&self, queue: QueueId) -> bool {
@@ -317,8 +317,8 @@ impl Scheduler {
             self.rechecks.remove(&(at, queue));
         }
         self.pending.remove(&queue);
-        // The driver may respond to `Examine` with `LeadershipLost`, which must free the slot.
-        self.examining.remove(&queue);
+        // The driver may respond to `Check` with `LeadershipLost`, which must free the slot.
+        self.checking.remove(&queue);
         self.ready.remove(&queue);
         self.stats.remove_queue(queue);
     }
@@ -340,12 +340,12 @@ impl Scheduler {
         }
     }
 
-    fn on_examined(&mut self, now: Timestamp, queue: QueueId, plan: &Plan) {
-        let was_examining = self.examining.remove(&queue);
-        if !was_examining || !self.config.enabled || !self.queues.contains_key(&queue) {
+    fn on_checked(&mut self, now: Timestamp, queue: QueueId, plan: &Plan) {
+        let was_checking = self.checking.remove(&queue);
+        if !was_checking || !self.config.enabled || !self.queues.contains_key(&queue) {
             return;
         }
-        self.stats.on_examined(queue, plan);
+        self.stats.on_checked(queue, plan);
         if let Some(step) = &plan.step {
             self.ready.insert(queue, step.clone());
         }
@@ -363,7 +363,7 @@ impl Scheduler {
             Outcome::Done => {
                 state.failures = 0;
                 state.not_before = Timestamp(0);
-                state.avoided.retain(|_, until| *until > now);
+                state.failed_nodes.retain(|_, until| *until > now);
                 self.schedule_recheck(now, queue);
             }
             Outcome::NotStarted => self.schedule_recheck(now, queue),
@@ -376,7 +376,7 @@ impl Scheduler {
                     // Avoid the node for longer than the backoff, so that the retry picks another
                     // node.
                     let delay = Millis(delay.0.saturating_mul(2).min(max_delay.0));
-                    state.avoided.insert(node, now + delay);
+                    state.failed_nodes.insert(node, now + delay);
                 }
                 let until = state.not_before;
                 self.schedule_at(queue, until);
@@ -384,9 +384,9 @@ impl Scheduler {
         }
     }
 
-    /// Ends the pass once every queue has been examined, without waiting for running steps.
+    /// Ends the pass once every queue has been checked, without waiting for running steps.
     fn finish_pass_if_done(&mut self, now: Timestamp) {
-        if !self.pending.is_empty() || !self.examining.is_empty() || !self.ready.is_empty() {
+        if !self.pending.is_empty() || !self.checking.is_empty() || !self.ready.is_empty() {
             return;
         }
         let Some(started) = self.pass_started.take() else { return };

@@ -46,7 +46,7 @@ pub enum StepReason {
     /// A learner was added but never promoted.
     Unpromoted,
     /// The member's node has left the cluster.
-    Dangling,
+    NodeForgotten,
     /// The member's node was wiped or lost this replica.
     Lost,
     /// The member's node was wiped, and its new incarnation is already a member.
@@ -130,7 +130,7 @@ impl fmt::Display for StepReason {
             }
             Self::Unstarted => f.write_str("the node was down when the queue was declared"),
             Self::Unpromoted => f.write_str("it is still a learner"),
-            Self::Dangling => f.write_str("the node has left the cluster"),
+            Self::NodeForgotten => f.write_str("the node was forgotten"),
             Self::Lost => f.write_str("the node lost the member's data"),
             Self::Superseded => f.write_str("it has already been replaced"),
             Self::NodeDown => f.write_str("the node has been down for longer than replace_after"),

@@ -18,11 +18,11 @@ use parking_lot::Mutex;
 use raft::api::Role;
 use raft::group::GroupId;
 use rand::Rng as _;
+use reconciler_planner::blocker::Blocker;
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::ObservedState;
 use reconciler_planner::plan::{Plan, plan};
 use reconciler_planner::scheduler::{Event, Outcome, Scheduler, Task};
-use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::{Action, Step};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -155,7 +155,7 @@ impl Reconciler {
 
     /// Plans the next step for `queue`. Returns `None` if the queue is deleted or not led by this
     /// node.
-    async fn examine(&self, queue: QueueId) -> Option<Plan> {
+    async fn check(&self, queue: QueueId) -> Option<Plan> {
         match self.cluster.host.role(GroupId::from(queue))? {
             Role::Leader { .. } => {}
             Role::Follower { .. } => return None,
@@ -167,7 +167,7 @@ impl Reconciler {
             observed.disk_headroom = headroom;
         }
         let plan = plan(&desired, &observed);
-        self.log_skip_reasons(&observed, &plan);
+        self.log_blockers(&observed, &plan);
         if plan.awaits_progress() {
             // A group that fails to wake logs the error itself.
             drop(self.cluster.host.wake(GroupId::from(queue)).await);
@@ -203,22 +203,22 @@ impl Reconciler {
             now,
             settings: self.settings(),
             is_busy: self.members.is_busy(id),
-            avoided: self.scheduler.lock().avoided(now, id),
+            failed_nodes: self.scheduler.lock().failed_nodes(now, id),
         };
         self.observer.lock().observe(&self.members.executor.backend, id, cx)
     }
 
-    fn log_skip_reasons(&self, observed: &ObservedState, plan: &Plan) {
+    fn log_blockers(&self, observed: &ObservedState, plan: &Plan) {
         // Warn about conditions that do not resolve themselves and are not logged elsewhere.
-        for skip_reason in &plan.skip_reasons {
+        for blocker in &plan.blockers {
             let state = self.metadata.state();
             let queue = state.queue_by_id(observed.queue);
             let (vhost, name) =
                 queue.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
-            if matches!(skip_reason, SkipReason::Dangling { .. } | SkipReason::NoMajority { .. }) {
-                tracing::warn!(vhost, queue = name, reason = %skip_reason, "cannot reconcile queue membership");
+            if matches!(blocker, Blocker::NodeForgotten { .. } | Blocker::NoMajority { .. }) {
+                tracing::warn!(vhost, queue = name, reason = %blocker, "cannot reconcile queue membership");
             } else {
-                tracing::debug!(vhost, queue = name, reason = %skip_reason, "skipped membership change");
+                tracing::debug!(vhost, queue = name, reason = %blocker, "skipped membership change");
             }
         }
     }
@@ -229,7 +229,7 @@ impl Reconciler {
         match tokio::time::timeout(LEADERSHIP_CHECK_TIMEOUT, confirmation).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => return Err(StepError::NotStarted(error.to_string())),
-            Err(_) => return Err(StepError::NotStarted(SkipReason::Unconfirmed.to_string())),
+            Err(_) => return Err(StepError::NotStarted(Blocker::Unconfirmed.to_string())),
         }
         let result = match &step.action {
             // For a replacement, the add finds the old member in the metadata and removes it first.
@@ -298,8 +298,8 @@ impl ReconcileLoop for Arc<Reconciler> {
             let task = self.scheduler.lock().next_task(clock::now());
             match task {
                 None => return,
-                Some(Task::Examine(queue)) => match self.examine(queue).await {
-                    Some(plan) => self.dispatch(Event::Examined(queue, Box::new(plan))),
+                Some(Task::Check(queue)) => match self.check(queue).await {
+                    Some(plan) => self.dispatch(Event::Checked(queue, Box::new(plan))),
                     None => self.on_leadership_lost(queue),
                 },
                 Some(Task::Perform(queue, step)) => {
@@ -380,7 +380,7 @@ impl ReconcileInputs {
     }
 
     /// Also detects a drain or a policy that was reverted between two calls, because a queue that
-    /// was examined meanwhile must be examined again.
+    /// was checked meanwhile must be checked again.
     fn same_metadata(&self, other: &Self) -> bool {
         self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
             && self.policy_changes == other.policy_changes

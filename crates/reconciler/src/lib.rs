@@ -2,13 +2,13 @@
 //! replaces members that are gone.
 //!
 //! ```text
-//!  triggers ─► events ─► scheduler ──► Examine ──► observer + planner ──► plan
+//!  triggers ─► events ─► scheduler ──► Check ──► observer + planner ──► plan
 //!  (peers, leadership,    ▲   │
 //!   metadata, operator)   │   └──────► Perform ──► add or delete a member ──► outcome
 //!                         └─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! [`Reconciler`] is the driver; the `reconciler-planner` crate makes the decisions. Examining a
+//! [`Reconciler`] is the driver; the `reconciler-planner` crate makes the decisions. Checking a
 //! queue sends no messages, except to ask for free disk space before a member is added. Leadership
 //! is confirmed before each step.
 //!

@@ -296,7 +296,7 @@ impl MembershipService {
     /// Removes `node` from the metadata group and deletes its record. Must run on the metadata
     /// leader, after the node's queue members have been removed.
     ///
-    /// Queues hosted only on that node are deleted, and remaining members are reported as dangling.
+    /// Queues hosted only on that node are deleted, and its remaining members are reported.
     /// An interrupted removal can be retried.
     ///
     /// # Errors

@@ -27,7 +27,7 @@ pub struct ObserveContext {
     /// A membership change or change recovery is in progress for the queue.
     pub is_busy: bool,
     /// Nodes that the planner should skip.
-    pub avoided: Vec<NodeId>,
+    pub failed_nodes: Vec<NodeId>,
 }
 
 /// Caches the observations that are shared between queues.
@@ -128,7 +128,7 @@ impl Observer {
             last_index: status.last.unwrap_or(0),
             transfer_bytes: status.catch_up_bytes,
             disk_headroom: BTreeMap::new(),
-            avoided: cx.avoided,
+            failed_nodes: cx.failed_nodes,
         };
         Some((desired, observed))
     }
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(data(&state, 3), (c(), ReplicaData::Lost { replacement: NodeId(4) }));
         assert_eq!(data(&state, 4), (c(), ReplicaData::Intact));
         assert_eq!(data(&state, 9), (None, ReplicaData::Intact), "unknown node");
-        // Forgetting the new incarnation leaves the member dangling.
+        // Forgetting the new incarnation leaves the member without a node.
         state.apply(Command::ForgetNode { id: 4 }).unwrap();
         assert_eq!(data(&state, 3), (c(), ReplicaData::Intact));
     }

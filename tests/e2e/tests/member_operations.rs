@@ -307,7 +307,7 @@ fn force_shrink_recovers_queue_and_excludes_former_members() {
 }
 
 #[test]
-fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
+fn interrupted_forget_leaves_members_until_auto_remove() {
     let mut cluster = ClusterBuilder::new()
         .size(4)
         .set(&format!("{CONFIG_PREFIX}.enabled"), "true")
@@ -344,23 +344,23 @@ fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
     cluster.kill(1);
     cluster.start(1);
 
-    // Without `auto_remove`, dangling members are reported but kept.
-    let dangling = |cluster: &Cluster| -> u64 {
+    // Without `auto_remove`, members of forgotten nodes are reported but kept.
+    let forgotten = |cluster: &Cluster| -> u64 {
         let nodes = cluster.api(0).get_json("reconciliation");
         let nodes = nodes.as_array().cloned().unwrap_or_default();
-        nodes.iter().filter_map(|node| node["blocked"]["dangling"].as_u64()).sum()
+        nodes.iter().filter_map(|node| node["blocked"]["node_forgotten"].as_u64()).sum()
     };
-    until_equal("all dangling members are reported", &(affected.len() as u64), || {
-        dangling(&cluster)
+    until_equal("all members of forgotten nodes are reported", &(affected.len() as u64), || {
+        forgotten(&cluster)
     });
-    let ghosts = leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]);
-    assert_eq!(ghosts.code, 69, "{ghosts:?}");
-    let plan = until_some("the plan reports the dangling member", || {
+    let lost_check = leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_lost_members"]);
+    assert_eq!(lost_check.code, 69, "{lost_check:?}");
+    let plan = until_some("the plan reports the member of a forgotten node", || {
         let path = format!("queues/quorum/%2F/{}/plan", affected[0]);
         let plan = cluster.api(0).get(&path).json();
-        let kinds = plan["refusals"].as_array()?.iter().map(|refusal| refusal["kind"].clone());
+        let kinds = plan["blockers"].as_array()?.iter().map(|blocker| blocker["kind"].clone());
         let kinds: Vec<Value> = kinds.collect();
-        kinds.contains(&json!("dangling")).then_some(plan)
+        kinds.contains(&json!("node_forgotten")).then_some(plan)
     });
     assert_eq!(plan["steps"], json!([]));
     for queue in &affected {
@@ -370,7 +370,7 @@ fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
     let load = WorkloadSpec::new("load", &[cluster.amqp(0)], &[cluster.amqp(2)]).start();
     load.await_more_confirms(100);
 
-    // With `auto_remove`, each dangling member is replaced by one on another node.
+    // With `auto_remove`, each member of a forgotten node is replaced by one on another node.
     for node in 0..3 {
         cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.auto_remove = true\n"));
         cluster.node(node).reload();
@@ -378,9 +378,9 @@ fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
     for queue in &queues {
         await_voters(&cluster, 0, queue, &[0, 1, 2]);
     }
-    until_equal("no dangling member is reported", &0, || dangling(&cluster));
-    until_equal("the ghost member check passes", &0, || {
-        leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]).code
+    until_equal("no member of a forgotten node is reported", &0, || forgotten(&cluster));
+    until_equal("the lost member check passes", &0, || {
+        leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_lost_members"]).code
     });
     load.await_more_confirms(100);
     load.finish(CONVERGENCE_TIMEOUT).assert_valid();

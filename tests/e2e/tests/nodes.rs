@@ -193,8 +193,8 @@ fn a_forgotten_node_leaves_no_member_behind() {
     for lost in ["classic", "alone"] {
         assert_eq!(cluster.api(0).get(&format!("queues/%2F/{lost}")).status, 404, "{lost}");
     }
-    let ghost_check = "health/checks/quorum-queues-without-ghost-members";
-    assert_eq!(cluster.api(0).get(ghost_check).status, 200);
+    let lost_check = "health/checks/quorum-queues-without-lost-members";
+    assert_eq!(cluster.api(0).get(lost_check).status, 200);
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "q0", "x").unwrap();
     client.collect_confirms(1, 1).unwrap();

@@ -95,7 +95,7 @@ fn members_of_wiped_node_are_restored_under_load() {
         // A new voter is reported slightly before the change is committed.
         until_equal("the plan is empty", &json!([[], []]), || {
             let plan = plan(&cluster, 0, queue);
-            json!([plan["steps"], plan["refusals"]])
+            json!([plan["steps"], plan["blockers"]])
         });
     }
     await_size(&cluster, 0, "load", 3);
@@ -164,15 +164,15 @@ fn down_member_blocks_growth_and_is_reported() {
         "pattern": ".*", "apply-to": "quorum_queues", "definition": {"target-group-size": 4}
     });
     cluster.api(0).put("policies/%2F/p", &policy);
-    let refusal_kinds = until_some("the plan reports the member as down", || {
+    let blocker_kinds = until_some("the plan reports the member as down", || {
         let plan = plan(&cluster, 1, &queue);
-        let reasons = plan["refusals"].as_array()?.iter();
+        let reasons = plan["blockers"].as_array()?.iter();
         reasons
-            .map(|refusal| refusal["kind"].as_str().map(str::to_owned))
+            .map(|blocker| blocker["kind"].as_str().map(str::to_owned))
             .collect::<Option<Vec<_>>>()
             .filter(|kinds| kinds.contains(&"member_down".to_owned()))
     });
-    assert!(refusal_kinds.contains(&"even_size".to_owned()), "{refusal_kinds:?}");
+    assert!(blocker_kinds.contains(&"even_size".to_owned()), "{blocker_kinds:?}");
     until("the queue is counted as blocked", || {
         let response = cluster.api(0).get_json("reconciliation");
         let nodes = response.as_array().cloned().unwrap_or_default();
@@ -234,7 +234,7 @@ fn a_drained_node_gets_no_member_until_it_is_revived() {
     publish(&cluster, 2, "q", 50);
     let blocked = |cluster: &Cluster| {
         let plan = plan(cluster, 2, "q");
-        (plan["steps"].clone(), plan["refusals"][0]["kind"].clone())
+        (plan["steps"].clone(), plan["blockers"][0]["kind"].clone())
     };
     until("the plan reports why growth is blocked", || {
         blocked(&cluster) == (json!([]), json!("even_size"))
@@ -270,7 +270,7 @@ fn settings_are_reloaded_at_runtime() {
     };
     cluster.channel(0).declare_queue(1, "q", DURABLE, &with_target).unwrap();
     until_equal("the leader reports its plan", &json!("disabled"), || {
-        plan(&cluster, 1, "q")["refusals"][0]["kind"].clone()
+        plan(&cluster, 1, "q")["blockers"][0]["kind"].clone()
     });
     let triggered = cluster.api(1).post("reconciliation/now", &json!({}));
     assert_eq!(triggered.status, 200);
@@ -328,7 +328,7 @@ fn a_pass_with_nothing_to_do_wakes_no_queue() {
         });
     }
     let after = (HibernationStats::scrape(&cluster), cluster.api(0).get_json("reconciliation"));
-    assert!(total(&after.1, "examined") >= total(&before.1, "examined") + 3 * QUEUE_COUNT);
+    assert!(total(&after.1, "checked") >= total(&before.1, "checked") + 3 * QUEUE_COUNT);
     assert_eq!(after.0, before.0, "no queue may be woken");
 
     // A publish wakes only its own queue, which then hibernates again.
@@ -439,7 +439,7 @@ fn all_queues_converge_when_leaders_move_during_a_pass() {
         assert_eq!(current, ["leveret@n0", "leveret@n1", "leveret@n2"], "{queue}");
         until_equal("the plan is empty", &json!([[], []]), || {
             let plan = plan(&cluster, 1, queue);
-            json!([plan["steps"], plan["refusals"]])
+            json!([plan["steps"], plan["blockers"]])
         });
         assert_eq!(
             cluster.queue_info(1, queue)["members"],

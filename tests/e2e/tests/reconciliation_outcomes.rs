@@ -61,20 +61,20 @@ fn plan(cluster: &Cluster, queue: &str) -> Value {
     cluster.api(0).get(&format!("queues/quorum/%2F/{queue}/plan")).json()
 }
 
-/// Returns the member count and the kinds of skip reasons, or `None` while the queue has planned
+/// Returns the member count and the kinds of blockers, or `None` while the queue has planned
 /// steps or learners.
 fn converged_state(cluster: &Cluster, queue: &str) -> Option<(usize, Vec<String>)> {
     let plan = plan(cluster, queue);
     let members = plan["members"].as_array()?;
     let is_converged =
         plan["steps"] == json!([]) && !members.iter().any(|member| member["state"] == "learner");
-    let kinds = plan["refusals"].as_array()?.iter();
+    let kinds = plan["blockers"].as_array()?.iter();
     let kinds =
-        kinds.map(|refusal| refusal["kind"].as_str().unwrap_or_default().to_owned()).collect();
+        kinds.map(|blocker| blocker["kind"].as_str().unwrap_or_default().to_owned()).collect();
     is_converged.then_some((members.len(), kinds))
 }
 
-/// Waits until `queue` has `size` voters, no planned steps and exactly these skip reasons.
+/// Waits until `queue` has `size` voters, no planned steps and exactly these blockers.
 fn await_converged(cluster: &Cluster, queue: &str, size: usize, reasons: &[&str]) {
     let expected = Some((size, reasons.iter().map(|kind| (*kind).to_owned()).collect::<Vec<_>>()));
     let mut last = None;
@@ -300,12 +300,12 @@ fn outcomes_with_four_nodes() {
     kill_and_await_down(&mut cluster, 3);
     forget(&cluster, 3);
     for queue in &affected {
-        await_converged(&cluster, queue, 3, &["dangling"]);
+        await_converged(&cluster, queue, 3, &["node_forgotten"]);
     }
     let rows: Vec<(&str, usize)> = affected.iter().map(|queue| (queue.as_str(), 3)).collect();
     assert_stable(&cluster, &rows);
     for queue in &affected {
-        assert!(plan(&cluster, queue)["members"].to_string().contains("dangling"));
+        assert!(plan(&cluster, queue)["members"].to_string().contains("node_forgotten"));
     }
 }
 
@@ -352,7 +352,7 @@ fn outcomes_with_five_nodes() {
         await_converged(&cluster, queue, 5, &[]);
     }
 
-    // Two dangling members out of five are removed one at a time.
+    // Two members of forgotten nodes out of five are removed one at a time.
     kill_and_await_down(&mut cluster, 3);
     kill_and_await_down(&mut cluster, 4);
     set_target(&cluster, 3);
@@ -361,10 +361,10 @@ fn outcomes_with_five_nodes() {
     for queue in queues.iter().map(String::as_str).chain(["five-of-three"]) {
         await_converged(&cluster, queue, 3, &[]);
     }
-    until_equal("no dangling members remain", &0, || {
+    until_equal("no members of forgotten nodes remain", &0, || {
         let nodes = cluster.api(0).get_json("reconciliation");
         let nodes = nodes.as_array().cloned().unwrap_or_default();
-        nodes.iter().filter_map(|node| node["blocked"]["dangling"].as_u64()).sum::<u64>()
+        nodes.iter().filter_map(|node| node["blocked"]["node_forgotten"].as_u64()).sum::<u64>()
     });
     assert_stable(&cluster, &[("five-of-three", 3), ("three-of-five", 3)]);
 }

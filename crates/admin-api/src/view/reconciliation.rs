@@ -20,7 +20,7 @@ pub struct ReconciliationReport {
     pub target_group_size: u64,
     /// Quorum queues that the node leads.
     pub queues: u64,
-    /// Queues that had fewer voters than their target when last examined.
+    /// Queues that had fewer voters than their target when last checked.
     pub below_target: u64,
     /// Blocked queues, by reason.
     pub blocked: BTreeMap<String, u64>,
@@ -30,10 +30,10 @@ pub struct ReconciliationReport {
     pub failed: BTreeMap<String, u64>,
     /// Steps in progress.
     pub running: u64,
-    /// Queues not yet examined in the current pass.
+    /// Queues not yet checked in the current pass.
     pub waiting: u64,
-    /// Queue examinations since the node started.
-    pub examined: u64,
+    /// Queue checks since the node started.
+    pub checked: u64,
     /// Passes over all queues since the node started.
     pub passes: u64,
     /// When the last pass ended.
@@ -55,9 +55,9 @@ pub struct PlanReport {
     pub members: Vec<PlannedMember>,
     /// The planned steps in order, assuming that each succeeds.
     pub steps: Vec<PlannedStep>,
-    /// The skip reasons that block further changes now; empty if no change is needed.
-    pub refusals: Vec<PlanBlocker>,
-    /// The skip reasons that would remain after all steps.
+    /// The blockers that block further changes now; empty if no change is needed.
+    pub blockers: Vec<PlanBlocker>,
+    /// The blockers that would remain after all steps.
     pub afterwards: Vec<PlanBlocker>,
     /// The member count after all steps.
     pub size_afterwards: u64,
@@ -69,7 +69,7 @@ pub struct PlanReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedMember {
     pub node: String,
-    /// `voter`, `learner`, `lost`, `dangling` or `unstarted`. A voter that cannot acknowledge is
+    /// `voter`, `learner`, `lost`, `node_forgotten` or `unstarted`. A voter that cannot acknowledge is
     /// `lagging`, `disk_full` or `disk_stalled`.
     pub state: String,
     /// Whether the member's node is connected.
@@ -88,7 +88,7 @@ pub struct PlannedStep {
     pub reason: String,
 }
 
-/// A skip reason: why the planner cannot take a step.
+/// Why the planner cannot take a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanBlocker {
     /// Machine-readable code.

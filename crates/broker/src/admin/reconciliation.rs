@@ -71,8 +71,8 @@ pub(super) async fn plan(node: &Node, queue: QueueId) -> Result<PlanReport, Stri
     for member in plan.members.iter_mut().filter(|member| member.state == "voter") {
         let Some(id) = names.find(&qualified_node_name(&member.node)) else { continue };
         member.running &= !health.is_down(queue, id);
-        if let Some(impairment) = health.impairment(queue, id) {
-            impairment.clone_into(&mut member.state);
+        if let Some(warning) = health.warning(queue, id) {
+            warning.clone_into(&mut member.state);
         }
     }
     Ok(plan)

@@ -48,7 +48,7 @@ pub enum CheckCommand {
     /// Fails if a quorum queue member on the node is still a learner.
     CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
     /// Fails if a quorum queue has a member on a node that is no longer in the cluster.
-    CheckForQuorumQueuesWithGhostMembers,
+    CheckForQuorumQueuesWithLostMembers,
     /// Fails if the loss of the node would leave a quorum queue without a majority.
     CheckIfNodeIsQuorumCritical,
     /// Fails if a named journal has no active node. Reports which node may activate and why the

@@ -122,7 +122,7 @@ fn reconcile_commands_print_status_plan_and_trigger_results() {
         {"node":"leveret@a","state":"voter","running":true,"behind":0},
         {"node":"leveret@b","state":"voter","running":true,"behind":2}],
         "steps":[{"kind":"add","step":"add a member on c","reason":"the queue has 2 of 3 members"}],
-        "refusals":[],"afterwards":[]}"#;
+        "blockers":[],"afterwards":[]}"#;
     let (exit, out, _, requests) = run_ctl(&["reconcile", "plan", "q/1"], &[(200, plan)]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(

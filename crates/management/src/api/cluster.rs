@@ -71,7 +71,7 @@ async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Removes a node's quorum queue members, then forgets the node.
 ///
 /// `"force": true` accepts the loss of data stored only on that node. `"keep_members": true` leaves
-/// the members dangling, for the reconciler or an operator to remove later.
+/// the members in place, for the reconciler or an operator to remove later.
 #[utoipa::path(delete, path = "/nodes/{node}",
     responses((status = 200), (status = 412), (status = 503)))]
 async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -127,7 +127,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     for node in &recorded {
         cx.node.check_forget(*node).await?;
     }
-    // Removing a member makes this check, but no later removal of a dangling member does.
+    // Removing a member makes this check, but not once its node has been forgotten.
     if keep_members && !force {
         let at_risk = queues_at_risk(&cx, &nodes).await;
         if !at_risk.is_empty() {

@@ -26,7 +26,7 @@ use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalHealth, JournalInfo, JournalMember};
-use crate::problems::rules::{active_alarms, has_ghost_member};
+use crate::problems::rules::{active_alarms, has_lost_member};
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,7 +46,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::Management, routes!(check_vhosts)),
         Route::new(Access::Management, routes!(check_quorum_critical)),
         Route::new(Access::Management, routes!(check_initial_sync)),
-        Route::new(Access::Management, routes!(check_ghost_members)),
+        Route::new(Access::Management, routes!(check_lost_members)),
         Route::new(Access::Management, routes!(check_leaders))
             .alias(&format!("{leaders}/all-vhosts/{{pattern}}"))
             .alias(&format!("{leaders}/all-vhosts/pattern/{{pattern}}"))
@@ -225,9 +225,8 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
     let is_critical = |group| local_id.is_none_or(|node| health.is_critical(group, node));
     let explain = |reason: &str| {
         let mut parts = vec![reason.to_owned()];
-        for (node, impairment) in health.impaired_nodes() {
-            parts
-                .push(format!("members on {} are not counted ({impairment})", names.name_of(node)));
+        for (node, warning) in health.node_warnings() {
+            parts.push(format!("members on {} are not counted ({warning})", names.name_of(node)));
         }
         parts.join("; ")
     };
@@ -336,11 +335,11 @@ async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
 }
 
 /// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
-#[utoipa::path(get, path = "/health/checks/quorum-queues-without-ghost-members",
+#[utoipa::path(get, path = "/health/checks/quorum-queues-without-lost-members",
     responses((status = 200), (status = 503)))]
-async fn check_ghost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_lost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let lost = cx.node.lost_members().await;
-    let affected = cx.state.all_queues().filter(|queue| has_ghost_member(&cx.state, queue, &lost));
+    let affected = cx.state.all_queues().filter(|queue| has_lost_member(&cx.state, queue, &lost));
     let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
     if queues.is_empty() {
         return ok(json!({}));

@@ -35,8 +35,8 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let to_row = |report: &MemberReport| {
         let mut row = to_json(report);
         let node = names.find(&report.node);
-        if let Some(impairment) = node.and_then(|node| health.impairment(queue.id, node)) {
-            row["Impairment"] = json!(impairment);
+        if let Some(warning) = node.and_then(|node| health.warning(queue.id, node)) {
+            row["Warning"] = json!(warning);
         }
         row
     };

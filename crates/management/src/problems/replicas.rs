@@ -7,7 +7,7 @@ use admin_api::member_health::MemberHealth;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::rules::{Facts, has_ghost_member, is_below_target};
+use super::rules::{Facts, has_lost_member, is_below_target};
 
 const MAX_LISTED: usize = 50;
 
@@ -98,7 +98,7 @@ impl ReplicaOverview {
                     });
                 }
             }
-            let has_lost_member = has_ghost_member(&facts.state, queue, &facts.lost_members);
+            let has_lost_member = has_lost_member(&facts.state, queue, &facts.lost_members);
             if has_lost_member || is_below_target(&facts.state, queue, *target) {
                 to_reconcile.push(QueueToReconcile {
                     vhost: queue.vhost.to_string(),

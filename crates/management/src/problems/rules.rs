@@ -103,7 +103,7 @@ pub(crate) fn active_alarms<'a>(
 
 /// Whether a member's node has left the cluster or lost the member's data. `lost` holds the queues
 /// for which a node has reported such a loss.
-pub(crate) fn has_ghost_member(state: &State, queue: &Queue, lost: &BTreeSet<QueueId>) -> bool {
+pub(crate) fn has_lost_member(state: &State, queue: &Queue, lost: &BTreeSet<QueueId>) -> bool {
     lost.contains(&queue.id)
         || queue.members.iter().any(|member| {
             member.stage == MemberStage::Lost
@@ -440,8 +440,8 @@ fn explain_missing_leader(facts: &Facts, queue: &Queue) -> (ProblemKind, String)
 
 fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findings) {
     let object = || ProblemExample::queue(queue);
-    let has_ghost = has_ghost_member(&facts.state, queue, &facts.lost_members);
-    if has_ghost {
+    let has_lost = has_lost_member(&facts.state, queue, &facts.lost_members);
+    if has_lost {
         let cause = "The node of a member was forgotten or has lost the member's data.";
         findings.add(ProblemKind::QueueMemberLost, cause, object());
     }
@@ -459,7 +459,7 @@ fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findi
         {
             let cause = format!("The member on {name} has unreadable records.");
             findings.add(ProblemKind::QueueMemberDamaged, cause, object());
-        } else if !has_ghost && facts.health.is_down(queue.id, node) {
+        } else if !has_lost && facts.health.is_down(queue.id, node) {
             let cause = format!("The member on {name} has failed or has not started yet.");
             findings.add(ProblemKind::QueueMemberDown, cause, object());
         } else if let Some(voter) = voter.filter(|voter| voter.health == MemberHealth::Lagging) {

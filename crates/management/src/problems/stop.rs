@@ -86,7 +86,7 @@ fn explain_majority(
         if voter.health == MemberHealth::Ready {
             ready += 1;
         } else {
-            let reason = voter.health.impairment().unwrap_or("down");
+            let reason = voter.health.warning().unwrap_or("down");
             others.push(format!(" {} is not counted ({reason}).", names.name_of(id)));
         }
     }

@@ -312,22 +312,22 @@ async fn a_node_is_drained_and_revived() {
 }
 
 #[tokio::test]
-async fn health_checks_detect_ghost_members_and_learners() {
+async fn health_checks_detect_lost_members_and_learners() {
     let api = setup_cluster();
-    let ghosts = "health/checks/quorum-queues-without-ghost-members";
+    let lost_check = "health/checks/quorum-queues-without-lost-members";
     let sync = "health/checks/new-quorum-queue-replicas-have-finished-initial-sync";
-    assert_eq!(api.get(ghosts).await.status, 200);
+    assert_eq!(api.get(lost_check).await.status, 200);
     assert_eq!(api.get(sync).await.status, 200);
     // The member's node is running but has lost the member's data.
     let state = api.node.state();
     let q = state.queue("/", "q").unwrap();
     api.node.set_lost_members(&[q.id]);
-    let response = api.get(ghosts).await;
+    let response = api.get(lost_check).await;
     assert_eq!((response.status, &response.json["queues"][0]["name"]), (503, &json!("q")));
     api.node.set_lost_members(&[]);
-    assert_eq!(api.get(ghosts).await.status, 200);
+    assert_eq!(api.get(lost_check).await.status, 200);
     let id = api.node.declare_quorum_queue("young", &[LOCAL_ID, NodeId(0x999)]);
-    let response = api.get(ghosts).await;
+    let response = api.get(lost_check).await;
     assert_eq!((response.status, &response.json["queues"][0]["name"]), (503, &json!("young")));
     let mut member = api.node.member(api.node.state().queue("/", "q").unwrap().id);
     (member.queue, member.role) = (id, RaftRole::Learner);

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 
+use crate::blocker::{Blocker, BlockerKind};
 use crate::plan::Plan;
 use crate::scheduler::Outcome;
-use crate::skip_reason::{SkipKind, SkipReason};
 use crate::step::ActionKind;
 
 /// Reconciliation statistics of this node.
@@ -15,20 +15,20 @@ use crate::step::ActionKind;
 pub struct SchedulerStats {
     /// Number of queues led by this node.
     pub queues: u64,
-    /// Queues that had fewer voters than their target when last examined.
+    /// Queues that had fewer voters than their target when last checked.
     pub below_target: u64,
-    /// Number of blocked queues by skip reason.
-    pub blocked: BTreeMap<SkipKind, u64>,
+    /// Number of blocked queues by blocker.
+    pub blocked: BTreeMap<BlockerKind, u64>,
     /// Steps completed since the node started.
     pub done: BTreeMap<ActionKind, u64>,
     /// Steps that failed since the node started.
     pub failed: BTreeMap<ActionKind, u64>,
     /// Steps in progress.
     pub running: u64,
-    /// Queues waiting to be examined.
+    /// Queues waiting to be checked.
     pub waiting: u64,
-    /// Queue examinations since the node started.
-    pub examined: u64,
+    /// Queue checks since the node started.
+    pub checked: u64,
     /// Passes over all queues since the node started.
     pub passes: u64,
     /// End time of the last pass.
@@ -44,7 +44,7 @@ pub struct SchedulerStats {
 pub struct StatsCollector {
     counts: SchedulerStats,
     below_target: BTreeSet<QueueId>,
-    blocked: BTreeMap<QueueId, Vec<SkipKind>>,
+    blocked: BTreeMap<QueueId, Vec<BlockerKind>>,
 }
 
 impl StatsCollector {
@@ -60,14 +60,14 @@ impl StatsCollector {
         }
     }
 
-    pub(super) fn on_examined(&mut self, queue: QueueId, plan: &Plan) {
-        self.counts.examined += 1;
+    pub(super) fn on_checked(&mut self, queue: QueueId, plan: &Plan) {
+        self.counts.checked += 1;
         if plan.is_below_target() {
             self.below_target.insert(queue);
         } else {
             self.below_target.remove(&queue);
         }
-        let mut kinds: Vec<_> = plan.skip_reasons.iter().map(SkipReason::kind).collect();
+        let mut kinds: Vec<_> = plan.blockers.iter().map(Blocker::kind).collect();
         kinds.sort_unstable();
         kinds.dedup();
         if kinds.is_empty() {

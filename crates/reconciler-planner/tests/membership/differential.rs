@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use model::id::NodeId;
+use reconciler_planner::blocker::{Blocker, BlockerKind};
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::observed::{Leadership, ObservedState};
 use reconciler_planner::plan::plan;
-use reconciler_planner::skip_reason::{SkipKind, SkipReason};
 use reconciler_planner::step::Action;
 
 use crate::fixture::{
@@ -139,12 +139,12 @@ fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
         observed.transfer_bytes = LIMITS.max_transfer_bytes + 1;
     }
     if rng.one_in(4) {
-        observed.avoided =
+        observed.failed_nodes =
             observed.nodes.iter().map(|node| node.id).filter(|_| !rng.one_in(4)).collect();
     }
 }
 
-/// Every difference from the oracle is either a skip reason from an additional safety check, or a
+/// Every difference from the oracle is either a blocker from an additional safety check, or a
 /// promotion that RabbitMQ's Raft performs automatically.
 #[test]
 fn safety_checks_explain_all_differences() {
@@ -169,11 +169,11 @@ fn safety_checks_explain_all_differences() {
             *differences.entry("promote").or_default() += 1;
             continue;
         }
-        // If a dangling member cannot be removed yet, the planner tries the next.
+        // If a member of a forgotten node cannot be removed yet, the planner tries the next.
         if let (Decision::Remove(first), Some(Action::Remove { node })) = (&expected, action) {
             assert_ne!(node.id.0, *first);
             assert!(
-                actual.skip_reasons.iter().any(|reason| reason.kind() == SkipKind::NoMajority),
+                actual.blockers.iter().any(|reason| reason.kind() == BlockerKind::NoMajority),
                 "{}",
                 context()
             );
@@ -181,13 +181,13 @@ fn safety_checks_explain_all_differences() {
             continue;
         }
         assert_eq!(action, None, "{}", context());
-        let safety_check = actual.skip_reasons.iter().map(SkipReason::kind).find(|kind| {
-            use SkipKind::{
-                Avoided, Changing, LogTooLarge, MemberLags, MemberWithoutVote, NoMajority,
-                NotInCluster,
+        let safety_check = actual.blockers.iter().map(Blocker::kind).find(|kind| {
+            use BlockerKind::{
+                Changing, LogTooLarge, MemberLags, MemberWithoutVote, NoMajority, NotInCluster,
+                RecentFailure,
             };
             let safety_checks = [
-                Avoided,
+                RecentFailure,
                 Changing,
                 LogTooLarge,
                 MemberLags,
@@ -202,7 +202,7 @@ fn safety_checks_explain_all_differences() {
         *differences.entry(safety_check.as_str()).or_default() += 1;
     }
     for rule in [
-        "avoided",
+        "recent_failure",
         "changing",
         "log_too_large",
         "member_lags",

@@ -30,7 +30,7 @@ pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
         last_index: LAST_INDEX,
         transfer_bytes: 1000,
         disk_headroom: BTreeMap::new(),
-        avoided: Vec::new(),
+        failed_nodes: Vec::new(),
     };
     recompute_load(&mut observed);
     observed
@@ -126,13 +126,13 @@ pub(crate) fn with_auto_remove(target: u64) -> DesiredState {
     DesiredState { auto_remove: true, ..desired(target) }
 }
 
-/// Returns the successive group sizes of a dry run, and the final skip reasons.
+/// Returns the successive group sizes of a dry run, and the final blockers.
 pub(crate) fn sizes(desired: &DesiredState, observed: ObservedState) -> (Vec<u64>, Vec<String>) {
     let plans = reconciler_planner::dry_run::dry_run(desired, observed, 20);
     let sizes = plans.iter().map(|plan| plan.size).collect();
     let last = plans.last().expect("a dry run has at least one plan");
     assert!(last.step.is_none(), "did not converge: {plans:#?}");
-    (sizes, last.skip_reasons.iter().map(ToString::to_string).collect())
+    (sizes, last.blockers.iter().map(ToString::to_string).collect())
 }
 
 /// The next step, formatted.
@@ -140,11 +140,11 @@ pub(crate) fn next_step(desired: &DesiredState, observed: &ObservedState) -> Opt
     plan(desired, observed).step.map(|step| step.to_string())
 }
 
-/// Asserts that no step is planned and returns the formatted skip reasons.
-pub(crate) fn skip_messages(desired: &DesiredState, observed: &ObservedState) -> Vec<String> {
+/// Asserts that no step is planned and returns the formatted blockers.
+pub(crate) fn blocker_messages(desired: &DesiredState, observed: &ObservedState) -> Vec<String> {
     let plan: Plan = plan(desired, observed);
     assert_eq!(plan.step, None);
-    plan.skip_reasons.iter().map(ToString::to_string).collect()
+    plan.blockers.iter().map(ToString::to_string).collect()
 }
 
 pub(crate) fn member_ids(observed: &ObservedState) -> Vec<u64> {

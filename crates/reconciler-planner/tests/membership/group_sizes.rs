@@ -6,7 +6,7 @@ use reconciler_planner::observed::ObservedState;
 use crate::fixture::{desired, down, drained, forgotten, observed, sizes, with_auto_remove};
 use crate::oracle::{self, Cluster};
 
-/// Asserts the successive group sizes and the final skip reasons.
+/// Asserts the successive group sizes and the final blockers.
 fn check(
     desired: &DesiredState,
     observed: ObservedState,
@@ -115,15 +115,14 @@ fn auto_remove_removes_forgotten_node() {
 
 #[test]
 fn forgotten_node_blocks_growth_without_auto_remove() {
-    let reason =
-        "the member on n3 is dangling: the node has left the cluster, and auto_remove is off";
+    let reason = "the member on n3 is kept: its node was forgotten, and auto_remove is off";
     let world = forgotten(observed(5, &[1, 2, 3]), &[3]);
     check(&desired(3), world.clone(), &[3], &[reason]);
     check(&desired(5), world, &[3], &[reason]);
 }
 
 #[test]
-fn dangling_members_are_removed_one_at_a_time() {
+fn members_of_forgotten_nodes_are_removed_one_at_a_time() {
     let world = forgotten(observed(5, &[1, 2, 3, 4, 5]), &[4, 5]);
     check(&with_auto_remove(3), world, &[5, 4, 3], &[]);
 }

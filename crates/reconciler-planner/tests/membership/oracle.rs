@@ -28,9 +28,9 @@ pub(crate) fn decide(world: &Cluster) -> Decision {
     if nodes.is_empty() || drained.contains(leader) {
         return Decision::Nothing;
     }
-    let dangling = members.iter().find(|member| !nodes.contains(member));
-    if let (Some(dangling), true) = (dangling, auto_remove) {
-        return Decision::Remove(*dangling);
+    let forgotten = members.iter().find(|member| !nodes.contains(member));
+    if let (Some(forgotten), true) = (forgotten, auto_remove) {
+        return Decision::Remove(*forgotten);
     }
     let candidates: Vec<u64> = running
         .iter()

@@ -109,8 +109,8 @@ fn plans_are_safe_and_converge() {
             unique.dedup();
             assert_eq!(unique, member_ids(&observed), "duplicate member: {context}");
         }
-        // Any remaining ghost member must be explained by a skip reason.
-        let ghost_members: Vec<&Member> = observed
+        // Any remaining lost member must be explained by a blocker.
+        let lost_members: Vec<&Member> = observed
             .members
             .iter()
             .filter(|member| match member.data {
@@ -118,8 +118,8 @@ fn plans_are_safe_and_converge() {
                 ReplicaData::Lost { .. } => true,
             })
             .collect();
-        for member in &ghost_members {
-            let has_reason = !plan(&desired, &observed).skip_reasons.is_empty();
+        for member in &lost_members {
+            let has_reason = !plan(&desired, &observed).blockers.is_empty();
             assert!(has_reason, "{} stays without a reason: {context}", member.node);
         }
         let free = observed.nodes.iter().filter(|node| {
@@ -134,7 +134,7 @@ fn plans_are_safe_and_converge() {
                 node.is_some_and(|node| node.is_up && !node.is_drained && node.hosts_queues);
             ready && observed.member(*id).is_none()
         });
-        if all_healthy && can_copy && ghost_members.is_empty() {
+        if all_healthy && can_copy && lost_members.is_empty() {
             assert!(!has_unstarted, "an unstarted member was left out: {context}");
             let max_size = max_reachable_size(
                 observed.size(),

@@ -9,7 +9,7 @@ use reconciler_planner::plan::plan;
 use reconciler_planner::step::{Action, StepReason};
 
 use crate::fixture::{
-    Rng, desired, down, drained, next_step, observed, sizes, skip_messages, update_member,
+    Rng, blocker_messages, desired, down, drained, next_step, observed, sizes, update_member,
     update_nodes, wiped, zone,
 };
 use crate::properties::{has_quorum, random_state};
@@ -40,7 +40,7 @@ fn relocation_is_announced_and_then_planned() {
     let world = |millis| down_for(observed(4, &[1, 2, 3]), 3, millis);
     let action = "replace the member on n3 with a new member on n4";
     let announcement = format!("in 20 s, unless its node returns: {action}");
-    assert_eq!(skip_messages(&replacing(desired(3)), &world(40_500)), [announcement]);
+    assert_eq!(blocker_messages(&replacing(desired(3)), &world(40_500)), [announcement]);
     assert_eq!(actions(world(DELAY)), [action]);
     assert_eq!(next_step(&desired(3), &world(DELAY * 1000)), None, "the setting is opt-in");
 }
@@ -49,7 +49,7 @@ fn relocation_is_announced_and_then_planned() {
 fn node_that_only_the_leader_misses_keeps_its_member() {
     let world = down(observed(4, &[1, 2, 3]), &[3]);
     let expected = "n3 is unreachable, but the other nodes do not confirm that it is down";
-    assert_eq!(skip_messages(&replacing(desired(3)), &world), [expected]);
+    assert_eq!(blocker_messages(&replacing(desired(3)), &world), [expected]);
 }
 
 #[test]
@@ -58,12 +58,15 @@ fn obstacles_to_a_relocation_are_reported() {
     for (world, expected) in [
         (drained(world(), &[3]), "waiting for n3, which is in maintenance"),
         (drained(world(), &[4]), "cannot replace the member on n3, which is down: no eligible"),
-        (ObservedState { avoided: vec![NodeId(4)], ..world() }, "adding a member on n4 failed"),
+        (
+            ObservedState { failed_nodes: vec![NodeId(4)], ..world() },
+            "adding a member on n4 failed",
+        ),
         (ObservedState { outgoing: vec![NodeId(3)], ..world() }, "a membership change is in"),
         (ObservedState { transfer_bytes: 1 << 30, ..world() }, "would have to be copied"),
         (down(world(), &[2]), "1 of 2 remaining voters are running"),
     ] {
-        let messages = skip_messages(&replacing(desired(3)), &world);
+        let messages = blocker_messages(&replacing(desired(3)), &world);
         assert!(messages.iter().any(|message| message.contains(expected)), "{messages:?}");
     }
 }
@@ -100,7 +103,7 @@ fn new_member_is_placed_only_where_its_copy_fits() {
         // A disk alarm excludes a node even for an empty queue.
         let full =
             with_headroom(ObservedState { transfer_bytes: 0, ..world }, &[(3, 0), (4, 0), (5, 0)]);
-        let messages = skip_messages(&desired, &full);
+        let messages = blocker_messages(&desired, &full);
         assert!(messages[0].contains("the copy needs 0 bytes above"), "{messages:?}");
     }
 }
@@ -108,7 +111,7 @@ fn new_member_is_placed_only_where_its_copy_fits() {
 #[test]
 fn queue_does_not_grow_to_an_even_size_for_lack_of_space() {
     let world = with_headroom(observed(3, &[1]), &[(2, 5000), (3, 500)]);
-    let messages = skip_messages(&desired(3), &world);
+    let messages = blocker_messages(&desired(3), &world);
     assert!(messages[0].starts_with("cannot add a member on n3"), "{messages:?}");
 }
 

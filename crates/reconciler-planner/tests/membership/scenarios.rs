@@ -7,8 +7,8 @@ use reconciler_planner::observed::{Leadership, ObservedState, ReplicaData};
 use reconciler_planner::plan::plan;
 
 use crate::fixture::{
-    desired, down, drained, forgotten, member, member_ids, next_step, node, observed, sizes,
-    skip_messages, update_member, wiped, with_auto_remove,
+    blocker_messages, desired, down, drained, forgotten, member, member_ids, next_step, node,
+    observed, sizes, update_member, wiped, with_auto_remove,
 };
 
 fn joined(mut observed: ObservedState, id: u64) -> ObservedState {
@@ -94,29 +94,29 @@ fn zero_target_means_unset() {
     let zero = TargetSize { policy: Some(0), argument: Some(0), ..TargetSize::default() };
     let desired = DesiredState { target: zero, ..desired(0) };
     let actual = plan(&desired, &observed(5, &[1]));
-    assert!(actual.step.is_none() && actual.skip_reasons.is_empty() && actual.is_idle());
+    assert!(actual.step.is_none() && actual.blockers.is_empty() && actual.is_idle());
 }
 
-/// The skip reason names the member, so that an operator can see why the queue does not grow.
+/// The blocker names the member, so that an operator can see why the queue does not grow.
 #[test]
 fn offline_member_blocks_growth() {
     let world = down(observed(5, &[1, 2, 3]), &[2]);
-    assert_eq!(skip_messages(&desired(5), &world), ["cannot grow: the member on n2 is down"]);
+    assert_eq!(blocker_messages(&desired(5), &world), ["cannot grow: the member on n2 is down"]);
 }
 
-/// Taking an empty list at face value would make every member look dangling.
+/// Taking an empty list at face value would make every member look forgotten.
 #[test]
 fn unreadable_node_list_removes_no_members() {
     let mut world = observed(3, &[1, 2, 3]);
     world.nodes = [].into();
     assert_eq!(
-        skip_messages(&with_auto_remove(3), &world),
+        blocker_messages(&with_auto_remove(3), &world),
         ["the nodes of the cluster are not known yet"]
     );
     // A list that lacks the local node is not trusted either.
     let world = forgotten(observed(3, &[1, 2, 3]), &[1]);
     let expected = "this node is not in the cluster's list of nodes";
-    assert_eq!(skip_messages(&with_auto_remove(3), &world), [expected]);
+    assert_eq!(blocker_messages(&with_auto_remove(3), &world), [expected]);
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn follower_skips_and_unconfirmed_leader_retries() {
     let world = forgotten(observed(5, &[1, 2, 3]), &[3]);
     let elsewhere =
         ObservedState { leadership: Leadership::NotLeader(Some(NodeId(2))), ..world.clone() };
-    assert_eq!(skip_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
+    assert_eq!(blocker_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
     assert!(plan(&with_auto_remove(3), &elsewhere).is_idle());
     let unconfirmed = ObservedState { leadership: Leadership::Unconfirmed, ..world };
     assert!(!plan(&with_auto_remove(3), &unconfirmed).is_idle());
@@ -157,7 +157,7 @@ fn interrupted_replacement_is_completed() {
     world.members.retain(|member| member.node != NodeId(3));
     update_member(&mut world, 30, |member| member.match_index = Some(1));
     let expected = "cannot grow: the member on n3 is still a learner";
-    assert_eq!(plan(&desired(5), &world).skip_reasons[1].to_string(), expected);
+    assert_eq!(plan(&desired(5), &world).blockers[1].to_string(), expected);
     update_member(&mut world, 30, |member| member.match_index = Some(crate::fixture::LAST_INDEX));
     let step = "promote the member on n3 to voter: it is still a learner";
     assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
@@ -167,18 +167,18 @@ fn interrupted_replacement_is_completed() {
 fn replacement_waits_for_eligible_node() {
     let world = wiped(observed(4, &[1, 2, 3]), 3, 30);
     assert_eq!(
-        skip_messages(&with_auto_remove(5), &down(world.clone(), &[30])),
+        blocker_messages(&with_auto_remove(5), &down(world.clone(), &[30])),
         ["waiting for n3, which is down"]
     );
     let in_maintenance = drained(world.clone(), &[30]);
     assert_eq!(
-        skip_messages(&with_auto_remove(5), &in_maintenance),
+        blocker_messages(&with_auto_remove(5), &in_maintenance),
         ["waiting for n3, which is in maintenance"]
     );
     let mut failed = world.clone();
-    failed.avoided = vec![NodeId(30)];
+    failed.failed_nodes = vec![NodeId(30)];
     let expected = "adding a member on n3 failed; will retry later";
-    assert_eq!(skip_messages(&with_auto_remove(5), &failed), [expected]);
+    assert_eq!(blocker_messages(&with_auto_remove(5), &failed), [expected]);
     // A witness gets no replacement, but the lost member is still removed.
     let mut witness = world.clone();
     crate::fixture::update_nodes(&mut witness, |node| node.hosts_queues &= node.id.0 != 30);
@@ -187,10 +187,9 @@ fn replacement_waits_for_eligible_node() {
     assert_eq!(next_step(&desired(3), &witness).as_deref(), Some(step));
     // A node that was wiped and then forgotten is treated as forgotten.
     let removed = forgotten(world, &[30]);
-    let expected =
-        "the member on n3 is dangling: the node has left the cluster, and auto_remove is off";
-    assert_eq!(skip_messages(&desired(3), &removed), [expected]);
-    let step = "remove the member on n3: the node has left the cluster";
+    let expected = "the member on n3 is kept: its node was forgotten, and auto_remove is off";
+    assert_eq!(blocker_messages(&desired(3), &removed), [expected]);
+    let step = "remove the member on n3: the node was forgotten";
     assert_eq!(next_step(&with_auto_remove(3), &removed).as_deref(), Some(step));
 }
 
@@ -209,7 +208,7 @@ fn unstarted_member_is_added_when_node_is_up() {
     let mut world = observed(3, &[1, 2]);
     world.unstarted = vec![NodeId(3)];
     assert_eq!(
-        skip_messages(&desired(0), &down(world.clone(), &[3])),
+        blocker_messages(&desired(0), &down(world.clone(), &[3])),
         ["waiting for n3, which is down"]
     );
     let step = "add a member on n3: the node was down when the queue was declared";
@@ -227,7 +226,7 @@ fn learner_blocks_growth() {
         member.match_index = Some(1);
     });
     let expected = "cannot grow: the member on n3 is still a learner";
-    assert_eq!(skip_messages(&desired(5), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(5), &world), [expected]);
     assert!(!plan(&desired(5), &world).is_idle());
     assert!(plan(&desired(3), &world).is_below_target(), "learners do not count");
 }
@@ -238,7 +237,7 @@ fn removal_requires_running_majority() {
     // three of four with only two running.
     let world = forgotten(down(observed(5, &[1, 2, 3, 4, 5]), &[3, 4]), &[5]);
     assert_eq!(
-        skip_messages(&with_auto_remove(3), &world),
+        blocker_messages(&with_auto_remove(3), &world),
         ["cannot remove the member on n5: 2 of 4 remaining voters are running, no majority"]
     );
 }
@@ -248,12 +247,12 @@ fn failed_node_is_avoided() {
     let mut world = observed(4, &[1, 2]);
     let first = next_step(&desired(3), &world).unwrap();
     let (tried, other) = if first.contains("n3") { (3, 4) } else { (4, 3) };
-    world.avoided = vec![NodeId(tried)];
+    world.failed_nodes = vec![NodeId(tried)];
     let step = format!("add a member on n{other}: the queue has 2 of 3 members");
     assert_eq!(next_step(&desired(3), &world), Some(step));
-    world.avoided = vec![NodeId(3), NodeId(4)];
+    world.failed_nodes = vec![NodeId(3), NodeId(4)];
     let expected = "adding a member on n3 failed; will retry later";
-    assert_eq!(skip_messages(&desired(3), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(3), &world), [expected]);
 }
 
 #[test]
@@ -261,16 +260,16 @@ fn lag_and_large_log_block_growth() {
     let mut world = observed(5, &[1, 2, 3]);
     update_member(&mut world, 2, |member| member.match_index = Some(900));
     let expected = "cannot grow: the member on n2 is 100 entries behind, limit 10";
-    assert_eq!(skip_messages(&desired(5), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(5), &world), [expected]);
     update_member(&mut world, 2, |member| member.match_index = None);
     let expected = "cannot grow: replication progress of the member on n2 is unknown";
-    assert_eq!(skip_messages(&desired(5), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(5), &world), [expected]);
     let mut world = observed(5, &[1, 2, 3]);
     world.transfer_bytes = (1 << 20) + 1;
     let expected = "cannot grow: 1048577 bytes would have to be copied, limit 1048576";
-    assert_eq!(skip_messages(&desired(5), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(5), &world), [expected]);
     world.is_changing = true;
-    assert_eq!(skip_messages(&desired(5), &world), ["a membership change is in progress"]);
+    assert_eq!(blocker_messages(&desired(5), &world), ["a membership change is in progress"]);
 }
 
 #[test]
@@ -278,7 +277,7 @@ fn no_step_when_disabled() {
     let off = DesiredState { enabled: false, ..with_auto_remove(5) };
     let world = wiped(forgotten(observed(5, &[1, 2, 3]), &[2]), 3, 30);
     let expected = "continuous membership reconciliation is disabled";
-    assert_eq!(skip_messages(&off, &world), [expected]);
+    assert_eq!(blocker_messages(&off, &world), [expected]);
 }
 
 #[test]
@@ -286,7 +285,7 @@ fn witness_is_not_a_candidate() {
     let mut world = observed(3, &[1, 2]);
     crate::fixture::update_nodes(&mut world, |node| node.hosts_queues = node.id.0 != 3);
     let expected = "2 of 3 members; no eligible node";
-    assert_eq!(skip_messages(&desired(3), &world), [expected]);
+    assert_eq!(blocker_messages(&desired(3), &world), [expected]);
 }
 
 /// The majority side waits for the missing member; the minority side has no leader.
@@ -299,7 +298,7 @@ fn partition_does_not_change_membership() {
         leadership: Leadership::NotLeader(None),
         ..down(world, &[1, 2, 5])
     };
-    assert_eq!(skip_messages(&with_auto_remove(5), &minority), ["the queue has no leader"]);
+    assert_eq!(blocker_messages(&with_auto_remove(5), &minority), ["the queue has no leader"]);
 }
 
 #[test]

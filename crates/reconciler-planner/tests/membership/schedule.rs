@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
+use reconciler_planner::blocker::{self, Blocker};
 use reconciler_planner::observed::NodeLabel;
 use reconciler_planner::plan::Plan;
 use reconciler_planner::scheduler::{
     Event, MAX_DEBOUNCE_INTERVALS, Outcome, Scheduler, SchedulerConfig, Task,
 };
-use reconciler_planner::skip_reason::{self, SkipReason};
 use reconciler_planner::step::{Action, ActionKind, Step, StepReason};
 
 const INTERVAL: u64 = 3_600_000;
@@ -33,14 +33,14 @@ impl Harness {
         Self { scheduler: Scheduler::new(Timestamp(0), config, 0), now: 0 }
     }
 
-    /// A scheduler that leads `queues` queues and has examined each once.
+    /// A scheduler that leads `queues` queues and has checked each once.
     fn with_idle_queues(queues: u64) -> Self {
         let mut harness = Self::new(CONFIG);
         for queue in 0..queues {
             harness.on_event(Event::LeadershipGained(QueueId(queue)));
         }
         harness.advance_to_deadline();
-        assert_eq!(harness.examine_all(&settled()), (0..queues).collect::<Vec<_>>());
+        assert_eq!(harness.check_all(&idle()), (0..queues).collect::<Vec<_>>());
         harness
     }
 
@@ -56,27 +56,27 @@ impl Harness {
         self.now = self.scheduler.deadline().expect("a deadline is set").0;
     }
 
-    /// Responds to every due examination with `plan`, and returns the queue IDs.
-    fn examine_all(&mut self, plan: &Plan) -> Vec<u64> {
-        let mut examined = Vec::new();
+    /// Responds to every due check with `plan`, and returns the queue IDs.
+    fn check_all(&mut self, plan: &Plan) -> Vec<u64> {
+        let mut checked = Vec::new();
         while let Some(task) = self.next_task() {
-            let Task::Examine(queue) = task else { panic!("{task:?}") };
-            examined.push(queue.0);
-            self.on_event(Event::Examined(queue, Box::new(plan.clone())));
+            let Task::Check(queue) = task else { panic!("{task:?}") };
+            checked.push(queue.0);
+            self.on_event(Event::Checked(queue, Box::new(plan.clone())));
         }
-        examined
+        checked
     }
 
-    fn examine(&mut self, plan: &Plan) -> Option<u64> {
-        let Some(Task::Examine(queue)) = self.next_task() else { return None };
-        self.on_event(Event::Examined(queue, Box::new(plan.clone())));
+    fn check(&mut self, plan: &Plan) -> Option<u64> {
+        let Some(Task::Check(queue)) = self.next_task() else { return None };
+        self.on_event(Event::Checked(queue, Box::new(plan.clone())));
         Some(queue.0)
     }
 
     fn perform(&mut self) -> Option<(u64, Step)> {
         match self.next_task()? {
             Task::Perform(queue, step) => Some((queue.0, step)),
-            task @ Task::Examine(_) => panic!("{task:?}"),
+            task @ Task::Check(_) => panic!("{task:?}"),
         }
     }
 
@@ -90,16 +90,16 @@ fn step() -> Step {
     Step { action: Action::Add { node }, reason: StepReason::BelowTarget { size: 2, target: 3 } }
 }
 
-fn settled() -> Plan {
-    Plan { size: 3, voters: 3, target: 3, step: None, skip_reasons: Vec::new() }
+fn idle() -> Plan {
+    Plan { size: 3, voters: 3, target: 3, step: None, blockers: Vec::new() }
 }
 
 fn below_target() -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: Some(step()), skip_reasons: Vec::new() }
+    Plan { size: 2, voters: 2, target: 3, step: Some(step()), blockers: Vec::new() }
 }
 
-fn blocked_plan(skip_reason: SkipReason) -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: None, skip_reasons: vec![skip_reason] }
+fn blocked_plan(blocker: Blocker) -> Plan {
+    Plan { size: 2, voters: 2, target: 3, step: None, blockers: vec![blocker] }
 }
 
 #[test]
@@ -107,15 +107,15 @@ fn passes_run_at_interval() {
     let mut harness = Harness::new(CONFIG);
     assert_eq!(harness.scheduler.deadline(), Some(Timestamp(INTERVAL)));
     let mut with_queues = Harness::with_idle_queues(3);
-    // The queues were examined on gaining leadership, before the first pass.
+    // The queues were checked on gaining leadership, before the first pass.
     assert_eq!(with_queues.now, TRIGGER_INTERVAL);
     with_queues.advance_to_deadline();
     assert_eq!(with_queues.now, INTERVAL);
-    assert_eq!(with_queues.examine_all(&settled()), [0, 1, 2]);
+    assert_eq!(with_queues.check_all(&idle()), [0, 1, 2]);
     with_queues.advance_to_deadline();
     assert_eq!(with_queues.now, 2 * INTERVAL);
     harness.advance_to_deadline();
-    assert_eq!(harness.examine_all(&settled()), [0; 0]);
+    assert_eq!(harness.check_all(&idle()), [0; 0]);
     assert_eq!(harness.scheduler.stats().passes, 1);
 }
 
@@ -142,7 +142,7 @@ fn triggers_are_debounced() {
     harness.now += 1;
     assert_eq!(harness.next_task(), None);
     harness.advance_to_deadline();
-    assert_eq!(harness.examine_all(&settled()), [0, 1]);
+    assert_eq!(harness.check_all(&idle()), [0, 1]);
 }
 
 /// A steady stream of triggers must not postpone the pass forever.
@@ -168,12 +168,12 @@ fn triggers_coalesce_into_one_pass() {
         harness.on_event(Event::Trigger);
     }
     harness.advance_to_deadline();
-    assert_eq!(harness.examine_all(&settled()), [0]);
+    assert_eq!(harness.check_all(&idle()), [0]);
     assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
 }
 
 #[test]
-fn changed_queue_is_examined_individually() {
+fn changed_queue_is_checked_individually() {
     let mut harness = Harness::with_idle_queues(3);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.on_event(Event::QueueChanged(QueueId(9)));
@@ -181,11 +181,11 @@ fn changed_queue_is_examined_individually() {
     // Repeated events do not postpone the recheck.
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.now += TRIGGER_INTERVAL / 2;
-    assert_eq!(harness.examine_all(&settled()), [1]);
+    assert_eq!(harness.check_all(&idle()), [1]);
     harness.on_event(Event::QueueChanged(QueueId(2)));
     harness.on_event(Event::LeadershipLost(QueueId(2)));
     harness.now += TRIGGER_INTERVAL;
-    assert_eq!(harness.examine_all(&settled()), [0; 0]);
+    assert_eq!(harness.check_all(&idle()), [0; 0]);
 }
 
 #[test]
@@ -193,13 +193,13 @@ fn queue_is_rechecked_after_step() {
     let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.advance_to_deadline();
-    assert_eq!(harness.examine(&below_target()), Some(1));
+    assert_eq!(harness.check(&below_target()), Some(1));
     assert_eq!(harness.perform(), Some((1, step())));
     assert_eq!(harness.next_task(), None);
     harness.now += 700;
     harness.finish(1, Outcome::Done);
     harness.advance_to_deadline();
-    assert_eq!(harness.examine_all(&settled()), [1]);
+    assert_eq!(harness.check_all(&idle()), [1]);
     let counts = harness.scheduler.stats();
     assert_eq!(counts.done, BTreeMap::from([(ActionKind::Add, 1)]));
     assert_eq!(counts.below_target, 0);
@@ -211,16 +211,16 @@ fn concurrency_is_limited() {
     harness.on_event(Event::RunNow);
     let mut running = Vec::new();
     for _ in 0..CONFIG.concurrency {
-        harness.examine(&below_target()).expect("a slot is free");
+        harness.check(&below_target()).expect("a slot is free");
         running.push(harness.perform().expect("a step is ready").0);
     }
     assert_eq!((harness.next_task(), &running), (None, &vec![0, 1]), "all slots are in use");
     assert_eq!(harness.scheduler.stats().waiting, 3);
     harness.now += 7;
     harness.finish(0, Outcome::Done);
-    assert_eq!(harness.examine(&settled()), Some(2));
-    assert_eq!(harness.examine(&settled()), Some(3));
-    assert_eq!(harness.examine(&settled()), Some(4));
+    assert_eq!(harness.check(&idle()), Some(2));
+    assert_eq!(harness.check(&idle()), Some(3));
+    assert_eq!(harness.check(&idle()), Some(4));
     assert_eq!(harness.scheduler.stats().running, 1);
     // The pass has ended although a step still runs.
     assert_eq!(harness.scheduler.stats().last_duration, Some(Millis(7)));
@@ -231,14 +231,14 @@ fn concurrency_is_limited() {
 fn queue_with_running_step_is_skipped() {
     let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::RunNow);
-    harness.examine(&below_target());
+    harness.check(&below_target());
     harness.perform();
     harness.on_event(Event::RunNow);
-    assert_eq!(harness.examine_all(&settled()), [1, 1], "two consecutive passes");
+    assert_eq!(harness.check_all(&idle()), [1, 1], "two consecutive passes");
     assert_eq!(harness.scheduler.stats().passes, 2);
     harness.finish(0, Outcome::Done);
     harness.now += TRIGGER_INTERVAL;
-    assert_eq!(harness.examine_all(&settled()), [0]);
+    assert_eq!(harness.check_all(&idle()), [0]);
 }
 
 #[test]
@@ -246,25 +246,25 @@ fn failures_back_off_and_avoid_node() {
     let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.advance_to_deadline();
-    assert_eq!(harness.next_task(), Some(Task::Examine(QueueId(1))));
+    assert_eq!(harness.next_task(), Some(Task::Check(QueueId(1))));
     let mut waited = Vec::new();
     for _ in 0..14 {
-        harness.on_event(Event::Examined(QueueId(1), Box::new(below_target())));
+        harness.on_event(Event::Checked(QueueId(1), Box::new(below_target())));
         harness.perform().expect("a step is ready");
         harness.finish(1, Outcome::Failed);
         let failed_at = harness.now;
-        assert_eq!(harness.scheduler.avoided(Timestamp(failed_at), QueueId(1)), [NodeId(7)]);
-        assert_eq!(harness.scheduler.avoided(Timestamp(failed_at), QueueId(0)), []);
-        // A pass still examines the other queue during the backoff.
+        assert_eq!(harness.scheduler.failed_nodes(Timestamp(failed_at), QueueId(1)), [NodeId(7)]);
+        assert_eq!(harness.scheduler.failed_nodes(Timestamp(failed_at), QueueId(0)), []);
+        // A pass still checks the other queue during the backoff.
         harness.on_event(Event::Trigger);
         loop {
             match harness.next_task() {
                 None => harness.advance_to_deadline(),
-                Some(Task::Examine(QueueId(0))) => {
-                    harness.on_event(Event::Examined(QueueId(0), Box::new(settled())));
+                Some(Task::Check(QueueId(0))) => {
+                    harness.on_event(Event::Checked(QueueId(0), Box::new(idle())));
                 }
                 Some(task) => {
-                    assert_eq!(task, Task::Examine(QueueId(1)));
+                    assert_eq!(task, Task::Check(QueueId(1)));
                     break;
                 }
             }
@@ -283,9 +283,9 @@ fn run_until_step(harness: &mut Harness) -> u64 {
     loop {
         match harness.next_task() {
             None => harness.advance_to_deadline(),
-            Some(Task::Examine(queue)) => {
-                let plan = if queue.0 == 1 { below_target() } else { settled() };
-                harness.on_event(Event::Examined(queue, Box::new(plan)));
+            Some(Task::Check(queue)) => {
+                let plan = if queue.0 == 1 { below_target() } else { idle() };
+                harness.on_event(Event::Checked(queue, Box::new(plan)));
             }
             Some(Task::Perform(queue, _)) => {
                 assert_eq!(queue, QueueId(1));
@@ -304,7 +304,7 @@ fn after_failures(times: u32) -> Harness {
         assert_eq!(waited, TRIGGER_INTERVAL << attempt.saturating_sub(1));
         harness.finish(1, Outcome::Failed);
     }
-    assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
+    assert_eq!(harness.scheduler.failed_nodes(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
     harness
 }
 
@@ -315,7 +315,7 @@ fn unstarted_step_is_not_a_failure() {
     for _ in 0..5 {
         assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL, "no backoff");
         harness.finish(1, Outcome::NotStarted);
-        assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), []);
+        assert_eq!(harness.scheduler.failed_nodes(Timestamp(harness.now), QueueId(1)), []);
     }
     let counts = harness.scheduler.stats();
     assert_eq!((counts.failed, counts.done), (BTreeMap::new(), BTreeMap::new()));
@@ -338,7 +338,11 @@ fn backoff_resets_on_request_reload_or_node_up() {
         let mut harness = after_failures(6);
         harness.now += 1;
         harness.on_event(event.clone());
-        assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [], "{event:?}");
+        assert_eq!(
+            harness.scheduler.failed_nodes(Timestamp(harness.now), QueueId(1)),
+            [],
+            "{event:?}"
+        );
         assert!(run_until_step(&mut harness) <= expected, "{event:?}");
         // The next failure starts at the minimum backoff.
         harness.finish(1, Outcome::Failed);
@@ -350,29 +354,29 @@ fn backoff_resets_on_request_reload_or_node_up() {
 fn unrelated_node_up_keeps_backoff() {
     let mut harness = after_failures(6);
     harness.on_event(Event::NodeUp(NodeId(8)));
-    assert_eq!(harness.scheduler.avoided(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
+    assert_eq!(harness.scheduler.failed_nodes(Timestamp(harness.now), QueueId(1)), [NodeId(7)]);
     assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL << 5);
 }
 
 #[test]
 fn only_transient_skips_are_rechecked() {
-    for (skip_reason, soon) in [
-        (SkipReason::Changing, true),
-        (SkipReason::Unconfirmed, true),
-        (SkipReason::LogTooLarge { bytes: 2, limit: 1 }, true),
-        (SkipReason::NoSpace { node: NodeLabel { id: NodeId(7), name: None }, bytes: 2 }, true),
-        (SkipReason::NoCandidate { size: 2, target: 3 }, false),
+    for (blocker, soon) in [
+        (Blocker::Changing, true),
+        (Blocker::Unconfirmed, true),
+        (Blocker::LogTooLarge { bytes: 2, limit: 1 }, true),
+        (Blocker::NoSpace { node: NodeLabel { id: NodeId(7), name: None }, bytes: 2 }, true),
+        (Blocker::NoCandidate { size: 2, target: 3 }, false),
     ] {
         let mut harness = Harness::with_idle_queues(3);
         harness.on_event(Event::QueueChanged(QueueId(1)));
         harness.advance_to_deadline();
-        let kind = skip_reason.kind();
-        assert_eq!(harness.examine_all(&blocked_plan(skip_reason)), [1]);
+        let kind = blocker.kind();
+        assert_eq!(harness.check_all(&blocked_plan(blocker)), [1]);
         let counts = harness.scheduler.stats();
         assert_eq!(counts.blocked, BTreeMap::from([(kind, 1)]));
         assert_eq!(counts.below_target, 1);
         harness.now += TRIGGER_INTERVAL;
-        assert_eq!(harness.examine_all(&settled()), if soon { vec![1] } else { vec![] });
+        assert_eq!(harness.check_all(&idle()), if soon { vec![1] } else { vec![] });
     }
 }
 
@@ -392,60 +396,60 @@ fn disabled_scheduler_is_idle_until_enabled() {
     harness.on_event(Event::Reloaded(CONFIG));
     harness.advance_to_deadline();
     assert_eq!(harness.now, TRIGGER_INTERVAL);
-    let blocked = blocked_plan(SkipReason::NoCandidate { size: 2, target: 3 });
-    assert_eq!(harness.examine_all(&blocked), [4]);
+    let blocked = blocked_plan(Blocker::NoCandidate { size: 2, target: 3 });
+    assert_eq!(harness.check_all(&blocked), [4]);
     harness.on_event(Event::RunNow);
     harness.on_event(Event::Reloaded(off));
     assert_eq!((harness.scheduler.deadline(), harness.next_task()), (None, None));
-    assert_eq!(harness.scheduler.stats().blocked, BTreeMap::<skip_reason::SkipKind, u64>::new());
+    assert_eq!(harness.scheduler.stats().blocked, BTreeMap::<blocker::BlockerKind, u64>::new());
 }
 
 #[test]
 fn queue_removal_during_task_is_tolerated() {
     let mut harness = Harness::with_idle_queues(1);
     harness.on_event(Event::RunNow);
-    assert_eq!(harness.examine(&below_target()), Some(0));
+    assert_eq!(harness.check(&below_target()), Some(0));
     harness.perform().expect("a step is ready");
     harness.on_event(Event::LeadershipLost(QueueId(0)));
     harness.finish(0, Outcome::Failed);
     harness.on_event(Event::LeadershipGained(QueueId(0)));
     harness.advance_to_deadline();
-    assert_eq!(harness.examine(&settled()), Some(0));
-    // The queue is removed while it is being examined.
+    assert_eq!(harness.check(&idle()), Some(0));
+    // The queue is removed while it is being checked.
     harness.on_event(Event::RunNow);
-    assert_eq!(harness.next_task(), Some(Task::Examine(QueueId(0))));
+    assert_eq!(harness.next_task(), Some(Task::Check(QueueId(0))));
     harness.on_event(Event::LeadershipLost(QueueId(0)));
-    harness.on_event(Event::Examined(QueueId(0), Box::new(below_target())));
+    harness.on_event(Event::Checked(QueueId(0), Box::new(below_target())));
     assert_eq!(harness.next_task(), None);
     assert_eq!(harness.scheduler.stats().waiting, 0);
 }
 
-/// Leadership may change between the start of a pass and the queue's examination.
+/// Leadership may change between the start of a pass and the queue's check.
 #[test]
 fn leadership_loss_frees_concurrency_slot() {
     let mut harness = Harness::with_idle_queues(8);
     harness.on_event(Event::RunNow);
     // Lose more queues than there are slots.
     for _ in 0..5 {
-        let Some(Task::Examine(queue)) = harness.next_task() else {
-            panic!("expected an Examine task")
+        let Some(Task::Check(queue)) = harness.next_task() else {
+            panic!("expected an Check task")
         };
         harness.on_event(Event::LeadershipLost(queue));
     }
-    assert_eq!(harness.examine_all(&settled()), [5, 6, 7]);
+    assert_eq!(harness.check_all(&idle()), [5, 6, 7]);
     assert_eq!(harness.scheduler.stats().passes, 1, "the pass has finished");
     harness.on_event(Event::RunNow);
-    assert_eq!(harness.examine_all(&settled()), [5, 6, 7]);
+    assert_eq!(harness.check_all(&idle()), [5, 6, 7]);
     assert_eq!(harness.scheduler.stats().passes, 2);
 }
 
 #[test]
-fn pass_issues_one_task_per_settled_queue() {
+fn pass_issues_one_task_per_idle_queue() {
     let mut harness = Harness::with_idle_queues(10_000);
     harness.on_event(Event::RunNow);
-    let plan = settled();
-    assert_eq!(harness.examine_all(&plan).len(), 10_000);
+    let plan = idle();
+    assert_eq!(harness.check_all(&plan).len(), 10_000);
     let counts = harness.scheduler.stats();
-    assert_eq!((counts.passes, counts.queues, counts.examined), (1, 10_000, 20_000));
+    assert_eq!((counts.passes, counts.queues, counts.checked), (1, 10_000, 20_000));
     assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
 }

@@ -6,9 +6,9 @@ use admin_api::view::reconciliation::{
 use model::address::qualified_node_name;
 use model::id::QueueId;
 use model::time::Timestamp;
+use reconciler_planner::blocker::Blocker;
 use reconciler_planner::dry_run::dry_run;
 use reconciler_planner::observed::{Leadership, Member, ObservedState, ReplicaData};
-use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::Step;
 use runtime::clock::system_time_ms;
 
@@ -39,7 +39,7 @@ impl Reconciler {
             failed: counts.failed.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
             running: counts.running,
             waiting: counts.waiting,
-            examined: counts.examined,
+            checked: counts.checked,
             passes: counts.passes,
             last_pass: counts.last_pass.map(to_system_time),
             last_duration: counts.last_duration.map(|span| span.0),
@@ -78,8 +78,8 @@ impl Reconciler {
             target: first.target,
             members,
             steps: plans.iter().filter_map(|plan| plan.step.as_ref()).map(step_report).collect(),
-            refusals: first.skip_reasons.iter().map(skip_report).collect(),
-            afterwards: last.skip_reasons.iter().map(skip_report).collect(),
+            blockers: first.blockers.iter().map(blocker_report).collect(),
+            afterwards: last.blockers.iter().map(blocker_report).collect(),
             size_afterwards: last.size,
             last_failure: self.failures.lock().get(&queue).cloned(),
         })
@@ -88,7 +88,7 @@ impl Reconciler {
 
 fn member_report(observed: &ObservedState, member: &Member) -> PlannedMember {
     let state = match member.data {
-        _ if observed.is_dangling(member) => "dangling",
+        _ if observed.is_forgotten(member) => "node_forgotten",
         ReplicaData::Lost { .. } => "lost",
         ReplicaData::Intact if member.is_voter => "voter",
         ReplicaData::Intact => "learner",
@@ -110,6 +110,6 @@ fn step_report(step: &Step) -> PlannedStep {
     }
 }
 
-fn skip_report(reason: &SkipReason) -> PlanBlocker {
+fn blocker_report(reason: &Blocker) -> PlanBlocker {
     PlanBlocker { kind: reason.kind().as_str().to_owned(), reason: reason.to_string() }
 }

@@ -45,7 +45,7 @@ const HEALTH_CHECKS: [&str; 17] = [
     "node-is-quorum-critical",
     "metadata-store/initialized",
     "new-quorum-queue-replicas-have-finished-initial-sync",
-    "quorum-queues-without-ghost-members",
+    "quorum-queues-without-lost-members",
     "quorum-queues-without-elected-leaders/all-vhosts",
     "journals-are-served",
     "journals-are-in-sync",

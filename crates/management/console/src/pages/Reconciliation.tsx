@@ -64,7 +64,7 @@ export function Reconciliation() {
                 numeric("Queues led", (row) => count(row.queues)),
                 numeric("Below target", (row) => count(row.below_target)),
                 numeric("Steps running", (row) => count(row.running)),
-                numeric("To examine", (row) => count(row.waiting)),
+                numeric("To check", (row) => count(row.waiting)),
                 numeric("Last pass", (row) =>
                   row.last_pass ? `${duration(row.now - row.last_pass)} ago` : MISSING,
                 ),

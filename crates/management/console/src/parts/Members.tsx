@@ -24,7 +24,7 @@ interface Member extends Partial<Record<(typeof INDEXES)[number], unknown>> {
   "Node Name": string;
   "Raft State": string;
   Membership?: string;
-  Impairment?: string;
+  Warning?: string;
   Hibernated?: boolean;
 }
 
@@ -32,7 +32,7 @@ interface Plan {
   target: number;
   size_afterwards: number;
   steps: { step: string; reason: string }[];
-  refusals: { reason: string }[];
+  blockers: { reason: string }[];
   last_failure: string | null;
   members: { node: string; behind: number | null }[];
 }
@@ -99,9 +99,9 @@ export function Members({ queue }: { queue: Queue }) {
   );
 }
 
-function MemberState({ member: { "Raft State": state, Impairment } }: { member: Member }) {
-  const tone = state !== "leader" && state !== "follower" ? "bad" : Impairment ? "warn" : "good";
-  return <Status tone={tone}>{[state, Impairment].filter(Boolean).join(", ")}</Status>;
+function MemberState({ member: { "Raft State": state, Warning } }: { member: Member }) {
+  const tone = state !== "leader" && state !== "follower" ? "bad" : Warning ? "warn" : "good";
+  return <Status tone={tone}>{[state, Warning].filter(Boolean).join(", ")}</Status>;
 }
 
 function MemberActions({ url, member }: { url: string; member: Member }) {
@@ -152,7 +152,7 @@ function PlanView({ plan }: { plan: Plan }) {
   return (
     <>
       {plan.last_failure && <Notice tone="bad">The last step failed: {plan.last_failure}</Notice>}
-      {plan.refusals.map(({ reason }) => (
+      {plan.blockers.map(({ reason }) => (
         <Notice tone="warn">Blocked: {reason}</Notice>
       ))}
       <Facts

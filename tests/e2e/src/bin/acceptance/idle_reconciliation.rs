@@ -84,7 +84,7 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     let (elapsed, cpu_used) = (started.elapsed(), cluster.cpu_time().saturating_sub(before));
     let cpu_per_pass = cpu_used.saturating_sub(elapsed.mul_f64(idle_cpu)) / PASSES;
     let after = HibernationStats::scrape(&cluster);
-    let examined = sum(&last, "examined") - sum(&first, "examined");
+    let checked = sum(&last, "checked") - sum(&first, "checked");
     let steps = |reports: &Value| -> u64 {
         let nodes = reports.as_array().into_iter().flatten();
         let kinds = nodes.flat_map(|node| [&node["done"], &node["failed"]]);
@@ -95,15 +95,15 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
         after.hibernations - baseline.hibernations + (members - after.hibernating.min(members));
     vec![Measurement {
         summary: format!(
-            "{PASSES} passes over {count} hibernating quorum queues on three nodes: {examined} \
-             queues examined, {steps} steps, {woken} of {members} members woken; longest pass \
+            "{PASSES} passes over {count} hibernating quorum queues on three nodes: {checked} \
+             queues checked, {steps} steps, {woken} of {members} members woken; longest pass \
              {longest} ms; {} ms of CPU per pass across all nodes above the idle usage ({:.1} % \
              of one core)",
             millis(cpu_per_pass),
             idle_cpu * 100.0,
         ),
         passed: baseline.all_hibernating(members)
-            && examined >= count as u64 * u64::from(PASSES)
+            && checked >= count as u64 * u64::from(PASSES)
             && steps == 0
             && woken == 0,
     }]

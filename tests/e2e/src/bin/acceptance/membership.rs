@@ -277,18 +277,18 @@ fn measure_interrupted_forget(count: usize) -> Measurement {
     let status = forget(&cluster, true);
     cluster.kill(1);
     cluster.start(1);
-    let dangling = |cluster: &Cluster| -> u64 {
+    let forgotten = |cluster: &Cluster| -> u64 {
         let nodes = cluster.api(0).get_json("reconciliation");
         let nodes = nodes.as_array().into_iter().flatten();
-        nodes.filter_map(|node| node["blocked"]["dangling"].as_u64()).sum()
+        nodes.filter_map(|node| node["blocked"]["node_forgotten"].as_u64()).sum()
     };
     let expected = count as u64 / 2;
-    until_some_within(STEP_TIMEOUT, "the dangling members are reported", || {
-        (dangling(&cluster) >= expected).then_some(())
+    until_some_within(STEP_TIMEOUT, "the members of forgotten nodes are reported", || {
+        (forgotten(&cluster) >= expected).then_some(())
     });
-    let listed = dangling(&cluster);
-    let ghost_check_status =
-        cluster.api(0).get("health/checks/quorum-queues-without-ghost-members").status;
+    let listed = forgotten(&cluster);
+    let lost_check_status =
+        cluster.api(0).get("health/checks/quorum-queues-without-lost-members").status;
     let started = Instant::now();
     for node in 0..3 {
         cluster.node(node).write_config(&format!("{CONFIG_PREFIX}.auto_remove = true\n"));
@@ -296,13 +296,13 @@ fn measure_interrupted_forget(count: usize) -> Measurement {
     }
     await_converged(&cluster, &member_names(&[0, 1, 2]));
     let elapsed = started.elapsed();
-    let remaining = dangling(&cluster);
+    let remaining = forgotten(&cluster);
     Measurement {
         summary: format!(
             "interrupted forget (status {status}, coordinating node killed) with {count} queues: \
-             {listed} reported as dangling, ghost member check returns {ghost_check_status}; with \
-             auto_remove, three members each after {elapsed:?}, {remaining} dangling"
+             {listed} reported, lost member check returns {lost_check_status}; with \
+             auto_remove, three members each after {elapsed:?}, {remaining} left"
         ),
-        passed: ghost_check_status == 503 && remaining == 0,
+        passed: lost_check_status == 503 && remaining == 0,
     }
 }

@@ -9,7 +9,7 @@ use crate::step::Action;
 
 /// The reason a step was not planned. The `Display` output is shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SkipReason {
+pub enum Blocker {
     /// Reconciliation is switched off in the configuration.
     Disabled,
     /// The list of the cluster's nodes could not be read.
@@ -25,7 +25,7 @@ pub enum SkipReason {
     /// Another membership change is in progress.
     Changing,
     /// The member's node has left the cluster, but `auto_remove` is off.
-    Dangling { node: NodeLabel },
+    NodeForgotten { node: NodeLabel },
     /// Removing the member on `node` would leave only `running` of `remaining` voters running.
     NoMajority { node: NodeLabel, running: u64, remaining: u64 },
     /// The destination node is down.
@@ -45,7 +45,7 @@ pub enum SkipReason {
     /// The log and message bodies to copy to a new member exceed the limit.
     LogTooLarge { bytes: u64, limit: u64 },
     /// Adding a member recently failed on every eligible node, of which `node` is the first.
-    Avoided { node: NodeLabel },
+    RecentFailure { node: NodeLabel },
     /// The leader cannot reach the member's node, but the other nodes have not confirmed that.
     DownUnconfirmed { node: NodeLabel },
     /// The member's node is down, and no other node can take its place.
@@ -56,9 +56,9 @@ pub enum SkipReason {
     Scheduled { action: Action, remaining: Millis },
 }
 
-/// The variant of a [`SkipReason`], used as a key in statistics.
+/// The variant of a [`Blocker`], used as a key in statistics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SkipKind {
+pub enum BlockerKind {
     Disabled,
     NodesUnknown,
     NotInCluster,
@@ -66,7 +66,7 @@ pub enum SkipKind {
     Unconfirmed,
     Maintenance,
     Changing,
-    Dangling,
+    NodeForgotten,
     NoMajority,
     NodeDown,
     NodeDrained,
@@ -76,14 +76,14 @@ pub enum SkipKind {
     MemberWithoutVote,
     MemberLags,
     LogTooLarge,
-    Avoided,
+    RecentFailure,
     DownUnconfirmed,
     NoSpare,
     NoSpace,
     Scheduled,
 }
 
-impl SkipKind {
+impl BlockerKind {
     /// The stable name used in metrics and machine-readable output.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -94,7 +94,7 @@ impl SkipKind {
             Self::Unconfirmed => "unconfirmed",
             Self::Maintenance => "maintenance",
             Self::Changing => "changing",
-            Self::Dangling => "dangling",
+            Self::NodeForgotten => "node_forgotten",
             Self::NoMajority => "no_majority",
             Self::NodeDown => "node_down",
             Self::NodeDrained => "node_drained",
@@ -104,7 +104,7 @@ impl SkipKind {
             Self::MemberWithoutVote => "member_without_vote",
             Self::MemberLags => "member_lags",
             Self::LogTooLarge => "log_too_large",
-            Self::Avoided => "avoided",
+            Self::RecentFailure => "recent_failure",
             Self::DownUnconfirmed => "down_unconfirmed",
             Self::NoSpare => "no_spare",
             Self::NoSpace => "no_space",
@@ -113,31 +113,31 @@ impl SkipKind {
     }
 }
 
-impl SkipReason {
-    pub fn kind(&self) -> SkipKind {
+impl Blocker {
+    pub fn kind(&self) -> BlockerKind {
         match self {
-            Self::Disabled => SkipKind::Disabled,
-            Self::NodesUnknown => SkipKind::NodesUnknown,
-            Self::NotInCluster => SkipKind::NotInCluster,
-            Self::NotLeader { .. } => SkipKind::NotLeader,
-            Self::Unconfirmed => SkipKind::Unconfirmed,
-            Self::Maintenance { .. } => SkipKind::Maintenance,
-            Self::Changing => SkipKind::Changing,
-            Self::Dangling { .. } => SkipKind::Dangling,
-            Self::NoMajority { .. } => SkipKind::NoMajority,
-            Self::NodeDown { .. } => SkipKind::NodeDown,
-            Self::NodeDrained { .. } => SkipKind::NodeDrained,
-            Self::NoCandidate { .. } => SkipKind::NoCandidate,
-            Self::EvenSize { .. } => SkipKind::EvenSize,
-            Self::MemberDown { .. } => SkipKind::MemberDown,
-            Self::MemberWithoutVote { .. } => SkipKind::MemberWithoutVote,
-            Self::MemberLags { .. } => SkipKind::MemberLags,
-            Self::LogTooLarge { .. } => SkipKind::LogTooLarge,
-            Self::Avoided { .. } => SkipKind::Avoided,
-            Self::DownUnconfirmed { .. } => SkipKind::DownUnconfirmed,
-            Self::NoSpare { .. } => SkipKind::NoSpare,
-            Self::NoSpace { .. } => SkipKind::NoSpace,
-            Self::Scheduled { .. } => SkipKind::Scheduled,
+            Self::Disabled => BlockerKind::Disabled,
+            Self::NodesUnknown => BlockerKind::NodesUnknown,
+            Self::NotInCluster => BlockerKind::NotInCluster,
+            Self::NotLeader { .. } => BlockerKind::NotLeader,
+            Self::Unconfirmed => BlockerKind::Unconfirmed,
+            Self::Maintenance { .. } => BlockerKind::Maintenance,
+            Self::Changing => BlockerKind::Changing,
+            Self::NodeForgotten { .. } => BlockerKind::NodeForgotten,
+            Self::NoMajority { .. } => BlockerKind::NoMajority,
+            Self::NodeDown { .. } => BlockerKind::NodeDown,
+            Self::NodeDrained { .. } => BlockerKind::NodeDrained,
+            Self::NoCandidate { .. } => BlockerKind::NoCandidate,
+            Self::EvenSize { .. } => BlockerKind::EvenSize,
+            Self::MemberDown { .. } => BlockerKind::MemberDown,
+            Self::MemberWithoutVote { .. } => BlockerKind::MemberWithoutVote,
+            Self::MemberLags { .. } => BlockerKind::MemberLags,
+            Self::LogTooLarge { .. } => BlockerKind::LogTooLarge,
+            Self::RecentFailure { .. } => BlockerKind::RecentFailure,
+            Self::DownUnconfirmed { .. } => BlockerKind::DownUnconfirmed,
+            Self::NoSpare { .. } => BlockerKind::NoSpare,
+            Self::NoSpace { .. } => BlockerKind::NoSpace,
+            Self::Scheduled { .. } => BlockerKind::Scheduled,
         }
     }
 
@@ -152,12 +152,12 @@ impl SkipReason {
             | Self::MemberLags { .. }
             | Self::LogTooLarge { .. }
             | Self::NoSpace { .. }
-            | Self::Avoided { .. } => true,
+            | Self::RecentFailure { .. } => true,
             Self::Disabled
             | Self::NotInCluster
             | Self::NotLeader { .. }
             | Self::Maintenance { .. }
-            | Self::Dangling { .. }
+            | Self::NodeForgotten { .. }
             | Self::NoMajority { .. }
             | Self::NodeDown { .. }
             | Self::NodeDrained { .. }
@@ -171,7 +171,7 @@ impl SkipReason {
     }
 }
 
-impl fmt::Display for SkipReason {
+impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disabled => f.write_str("continuous membership reconciliation is disabled"),
@@ -182,9 +182,9 @@ impl fmt::Display for SkipReason {
             Self::Unconfirmed => f.write_str("timed out confirming queue leadership"),
             Self::Maintenance { node } => write!(f, "leader node {node} is in maintenance"),
             Self::Changing => f.write_str("a membership change is in progress"),
-            Self::Dangling { node } => write!(
+            Self::NodeForgotten { node } => write!(
                 f,
-                "the member on {node} is dangling: the node has left the cluster, and \
+                "the member on {node} is kept: its node was forgotten, and \
                  auto_remove is off"
             ),
             Self::NoMajority { node, running, remaining } => write!(
@@ -218,7 +218,7 @@ impl fmt::Display for SkipReason {
             Self::LogTooLarge { bytes, limit } => {
                 write!(f, "cannot grow: {bytes} bytes would have to be copied, limit {limit}")
             }
-            Self::Avoided { node } => {
+            Self::RecentFailure { node } => {
                 write!(f, "adding a member on {node} failed; will retry later")
             }
             Self::DownUnconfirmed { node } => {
