@@ -41,7 +41,7 @@ pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
 /// # Errors
 /// Fails without draining anything if the metadata cannot be updated.
 pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
-    // Taken first, because the recovery loop starts its own transfers once it sees the flag.
+    // Taken first, because the reconciler starts its own transfers once it sees the flag.
     let guard = node.members.lock_drain().await;
     set_maintenance(node, true).await?;
     tracing::warn!(

@@ -61,8 +61,8 @@ use queue_shard::totals::Totals;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
+use reconciler::Reconciler;
 use reconciler::members::MembershipService;
-use reconciler::{Reconciler, change_recovery};
 use runtime::clock;
 use runtime::critical_task::spawn_critical;
 use runtime::disk;
@@ -115,8 +115,8 @@ pub(crate) struct RunningNode {
     kv: Arc<dyn KvStore>,
     shard_tasks: Vec<JoinHandle<()>>,
     queue_reaper: JoinHandle<()>,
-    /// The tasks that change the members of queues.
-    repair_tasks: [JoinHandle<()>; 2],
+    /// The task that changes the members of queues.
+    reconciler_task: JoinHandle<()>,
     tasks: Vec<JoinHandle<()>>,
     pair_supervisor: JoinHandle<()>,
     stop_pairs: oneshot::Sender<oneshot::Sender<()>>,
@@ -503,7 +503,7 @@ impl OpenedStorage {
             watch::channel(journal_pair::loss_log::unacknowledged(&data_dir));
         let (number_sender, published_number) = watch::channel(None);
         let node = Arc::new(Node {
-            members: Arc::clone(&members),
+            members,
             reconciler: Arc::clone(&reconciler),
             mover: Mover::new(qualified_node_name(&config.node.name)),
             shovels: Supervisor::default(),
@@ -622,10 +622,7 @@ impl OpenedStorage {
             spawn_critical("stalled disk watch", failed, stall_watch),
         ];
         tasks.extend(components.tasks);
-        let repair_tasks = [
-            spawn_critical("membership change recovery", failed, change_recovery::run(members)),
-            spawn_critical("reconciler", failed, reconciler.run()),
-        ];
+        let reconciler_task = spawn_critical("reconciler", failed, reconciler.run());
         let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
         let supervisor = journal_pair::supervisor::run(pair_context, stop_pairs_rx);
         let pair_supervisor = spawn_critical("journal pair supervisor", failed, supervisor);
@@ -634,7 +631,7 @@ impl OpenedStorage {
             kv: components.kv,
             shard_tasks,
             queue_reaper,
-            repair_tasks,
+            reconciler_task,
             tasks,
             pair_supervisor,
             stop_pairs,
@@ -804,7 +801,7 @@ impl RunningNode {
             kv,
             shard_tasks,
             queue_reaper,
-            repair_tasks,
+            reconciler_task,
             tasks,
             pair_supervisor,
             stop_pairs,
@@ -812,10 +809,8 @@ impl RunningNode {
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
         // This node could not finish a repair, and would leave the queue with one copy fewer.
-        for task in repair_tasks {
-            task.abort();
-            drop(task.await);
-        }
+        reconciler_task.abort();
+        drop(reconciler_task.await);
         node.shovels.stop().await;
         node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";

@@ -88,7 +88,6 @@ impl PeerObserver for Subsystems {
             PeerEvent::Up(node) => self.broadcast_to_shards(|| ShardEvent::NodeUp(node)),
             PeerEvent::Ready(node) => {
                 self.pairs.on_node_status(node, true);
-                self.triggers.recovery_wakeup.notify_one();
                 self.triggers.on_peers_changed();
             }
             PeerEvent::Disconnected(node) => self.queues.forget_announcements(node),

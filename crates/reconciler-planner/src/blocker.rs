@@ -1,4 +1,4 @@
-//! Reasons for skipping a reconciliation step.
+//! The conditions that prevent a reconciliation step.
 
 use std::fmt;
 
@@ -12,14 +12,8 @@ use crate::step::Action;
 pub enum Blocker {
     /// Reconciliation is switched off in the configuration.
     Disabled,
-    /// The list of the cluster's nodes could not be read.
-    NodesUnknown,
     /// The planning node is not in the list of the cluster's nodes.
     NotInCluster,
-    /// The local node is not the queue's leader.
-    NotLeader { leader: Option<NodeLabel> },
-    /// The leadership check timed out.
-    Unconfirmed,
     /// The leader's node is in maintenance.
     Maintenance { node: NodeLabel },
     /// Another membership change is in progress.
@@ -56,118 +50,44 @@ pub enum Blocker {
     Scheduled { action: Action, remaining: Millis },
 }
 
-/// The variant of a [`Blocker`], used as a key in statistics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum BlockerKind {
-    Disabled,
-    NodesUnknown,
-    NotInCluster,
-    NotLeader,
-    Unconfirmed,
-    Maintenance,
-    Changing,
-    NodeForgotten,
-    NoMajority,
-    NodeDown,
-    NodeDrained,
-    NoCandidate,
-    EvenSize,
-    MemberDown,
-    MemberWithoutVote,
-    MemberLags,
-    LogTooLarge,
-    RecentFailure,
-    DownUnconfirmed,
-    NoSpare,
-    NoSpace,
-    Scheduled,
-}
-
-impl BlockerKind {
+impl Blocker {
     /// The stable name used in metrics and machine-readable output.
-    pub fn as_str(self) -> &'static str {
+    pub fn kind(&self) -> &'static str {
         match self {
             Self::Disabled => "disabled",
-            Self::NodesUnknown => "nodes_unknown",
             Self::NotInCluster => "not_in_cluster",
-            Self::NotLeader => "not_leader",
-            Self::Unconfirmed => "unconfirmed",
-            Self::Maintenance => "maintenance",
+            Self::Maintenance { .. } => "maintenance",
             Self::Changing => "changing",
-            Self::NodeForgotten => "node_forgotten",
-            Self::NoMajority => "no_majority",
-            Self::NodeDown => "node_down",
-            Self::NodeDrained => "node_drained",
-            Self::NoCandidate => "no_candidate",
-            Self::EvenSize => "even_size",
-            Self::MemberDown => "member_down",
-            Self::MemberWithoutVote => "member_without_vote",
-            Self::MemberLags => "member_lags",
-            Self::LogTooLarge => "log_too_large",
-            Self::RecentFailure => "recent_failure",
-            Self::DownUnconfirmed => "down_unconfirmed",
-            Self::NoSpare => "no_spare",
-            Self::NoSpace => "no_space",
-            Self::Scheduled => "scheduled",
-        }
-    }
-}
-
-impl Blocker {
-    pub fn kind(&self) -> BlockerKind {
-        match self {
-            Self::Disabled => BlockerKind::Disabled,
-            Self::NodesUnknown => BlockerKind::NodesUnknown,
-            Self::NotInCluster => BlockerKind::NotInCluster,
-            Self::NotLeader { .. } => BlockerKind::NotLeader,
-            Self::Unconfirmed => BlockerKind::Unconfirmed,
-            Self::Maintenance { .. } => BlockerKind::Maintenance,
-            Self::Changing => BlockerKind::Changing,
-            Self::NodeForgotten { .. } => BlockerKind::NodeForgotten,
-            Self::NoMajority { .. } => BlockerKind::NoMajority,
-            Self::NodeDown { .. } => BlockerKind::NodeDown,
-            Self::NodeDrained { .. } => BlockerKind::NodeDrained,
-            Self::NoCandidate { .. } => BlockerKind::NoCandidate,
-            Self::EvenSize { .. } => BlockerKind::EvenSize,
-            Self::MemberDown { .. } => BlockerKind::MemberDown,
-            Self::MemberWithoutVote { .. } => BlockerKind::MemberWithoutVote,
-            Self::MemberLags { .. } => BlockerKind::MemberLags,
-            Self::LogTooLarge { .. } => BlockerKind::LogTooLarge,
-            Self::RecentFailure { .. } => BlockerKind::RecentFailure,
-            Self::DownUnconfirmed { .. } => BlockerKind::DownUnconfirmed,
-            Self::NoSpare { .. } => BlockerKind::NoSpare,
-            Self::NoSpace { .. } => BlockerKind::NoSpace,
-            Self::Scheduled { .. } => BlockerKind::Scheduled,
+            Self::NodeForgotten { .. } => "node_forgotten",
+            Self::NoMajority { .. } => "no_majority",
+            Self::NodeDown { .. } => "node_down",
+            Self::NodeDrained { .. } => "node_drained",
+            Self::NoCandidate { .. } => "no_candidate",
+            Self::EvenSize { .. } => "even_size",
+            Self::MemberDown { .. } => "member_down",
+            Self::MemberWithoutVote { .. } => "member_without_vote",
+            Self::MemberLags { .. } => "member_lags",
+            Self::LogTooLarge { .. } => "log_too_large",
+            Self::RecentFailure { .. } => "recent_failure",
+            Self::DownUnconfirmed { .. } => "down_unconfirmed",
+            Self::NoSpare { .. } => "no_spare",
+            Self::NoSpace { .. } => "no_space",
+            Self::Scheduled { .. } => "scheduled",
         }
     }
 
     /// Whether the condition can clear without an event that starts a pass, so that the queue must
     /// be polled.
     pub fn is_transient(&self) -> bool {
-        match self {
-            Self::NodesUnknown
-            | Self::Unconfirmed
-            | Self::Changing
-            | Self::MemberWithoutVote { .. }
-            | Self::MemberLags { .. }
-            | Self::LogTooLarge { .. }
-            | Self::NoSpace { .. }
-            | Self::RecentFailure { .. } => true,
-            Self::Disabled
-            | Self::NotInCluster
-            | Self::NotLeader { .. }
-            | Self::Maintenance { .. }
-            | Self::NodeForgotten { .. }
-            | Self::NoMajority { .. }
-            | Self::NodeDown { .. }
-            | Self::NodeDrained { .. }
-            | Self::NoCandidate { .. }
-            | Self::EvenSize { .. }
-            | Self::MemberDown { .. }
-            | Self::DownUnconfirmed { .. }
-            | Self::NoSpare { .. }
-            | Self::Scheduled { .. } => false,
-        }
+        matches!(
+            self,
+            Self::Changing
+                | Self::MemberWithoutVote { .. }
+                | Self::MemberLags { .. }
+                | Self::LogTooLarge { .. }
+                | Self::NoSpace { .. }
+                | Self::RecentFailure { .. }
+        )
     }
 }
 
@@ -175,11 +95,7 @@ impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disabled => f.write_str("continuous membership reconciliation is disabled"),
-            Self::NodesUnknown => f.write_str("the nodes of the cluster are not known yet"),
             Self::NotInCluster => f.write_str("this node is not in the cluster's list of nodes"),
-            Self::NotLeader { leader: Some(leader) } => write!(f, "{leader} leads the queue"),
-            Self::NotLeader { leader: None } => f.write_str("the queue has no leader"),
-            Self::Unconfirmed => f.write_str("timed out confirming queue leadership"),
             Self::Maintenance { node } => write!(f, "leader node {node} is in maintenance"),
             Self::Changing => f.write_str("a membership change is in progress"),
             Self::NodeForgotten { node } => write!(

@@ -2,9 +2,11 @@
 
 use model::time::Millis;
 
-/// Reconciliation settings for a queue, from the config, policies and queue arguments.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Reconciliation settings for a queue, from the config, policies and queue arguments. The default
+/// allows only mandatory steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct DesiredState {
+    /// Whether optional steps are planned.
     pub enabled: bool,
     /// Whether to remove members whose node has left the cluster. Members that lost their data are
     /// replaced regardless.
@@ -13,8 +15,10 @@ pub struct DesiredState {
     pub replace_after: Option<Millis>,
     /// The minimum group size.
     pub target: TargetSize,
-    /// `None` disables all safety checks beyond those of the original design (RabbitMQ PR 8218).
-    pub limits: Option<SafetyLimits>,
+    /// Maximum number of log entries by which an existing member may lag when the group grows.
+    pub max_lag: u64,
+    /// Maximum bytes of log and message bodies that an optional step copies. 0 means unlimited.
+    pub max_transfer_bytes: u64,
 }
 
 /// The sources of a queue's target size. 0 and `None` mean unset.
@@ -30,15 +34,6 @@ pub struct TargetSize {
     pub argument: Option<u64>,
     /// The group size requested at declaration. Applies only if no other source sets a target.
     pub declared: u64,
-}
-
-/// Preconditions for adding a member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SafetyLimits {
-    /// Maximum number of log entries by which an existing member may lag.
-    pub max_lag: u64,
-    /// Maximum bytes of log and message bodies to copy to a new member. 0 means unlimited.
-    pub max_transfer_bytes: u64,
 }
 
 impl TargetSize {

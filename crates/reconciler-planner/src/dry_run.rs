@@ -1,11 +1,9 @@
 //! Previews reconciliation, assuming that every step succeeds and nothing else changes.
 
-use std::sync::Arc;
-
-use model::id::NodeId;
+use model::id::{NodeId, StreamId};
 
 use crate::desired::DesiredState;
-use crate::observed::{Member, ObservedState, ReplicaData};
+use crate::observed::{Member, MemberRecord, MemberStage, ObservedState};
 use crate::plan::{Plan, plan};
 use crate::step::Action;
 
@@ -14,7 +12,7 @@ pub fn dry_run(desired: &DesiredState, mut observed: ObservedState, limit: usize
     let mut plans = Vec::new();
     while plans.len() < limit {
         let next = plan(desired, &observed);
-        let action = next.step.as_ref().map(|step| step.action.clone());
+        let action = next.steps.first().map(|step| step.action.clone());
         plans.push(next);
         match action {
             Some(action) => apply_action(&mut observed, &action),
@@ -27,44 +25,38 @@ pub fn dry_run(desired: &DesiredState, mut observed: ObservedState, limit: usize
 /// Updates `observed` as if `action` had succeeded.
 pub fn apply_action(observed: &mut ObservedState, action: &Action) {
     match action {
-        Action::Add { node } | Action::Promote { node } => add_voter(observed, node.id),
+        Action::Add { node }
+        | Action::Promote { node }
+        | Action::Replace { replacement: node, .. } => add_voter(observed, node.id),
         Action::Remove { node } => remove_member(observed, node.id),
-        Action::Replace { lost: from, replacement: to } | Action::Relocate { from, to } => {
-            remove_member(observed, from.id);
+        Action::Relocate { from, to } => {
             add_voter(observed, to.id);
+            remove_member(observed, from.id);
         }
+    }
+    // A leader transfers its leadership before it is removed.
+    let successor =
+        observed.members.iter().find(|member| member.is_voter && observed.is_running(member));
+    if let (None, Some(successor)) = (observed.member(observed.local_id), successor) {
+        observed.local_id = successor.node;
     }
 }
 
-/// Adds a voter, or promotes an existing member.
+/// Puts a voter in the place of the members on `node` and its previous incarnations.
 fn add_voter(observed: &mut ObservedState, node: NodeId) {
-    let last_index = observed.last_index;
-    if let Some(member) = observed.members.iter_mut().find(|member| member.node == node) {
-        member.is_voter = true;
-        member.match_index = Some(last_index);
-        return;
-    }
-    observed.members.push(Member {
-        node,
-        name: observed.node(node).map(|node| Arc::clone(&node.name)),
-        is_voter: true,
-        match_index: Some(last_index),
-        data: ReplicaData::Intact,
-    });
+    let mut ids = observed.node(node).map(|node| node.previous_ids.clone()).unwrap_or_default();
+    ids.push(node);
+    let replaces = ids.iter().find_map(|id| observed.record(*id)?.replaces);
+    observed.members.retain(|member| !ids.contains(&member.node));
+    observed.records.retain(|record| !ids.contains(&record.node));
+    let match_index = Some(observed.last_index);
+    observed.members.push(Member { node, name: None, is_voter: true, match_index });
     observed.members.sort_unstable_by_key(|member| member.node);
-    adjust_load(observed, node, 1);
+    let record = MemberRecord::unstarted(StreamId(0), node);
+    observed.records.push(MemberRecord { stage: MemberStage::Started, replaces, ..record });
 }
 
 fn remove_member(observed: &mut ObservedState, node: NodeId) {
     observed.members.retain(|member| member.node != node);
-    observed.unstarted.retain(|id| *id != node);
-    adjust_load(observed, node, -1);
-}
-
-fn adjust_load(observed: &mut ObservedState, node: NodeId, delta: i64) {
-    let mut nodes = observed.nodes.to_vec();
-    for entry in nodes.iter_mut().filter(|entry| entry.id == node) {
-        entry.load = entry.load.saturating_add_signed(delta);
-    }
-    observed.nodes = nodes.into();
+    observed.records.retain(|record| record.node != node);
 }

@@ -4,24 +4,21 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+pub use metadata::objects::member::{Member as MemberRecord, MemberStage};
 use model::id::{NodeId, QueueId};
 use model::time::Millis;
 
-/// A queue's Raft group and the cluster's nodes, as seen by the planning node.
+/// A queue's members and the cluster's nodes, as seen by the queue's leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedState {
     pub queue: QueueId,
     pub local_id: NodeId,
-    pub leadership: Leadership,
-    /// The committed node list from the metadata store, without previous incarnations. Empty if it
-    /// could not be read.
-    pub nodes: Arc<[Node]>,
+    /// The committed node list from the metadata store, without previous incarnations.
+    pub nodes: Vec<Node>,
     /// The latest Raft membership, sorted by node ID.
     pub members: Vec<Member>,
-    /// Nodes that were selected at declaration but were down, and are not members yet.
-    pub unstarted: Vec<NodeId>,
-    /// Members whose replacement on another node has been recorded.
-    pub outgoing: Vec<NodeId>,
+    /// The members according to the metadata.
+    pub records: Vec<MemberRecord>,
     /// Whether a membership change is in progress.
     pub is_changing: bool,
     /// The index of the leader's last entry.
@@ -35,22 +32,13 @@ pub struct ObservedState {
     pub failed_nodes: Vec<NodeId>,
 }
 
-/// The result of checking the group's leadership.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Leadership {
-    /// The local node is the confirmed leader.
-    Local,
-    /// The local node is not the leader. Contains the leader, if known.
-    NotLeader(Option<NodeId>),
-    /// The leadership check timed out.
-    Unconfirmed,
-}
-
 /// A node of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
     /// The ID of the node's current incarnation.
     pub id: NodeId,
+    /// The IDs that the node had before it was wiped.
+    pub previous_ids: Vec<NodeId>,
     pub name: Arc<str>,
     /// Whether the node is the local node or connected to it.
     pub is_up: bool,
@@ -66,7 +54,7 @@ pub struct Node {
     pub load: u64,
 }
 
-/// A member of the group.
+/// A member of the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The node incarnation that hosts the member.
@@ -76,29 +64,6 @@ pub struct Member {
     pub is_voter: bool,
     /// The highest log index replicated to the member, if known.
     pub match_index: Option<u64>,
-    pub data: ReplicaData,
-}
-
-/// Whether a member still has its data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ReplicaData {
-    /// There is no evidence of data loss.
-    Intact,
-    /// The node was wiped and rejoined under the same name, or reported this replica as lost.
-    Lost {
-        /// The node's current incarnation, which should host the new member.
-        replacement: NodeId,
-    },
-}
-
-impl Member {
-    /// The current incarnation of the member's node.
-    pub fn host(&self) -> NodeId {
-        match self.data {
-            ReplicaData::Intact => self.node,
-            ReplicaData::Lost { replacement } => replacement,
-        }
-    }
 }
 
 impl ObservedState {
@@ -111,6 +76,29 @@ impl ObservedState {
         self.members.iter().find(|member| member.node == id)
     }
 
+    pub fn record(&self, id: NodeId) -> Option<&MemberRecord> {
+        self.records.iter().find(|record| record.node == id)
+    }
+
+    /// The current incarnation of the node `id`, or `None` if the node was forgotten.
+    pub fn current_node(&self, id: NodeId) -> Option<&Node> {
+        self.nodes.iter().find(|node| node.id == id || node.previous_ids.contains(&id))
+    }
+
+    /// Whether the member on `id` has lost its data, alone or with the rest of its node's.
+    pub fn is_lost(&self, id: NodeId) -> bool {
+        self.record(id).is_some_and(|record| record.stage == MemberStage::Lost)
+            || self.current_node(id).is_some_and(|node| node.id != id)
+    }
+
+    /// The nodes whose recorded member has yet to be added to the Raft group.
+    pub fn unstarted(&self) -> impl Iterator<Item = NodeId> {
+        let records = self.records.iter();
+        let waiting = records
+            .filter(|record| matches!(record.stage, MemberStage::Unstarted | MemberStage::Lost));
+        waiting.map(|record| record.node).filter(|id| self.member(*id).is_none())
+    }
+
     /// The group size, including lost members, members of forgotten nodes and learners.
     pub fn size(&self) -> u64 {
         self.members.len() as u64
@@ -118,7 +106,7 @@ impl ObservedState {
 
     /// Whether the member has its data and its node is in the cluster and up.
     pub fn is_running(&self, member: &Member) -> bool {
-        member.data == ReplicaData::Intact && self.node(member.node).is_some_and(|node| node.is_up)
+        !self.is_lost(member.node) && self.node(member.node).is_some_and(|node| node.is_up)
     }
 
     /// Whether a copy of the queue fits on the node without raising a disk alarm.
@@ -128,11 +116,19 @@ impl ObservedState {
 
     /// Whether the member's node has permanently left the cluster.
     pub fn is_forgotten(&self, member: &Member) -> bool {
-        member.data == ReplicaData::Intact && self.node(member.node).is_none()
+        self.current_node(member.node).is_none()
+    }
+
+    /// Number of log entries by which `member` trails the leader, if known.
+    pub fn lag(&self, member: &Member) -> Option<u64> {
+        if member.node == self.local_id {
+            return Some(0);
+        }
+        member.match_index.map(|match_index| self.last_index.saturating_sub(match_index))
     }
 
     pub fn label(&self, id: NodeId) -> NodeLabel {
-        let node_name = self.node(id).map(|node| &node.name);
+        let node_name = self.current_node(id).map(|node| &node.name);
         let name = node_name.or_else(|| self.member(id).and_then(|member| member.name.as_ref()));
         NodeLabel { id, name: name.cloned() }
     }

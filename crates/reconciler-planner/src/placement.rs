@@ -6,7 +6,7 @@
 
 use model::id::{NodeId, QueueId};
 
-use crate::observed::{Node, ObservedState, ReplicaData};
+use crate::observed::{Node, ObservedState};
 
 /// Returns the best candidate, or `None` if there are none. The member on `leaving` does not count
 /// towards its zone.
@@ -27,7 +27,7 @@ fn members_in_zone(node: &Node, observed: &ObservedState, leaving: Option<NodeId
     let intact = observed
         .members
         .iter()
-        .filter(|member| member.data == ReplicaData::Intact && Some(member.node) != leaving);
+        .filter(|member| !observed.is_lost(member.node) && Some(member.node) != leaving);
     let zones = intact.filter_map(|member| observed.node(member.node)).map(|node| &node.zone);
     zones.filter(|zone| **zone == node.zone).count()
 }

@@ -1,14 +1,29 @@
-//! Computes the next step from the desired and observed state.
+//! Computes the next steps from the desired and observed state.
+//!
+//! Mandatory steps resolve the differences between the member records and the Raft membership. The
+//! membership is authoritative, except that the record of a member that has not started requests
+//! its addition.
 //!
 //! ```text
-//!  preconditions     nodes known → leader → not in maintenance → no change in progress
-//!  first that fits   replace a member that lost its data
-//!                    remove a member of a forgotten node, if auto_remove is on
-//!                    relocate a member whose node has been down for replace_after
-//!                    add a member whose node was down at declaration
-//!                    promote a learner that has caught up
-//!                    add a member if the group is below its target size
+//!  member record       Raft group                     step
+//!  none                present                        remove
+//!  replaced by a voter any                            remove
+//!  started             absent                         remove
+//!  not started, lost   absent, node forgotten         remove
+//!  not started, lost   absent, node wiped             replace on the new incarnation
+//!  lost                any                            replace
+//!  started or not      learner                        promote
+//!  not started         absent                         add
+//!  not started         voter with a log               none; see Plan::started
 //! ```
+//!
+//! If reconciliation is enabled and the leader's node is not in maintenance, the first optional
+//! step that fits follows:
+//!
+//! 1. Replace a member whose node was wiped.
+//! 2. Remove a member whose node was forgotten, if `auto_remove` is on.
+//! 3. Relocate a member whose node has been down for `replace_after`.
+//! 4. Add a member if the group is below its target size.
 //!
 //! Removals come first: growing while lost members still count can leave the group with an even
 //! size or unable to commit.
@@ -17,28 +32,33 @@ use model::id::NodeId;
 use model::time::Millis;
 
 use crate::blocker::Blocker;
-use crate::desired::{DesiredState, SafetyLimits};
-use crate::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
+use crate::desired::DesiredState;
+use crate::observed::{Member, MemberRecord, MemberStage, Node, ObservedState};
 use crate::placement;
 use crate::step::{Action, Step, StepReason};
 
-/// The next step for a queue, and the reasons other steps were skipped.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The steps that a queue can take now, and what prevents others.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
     /// Number of members, including learners.
     pub size: u64,
     pub voters: u64,
     /// The minimum group size, or 0 if unset.
     pub target: u64,
-    pub step: Option<Step>,
+    /// The candidates for the next step, best first: the mandatory ones, then at most one optional
+    /// step. The others become outdated once one is taken.
+    pub steps: Vec<Step>,
     /// If this is empty and there is no step, the queue needs no change.
     pub blockers: Vec<Blocker>,
+    /// Voters that have the log, and must be recorded as started so that they never start without
+    /// it. This changes no membership, and is done for many queues at once.
+    pub started: Vec<MemberRecord>,
 }
 
 impl Plan {
     /// Whether the queue needs no attention until the next external event.
     pub fn is_idle(&self) -> bool {
-        self.step.is_none() && !self.blockers.iter().any(Blocker::is_transient)
+        self.steps.is_empty() && !self.blockers.iter().any(Blocker::is_transient)
     }
 
     /// Whether growth is waiting for a follower's replication progress. A hibernating leader does
@@ -47,10 +67,10 @@ impl Plan {
         self.blockers.iter().any(|reason| matches!(reason, Blocker::MemberLags { .. }))
     }
 
-    /// Whether the step places a member on another node, so that it must be planned again with
+    /// Whether an optional step chooses a node for a member, so that it must be planned again with
     /// [`ObservedState::disk_headroom`].
     pub fn needs_space(&self) -> bool {
-        let action = self.step.as_ref().map(|step| &step.action);
+        let action = self.steps.iter().find(|step| !step.is_mandatory()).map(|step| &step.action);
         matches!(action, Some(Action::Add { .. } | Action::Relocate { .. }))
     }
 
@@ -62,83 +82,159 @@ impl Plan {
 
 /// Plans the next membership change for a queue.
 pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
-    let mut planner = Planner { desired, observed, blockers: Vec::new() };
-    let step = match planner.check_preconditions() {
-        Ok(()) => planner.next_step(),
-        Err(blocker) => {
-            planner.blockers.push(blocker);
-            None
-        }
-    };
-    Plan {
+    let plan = Plan {
         size: observed.size(),
         voters: observed.members.iter().filter(|member| member.is_voter).count() as u64,
         target: desired.target.effective(),
-        step,
-        blockers: planner.blockers,
+        ..Plan::default()
+    };
+    let mut planner = Planner { desired, observed, plan };
+    if let Err(blocker) = planner.run() {
+        planner.plan.blockers.push(blocker);
     }
+    planner.plan
 }
 
 struct Planner<'p> {
     desired: &'p DesiredState,
     observed: &'p ObservedState,
-    blockers: Vec<Blocker>,
+    plan: Plan,
 }
 
 impl<'p> Planner<'p> {
-    fn check_preconditions(&self) -> Result<(), Blocker> {
-        let Self { desired, observed, .. } = self;
-        if !desired.enabled {
-            return Err(Blocker::Disabled);
-        }
-        if observed.nodes.is_empty() {
-            return Err(Blocker::NodesUnknown);
-        }
-        match observed.leadership {
-            Leadership::Local => {}
-            Leadership::NotLeader(leader) => {
-                let leader = leader.map(|leader| observed.label(leader));
-                return Err(Blocker::NotLeader { leader });
-            }
-            Leadership::Unconfirmed => return Err(Blocker::Unconfirmed),
-        }
-        let local = observed.node(observed.local_id);
-        if local.is_some_and(|local| local.is_drained) {
-            return Err(Blocker::Maintenance { node: observed.label(observed.local_id) });
-        }
-        if desired.limits.is_none() {
-            return Ok(());
-        }
-        if local.is_none() {
-            return Err(Blocker::NotInCluster);
-        }
-        if observed.is_changing {
+    /// Fails with the blocker that rules out all further steps.
+    fn run(&mut self) -> Result<(), Blocker> {
+        let observed = self.observed;
+        // In an incomplete node list, every missing node would look forgotten.
+        let local = observed.node(observed.local_id).ok_or(Blocker::NotInCluster)?;
+        // A leader is always a member, so a membership that omits it is incomplete. Treating the
+        // missing members as removed would delete their data.
+        let is_incomplete = observed.member(local.id).is_none();
+        // During a forced shrink, the other members must not be taken for unrecorded ones.
+        let is_shrinking = observed.size() > 1
+            && observed.records.iter().any(|record| record.stage == MemberStage::SoleSurvivor);
+        if observed.is_changing || is_incomplete || is_shrinking {
             return Err(Blocker::Changing);
         }
+        self.plan_mandatory();
+        if !self.desired.enabled {
+            return Err(Blocker::Disabled);
+        }
+        if local.is_drained {
+            return Err(Blocker::Maintenance { node: observed.label(local.id) });
+        }
+        self.plan_optional();
         Ok(())
     }
 
-    fn next_step(&mut self) -> Option<Step> {
-        if let Some(step) = self.plan_replace().or_else(|| self.plan_remove()) {
-            return Some(step);
+    /// Adds a step or its blocker to the plan, once. Returns whether it was a step.
+    fn propose(&mut self, step: Result<Step, Blocker>) -> bool {
+        let is_possible = step.is_ok();
+        match step {
+            Ok(step) if !self.plan.steps.contains(&step) => self.plan.steps.push(step),
+            Err(blocker) if !self.plan.blockers.contains(&blocker) => {
+                self.plan.blockers.push(blocker);
+            }
+            Ok(_) | Err(_) => {}
         }
-        if let Some(step) = self.plan_relocate() {
-            return Some(step);
-        }
-        // Do not add members while a removal or replacement is outstanding.
-        let observed = self.observed;
-        let removal_pending = self.desired.auto_remove && self.forgotten().next().is_some();
-        let lost = observed.members.iter().any(|member| member.data != ReplicaData::Intact);
-        if removal_pending || lost {
-            return None;
-        }
-        self.plan_unstarted().or_else(|| self.plan_promote()).or_else(|| self.plan_grow())
+        is_possible
     }
 
-    /// Members whose node has left the cluster, including after being wiped.
-    fn forgotten(&self) -> impl Iterator<Item = &'p Member> + use<'p> {
+    fn plan_mandatory(&mut self) {
         let observed = self.observed;
-        observed.members.iter().filter(move |member| observed.node(member.host()).is_none())
+        for member in &observed.members {
+            if observed.record(member.node).is_none() {
+                self.propose(self.removal(member.node, StepReason::Unrecorded));
+            }
+        }
+        for record in &observed.records {
+            if self.has_just_started(record) {
+                self.plan.started.push(*record);
+            }
+            if let Some(step) = self.plan_record(record) {
+                self.propose(step);
+            }
+        }
+        // Removals are quick, whereas the other steps copy the queue.
+        self.plan.steps.sort_by_key(|step| step.action.target_node().is_some());
+    }
+
+    /// Whether the member votes and has the log, although its record does not say so yet.
+    fn has_just_started(&self, record: &MemberRecord) -> bool {
+        let observed = self.observed;
+        let voter = observed.member(record.node).filter(|member| member.is_voter);
+        // The whole state of an unused queue can still be rebuilt from the records.
+        let has_log =
+            observed.last_index > 0 && voter.is_some_and(|voter| observed.lag(voter).is_some());
+        has_log && !matches!(record.stage, MemberStage::Started | MemberStage::Lost)
+    }
+
+    /// Returns the mandatory step for one member record, if it needs one.
+    fn plan_record(&self, record: &MemberRecord) -> Option<Result<Step, Blocker>> {
+        let (observed, id) = (self.observed, record.node);
+        let is_replacement = |other: &MemberRecord| {
+            let is_voter = observed.member(other.node).is_some_and(|member| member.is_voter);
+            other.replaces == Some(id) && other.stage == MemberStage::Started && is_voter
+        };
+        if observed.records.iter().any(is_replacement) {
+            return Some(self.removal(id, StepReason::Relocated));
+        }
+        let node = match (observed.member(id), record.stage) {
+            (Some(member), stage) if member.is_voter && stage != MemberStage::Lost => return None,
+            (None, MemberStage::Started) => return Some(self.removal(id, StepReason::StaleRecord)),
+            (None, _) if observed.node(id).is_none() => {
+                let successor = observed.current_node(id);
+                match successor
+                    .filter(|node| node.hosts_queues && observed.record(node.id).is_none())
+                {
+                    Some(successor) => successor,
+                    None => return Some(self.removal(id, StepReason::StaleRecord)),
+                }
+            }
+            // If the node was wiped or forgotten, it takes an optional step to begin the change.
+            _ => observed.node(id).filter(|node| node.hosts_queues)?,
+        };
+        Some(self.addition(node))
+    }
+
+    /// The mandatory step that ends with a voter on `node`. Unlike an optional step, it waits
+    /// neither for lagging members nor for a smaller log.
+    fn addition(&self, node: &Node) -> Result<Step, Blocker> {
+        let (observed, label) = (self.observed, self.observed.label(node.id));
+        self.check_node_ready(node)?;
+        let mut ids = node.previous_ids.iter().copied().chain([node.id]);
+        let lost = ids.find(|id| observed.record(*id).is_some() && observed.is_lost(*id));
+        let (action, reason) = match (lost, observed.member(node.id)) {
+            (Some(lost), _) => {
+                self.check_removable(lost)?;
+                (
+                    Action::Replace { lost: observed.label(lost), replacement: label },
+                    StepReason::Lost,
+                )
+            }
+            (None, Some(_)) => (Action::Promote { node: label }, StepReason::Unpromoted),
+            (None, None) => (Action::Add { node: label }, StepReason::Unstarted),
+        };
+        Ok(Step { action, reason })
+    }
+
+    fn removal(&self, id: NodeId, reason: StepReason) -> Result<Step, Blocker> {
+        self.check_removable(id)?;
+        Ok(Step { action: Action::Remove { node: self.observed.label(id) }, reason })
+    }
+
+    fn plan_optional(&mut self) {
+        if self.plan_replace() || self.plan_remove() || self.plan_relocate() {
+            return;
+        }
+        // Do not add members while a removal or replacement is outstanding.
+        let (observed, auto_remove) = (self.observed, self.desired.auto_remove);
+        let is_leaving = |member: &Member| {
+            observed.is_lost(member.node) || auto_remove && observed.is_forgotten(member)
+        };
+        if !observed.members.iter().any(is_leaving) {
+            self.plan_grow();
+        }
     }
 
     /// Nodes that can take a new member of the queue.
@@ -150,73 +246,84 @@ impl<'p> Planner<'p> {
         })
     }
 
-    fn no_space(&self, node: &Node) -> Blocker {
+    /// Chooses among `candidates`, of which at least `needed` must have space for the queue. Fails
+    /// with `too_few` if there are not that many in the first place.
+    fn choose_node(
+        &self,
+        candidates: impl Iterator<Item = &'p Node>,
+        needed: usize,
+        leaving: Option<NodeId>,
+        too_few: Blocker,
+    ) -> Result<NodeId, Blocker> {
         let observed = self.observed;
-        Blocker::NoSpace { node: observed.label(node.id), bytes: observed.transfer_bytes }
+        let (mut nodes, full): (Vec<&Node>, Vec<&Node>) =
+            candidates.partition(|node| observed.has_space(node.id));
+        if nodes.len() < needed {
+            let bytes = observed.transfer_bytes;
+            return Err(full.first().map_or(too_few, |node| Blocker::NoSpace {
+                node: observed.label(node.id),
+                bytes,
+            }));
+        }
+        let first = nodes[0].id;
+        nodes.retain(|node| !observed.failed_nodes.contains(&node.id));
+        placement::choose(&nodes, observed, leaving)
+            .ok_or_else(|| Blocker::RecentFailure { node: observed.label(first) })
     }
 
-    /// Replaces a member that lost its data and whose node is still in the cluster.
-    fn plan_replace(&mut self) -> Option<Step> {
+    /// Replaces a member whose node was wiped. Returns whether a step was planned.
+    fn plan_replace(&mut self) -> bool {
         let observed = self.observed;
-        for member in &observed.members {
-            let ReplicaData::Lost { replacement } = member.data else { continue };
-            let Some(node) = observed.node(replacement) else { continue };
-            match self.replacement_step(member, node) {
-                Ok(step) => return Some(step),
-                Err(blocker) => self.blockers.push(blocker),
-            }
-        }
-        None
+        observed.members.iter().filter(|member| observed.is_lost(member.node)).any(|member| {
+            // The replacement of a member that is lost on its own node is mandatory.
+            let node = observed
+                .current_node(member.node)
+                .filter(|node| node.id != member.node || !node.hosts_queues);
+            node.is_some_and(|node| self.propose(self.replacement(member.node, node)))
+        })
     }
 
-    fn replacement_step(&self, member: &Member, node: &Node) -> Result<Step, Blocker> {
-        let observed = self.observed;
-        let lost = observed.label(member.node);
-        self.check_removable(member)?;
-        let remove = |reason| Step { action: Action::Remove { node: lost.clone() }, reason };
-        if node.id != member.node && observed.member(node.id).is_some() {
-            return Ok(remove(StepReason::Superseded));
-        }
+    fn replacement(&self, lost: NodeId, node: &Node) -> Result<Step, Blocker> {
+        let (observed, replacement) = (self.observed, self.observed.label(node.id));
         if !node.hosts_queues {
-            return Ok(remove(StepReason::BecameWitness));
+            return self.removal(lost, StepReason::BecameWitness);
         }
+        if observed.member(node.id).is_some() {
+            return self.removal(lost, StepReason::Superseded);
+        }
+        self.check_removable(lost)?;
         self.check_node_ready(node)?;
+        if observed.failed_nodes.contains(&node.id) {
+            return Err(Blocker::RecentFailure { node: replacement });
+        }
         self.check_can_copy()?;
-        let replacement = observed.label(node.id);
-        Ok(Step { action: Action::Replace { lost, replacement }, reason: StepReason::Lost })
+        let action = Action::Replace { lost: observed.label(lost), replacement };
+        Ok(Step { action, reason: StepReason::Wiped })
     }
 
-    /// Removes a member of a forgotten node if `auto_remove` is on.
-    fn plan_remove(&mut self) -> Option<Step> {
-        for member in self.forgotten() {
-            let node = self.observed.label(member.node);
+    /// Removes a member whose node was forgotten. Returns whether a step was planned.
+    fn plan_remove(&mut self) -> bool {
+        let observed = self.observed;
+        observed.members.iter().filter(|member| observed.is_forgotten(member)).any(|member| {
             if !self.desired.auto_remove {
-                self.blockers.push(Blocker::NodeForgotten { node });
-                continue;
+                return self
+                    .propose(Err(Blocker::NodeForgotten { node: observed.label(member.node) }));
             }
-            match self.check_removable(member) {
-                Ok(()) => {
-                    let action = Action::Remove { node };
-                    return Some(Step { action, reason: StepReason::NodeForgotten });
-                }
-                Err(blocker) => self.blockers.push(blocker),
-            }
-        }
-        None
+            self.propose(self.removal(member.node, StepReason::NodeForgotten))
+        })
     }
 
-    /// Relocates a member whose node has been down for too long.
-    fn plan_relocate(&mut self) -> Option<Step> {
-        let (observed, delay) = (self.observed, self.desired.replace_after?);
-        let members = observed.members.iter().map(|member| (member.node, member.host()));
-        for (id, host) in members.chain(observed.unstarted.iter().map(|id| (*id, *id))) {
-            let Some(node) = observed.node(host).filter(|node| !node.is_up) else { continue };
-            match self.relocation(id, node, delay) {
-                Ok(action) => return Some(Step { action, reason: StepReason::NodeDown }),
-                Err(blocker) => self.blockers.push(blocker),
-            }
-        }
-        None
+    /// Relocates a member whose node has been down for too long. Returns whether a step was planned.
+    fn plan_relocate(&mut self) -> bool {
+        let observed = self.observed;
+        let Some(delay) = self.desired.replace_after else { return false };
+        observed.members.iter().map(|member| member.node).chain(observed.unstarted()).any(|id| {
+            let Some(node) = observed.current_node(id).filter(|node| !node.is_up) else {
+                return false;
+            };
+            let action = self.relocation(id, node, delay);
+            self.propose(action.map(|action| Step { action, reason: StepReason::NodeDown }))
+        })
     }
 
     /// The action for the member `id`, whose node is unreachable.
@@ -231,11 +338,18 @@ impl<'p> Planner<'p> {
         let action = match observed.member(id).filter(|member| member.is_voter) {
             // This ends an addition, which is then planned again with another node.
             None => Action::Remove { node: from },
-            Some(_) if observed.outgoing.contains(&id) => return Err(Blocker::Changing),
-            Some(member) => {
-                self.check_removable(member)?;
+            Some(_) if observed.records.iter().any(|record| record.replaces == Some(id)) => {
+                return Err(Blocker::Changing);
+            }
+            Some(_) => {
+                self.check_removable(id)?;
                 self.check_can_copy()?;
-                Action::Relocate { from, to: observed.label(self.choose_spare(id)?) }
+                let spares = self.candidates().filter(|node| observed.record(node.id).is_none());
+                let no_spare = Blocker::NoSpare { node: from.clone() };
+                Action::Relocate {
+                    from,
+                    to: observed.label(self.choose_node(spares, 1, Some(id), no_spare)?),
+                }
             }
         };
         if downtime < delay {
@@ -244,191 +358,95 @@ impl<'p> Planner<'p> {
         Ok(action)
     }
 
-    fn choose_spare(&self, leaving: NodeId) -> Result<NodeId, Blocker> {
-        let observed = self.observed;
-        let spares = self.candidates().filter(|node| !observed.unstarted.contains(&node.id));
-        let (spares, full): (Vec<&Node>, Vec<&Node>) =
-            spares.partition(|node| observed.has_space(node.id));
-        let (failed, usable): (Vec<&Node>, Vec<&Node>) =
-            spares.into_iter().partition(|node| observed.failed_nodes.contains(&node.id));
-        let chosen = placement::choose(&usable, observed, Some(leaving));
-        chosen.ok_or_else(|| match (failed.first(), full.first()) {
-            (Some(node), _) => Blocker::RecentFailure { node: observed.label(node.id) },
-            (None, Some(node)) => self.no_space(node),
-            (None, None) => Blocker::NoSpare { node: observed.label(leaving) },
-        })
-    }
-
-    /// Adds a member on a node that was down when the queue was declared.
-    fn plan_unstarted(&mut self) -> Option<Step> {
-        let observed = self.observed;
-        for id in &observed.unstarted {
-            let Some(node) = observed.node(*id) else { continue };
-            if observed.member(*id).is_some() || !node.hosts_queues {
-                continue;
-            }
-            match self.check_node_ready(node).and_then(|()| self.check_group_healthy()) {
-                Ok(()) => {
-                    let action = Action::Add { node: observed.label(*id) };
-                    return Some(Step { action, reason: StepReason::Unstarted });
-                }
-                Err(blocker) => self.blockers.push(blocker),
-            }
-        }
-        None
-    }
-
-    /// Promotes a caught-up learner. The leader that added it may have failed before doing so.
-    fn plan_promote(&self) -> Option<Step> {
-        let limits = self.desired.limits.as_ref()?;
-        let learner = self.learner()?;
-        let caught_up = self.lag(learner).is_some_and(|lag| lag <= limits.max_lag);
-        let is_running = self.observed.is_running(learner);
-        let node = self.observed.label(learner.node);
-        (caught_up && is_running)
-            .then_some(Step { action: Action::Promote { node }, reason: StepReason::Unpromoted })
-    }
-
     /// Adds a member if the group is below its target size.
-    fn plan_grow(&mut self) -> Option<Step> {
-        let observed = self.observed;
-        let size = observed.size();
-        let target = self.desired.target.effective();
+    fn plan_grow(&mut self) {
+        let (observed, size, target) = (self.observed, self.plan.size, self.plan.target);
         if size >= target {
-            return None;
+            return;
         }
-        let (candidates, full): (Vec<&Node>, Vec<&Node>) =
-            self.candidates().partition(|node| observed.has_space(node.id));
-        let mut blockers = Vec::new();
-        if candidates.is_empty() || size % 2 == 1 && candidates.len() < 2 {
-            blockers.push(match full.first() {
-                Some(node) => self.no_space(node),
-                None if candidates.is_empty() => Blocker::NoCandidate { size, target },
-                None => Blocker::EvenSize { size, target },
-            });
-        }
-        let usable: Vec<&Node> = candidates
-            .iter()
-            .copied()
-            .filter(|node| {
-                self.desired.limits.is_none() || !observed.failed_nodes.contains(&node.id)
-            })
-            .collect();
-        if let (Some(first), true) = (candidates.first(), usable.is_empty()) {
-            blockers.push(Blocker::RecentFailure { node: observed.label(first.id) });
-        }
-        // Lag is retried on a short timer, which is pointless while no node can take a member.
-        let blocker = self
-            .check_group_healthy()
-            .err()
-            .filter(|reason| blockers.is_empty() || !matches!(reason, Blocker::MemberLags { .. }));
-        // Do not also report a member of a forgotten node as down.
-        let already_reported = blocker.as_ref().is_some_and(|reason| match reason {
+        let node = match self.candidates().count() {
+            0 => Err(Blocker::NoCandidate { size, target }),
+            // A group of odd size grows only if a second member could follow.
+            _ => self.choose_node(
+                self.candidates(),
+                1 + usize::from(size % 2 == 1),
+                None,
+                Blocker::EvenSize { size, target },
+            ),
+        };
+        let health = self.check_group_healthy();
+        let is_worth_reporting = |blocker: &Blocker| match blocker {
+            // Lag is retried on a short timer, which is pointless while no node can take a member.
+            Blocker::MemberLags { .. } => node.is_ok(),
             Blocker::MemberDown { node } => {
-                self.blockers.contains(&Blocker::NodeForgotten { node: node.clone() })
+                !self.plan.blockers.contains(&Blocker::NodeForgotten { node: node.clone() })
             }
-            _ => false,
-        });
-        let can_grow = blockers.is_empty() && blocker.is_none();
-        blockers.extend(blocker.filter(|_| !already_reported));
-        self.blockers.append(&mut blockers);
-        if !can_grow {
-            return None;
+            _ => true,
+        };
+        let member_blocker = health.clone().err().filter(is_worth_reporting);
+        if let (Ok(node), Ok(())) = (&node, health) {
+            let action = Action::Add { node: observed.label(*node) };
+            self.plan.steps.push(Step { action, reason: StepReason::BelowTarget { size, target } });
         }
-        let chosen = placement::choose(&usable, observed, None)?;
-        Some(Step {
-            action: Action::Add { node: observed.label(chosen) },
-            reason: StepReason::BelowTarget { size, target },
-        })
+        self.plan.blockers.extend(node.err().into_iter().chain(member_blocker));
     }
 
     /// Checks that the existing members and the transfer size allow adding a member.
     fn check_group_healthy(&self) -> Result<(), Blocker> {
-        let observed = self.observed;
+        let (observed, limit) = (self.observed, self.desired.max_lag);
         let others = || observed.members.iter().filter(|member| member.node != observed.local_id);
-        // Prefer members that may return; members of forgotten nodes are reported separately.
-        let mut down: Vec<&Member> =
-            others().filter(|member| !observed.is_running(member)).collect();
-        down.sort_by_key(|member| observed.is_forgotten(member));
-        if let Some(down) = down.first() {
+        // Prefer members that may return; those of forgotten nodes are reported separately.
+        let down = others().filter(|member| !observed.is_running(member));
+        if let Some(down) = down.min_by_key(|member| observed.is_forgotten(member)) {
             return Err(Blocker::MemberDown { node: observed.label(down.node) });
         }
-        let Some(limits) = &self.desired.limits else { return Ok(()) };
-        if let Some(learner) = self.learner() {
-            return Err(Blocker::MemberWithoutVote { node: observed.label(learner.node) });
-        }
+        self.check_can_copy()?;
         for member in others() {
-            let lag = self.lag(member);
-            if lag.is_none_or(|lag| lag > limits.max_lag) {
-                let node = observed.label(member.node);
-                return Err(Blocker::MemberLags { node, lag, limit: limits.max_lag });
+            let lag = observed.lag(member);
+            if lag.is_none_or(|lag| lag > limit) {
+                return Err(Blocker::MemberLags { node: observed.label(member.node), lag, limit });
             }
         }
-        self.check_transfer_size(limits)
+        Ok(())
     }
 
     /// Checks that `node` can accept a new member now.
     fn check_node_ready(&self, node: &Node) -> Result<(), Blocker> {
-        let label = || self.observed.label(node.id);
         if !node.is_up {
-            return Err(Blocker::NodeDown { node: label() });
+            return Err(Blocker::NodeDown { node: self.observed.label(node.id) });
         }
         if node.is_drained {
-            return Err(Blocker::NodeDrained { node: label() });
-        }
-        if self.observed.failed_nodes.contains(&node.id) {
-            return Err(Blocker::RecentFailure { node: label() });
+            return Err(Blocker::NodeDrained { node: self.observed.label(node.id) });
         }
         Ok(())
     }
 
-    /// Checks that a replacement can be copied now.
+    /// Checks that an optional step may copy the queue now.
     fn check_can_copy(&self) -> Result<(), Blocker> {
-        let Some(limits) = &self.desired.limits else { return Ok(()) };
-        if let Some(learner) = self.learner() {
-            return Err(Blocker::MemberWithoutVote { node: self.observed.label(learner.node) });
+        let observed = self.observed;
+        let is_learner = |member: &&Member| !member.is_voter && !observed.is_lost(member.node);
+        if let Some(learner) = observed.members.iter().find(is_learner) {
+            return Err(Blocker::MemberWithoutVote { node: observed.label(learner.node) });
         }
-        self.check_transfer_size(limits)
-    }
-
-    fn check_transfer_size(&self, limits: &SafetyLimits) -> Result<(), Blocker> {
-        let bytes = self.observed.transfer_bytes;
-        if limits.max_transfer_bytes != 0 && bytes > limits.max_transfer_bytes {
-            return Err(Blocker::LogTooLarge { bytes, limit: limits.max_transfer_bytes });
+        let (bytes, limit) = (observed.transfer_bytes, self.desired.max_transfer_bytes);
+        if limit != 0 && bytes > limit {
+            return Err(Blocker::LogTooLarge { bytes, limit });
         }
         Ok(())
     }
 
-    /// Checks that a majority of the remaining voters would be running without `member`.
-    fn check_removable(&self, member: &Member) -> Result<(), Blocker> {
-        if self.desired.limits.is_none() || !member.is_voter {
+    /// Checks that a majority of the remaining voters would be running without the member on `id`.
+    fn check_removable(&self, id: NodeId) -> Result<(), Blocker> {
+        let observed = self.observed;
+        if observed.member(id).is_none_or(|member| !member.is_voter) {
             return Ok(());
         }
-        let observed = self.observed;
-        let others: Vec<&Member> = observed
-            .members
-            .iter()
-            .filter(|other| other.is_voter && other.node != member.node)
-            .collect();
-        let running = others.iter().filter(|other| observed.is_running(other)).count() as u64;
-        let remaining = others.len() as u64;
+        let others = || observed.members.iter().filter(|other| other.is_voter && other.node != id);
+        let running = others().filter(|other| observed.is_running(other)).count() as u64;
+        let remaining = others().count() as u64;
         if running * 2 > remaining {
             return Ok(());
         }
-        Err(Blocker::NoMajority { node: observed.label(member.node), running, remaining })
-    }
-
-    /// The first learner with intact data.
-    fn learner(&self) -> Option<&Member> {
-        let mut members = self.observed.members.iter();
-        members.find(|member| !member.is_voter && member.data == ReplicaData::Intact)
-    }
-
-    /// Number of log entries by which `member` trails the leader, if known.
-    fn lag(&self, member: &Member) -> Option<u64> {
-        if member.node == self.observed.local_id {
-            return Some(0);
-        }
-        member.match_index.map(|match_index| self.observed.last_index.saturating_sub(match_index))
+        Err(Blocker::NoMajority { node: observed.label(id), running, remaining })
     }
 }

@@ -20,7 +20,7 @@ pub enum Action {
     Add { node: NodeLabel },
     /// Promote a learner once it has caught up.
     Promote { node: NodeLabel },
-    /// Remove the member and delete any data it has.
+    /// Remove the member from the Raft group and the metadata, and delete any data it has.
     Remove { node: NodeLabel },
     /// Record the intent to add a member on `replacement`, remove `lost` (which counts towards the
     /// quorum but cannot vote), then add and promote the new member. If interrupted, the next
@@ -39,16 +39,25 @@ pub enum Action {
 /// The reason a step was planned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepReason {
-    /// The group is smaller than its target size.
-    BelowTarget { size: u64, target: u64 },
-    /// The queue was declared while this node was down.
+    /// The member is recorded, but is not in the Raft group. Its node was down when the queue was
+    /// declared, or its addition was interrupted.
     Unstarted,
     /// A learner was added but never promoted.
     Unpromoted,
+    /// The member has lost its data, and its replacement has begun.
+    Lost,
+    /// The member's replacement on another node votes.
+    Relocated,
+    /// The member is not in the Raft group and will not join it.
+    StaleRecord,
+    /// The member is in the Raft group, but has no record.
+    Unrecorded,
+    /// The group is smaller than its target size.
+    BelowTarget { size: u64, target: u64 },
     /// The member's node has left the cluster.
     NodeForgotten,
-    /// The member's node was wiped or lost this replica.
-    Lost,
+    /// The member's node was wiped.
+    Wiped,
     /// The member's node was wiped, and its new incarnation is already a member.
     Superseded,
     /// The member's node was wiped, and its new incarnation hosts no queues.
@@ -57,37 +66,24 @@ pub enum StepReason {
     NodeDown,
 }
 
-/// The variant of an [`Action`], used as a key in statistics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ActionKind {
-    Add,
-    Promote,
-    Remove,
-    Replace,
-    Relocate,
-}
-
-impl ActionKind {
-    /// The stable name used in metrics and machine-readable output.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Add => "add",
-            Self::Promote => "promote",
-            Self::Remove => "remove",
-            Self::Replace => "replace",
-            Self::Relocate => "relocate",
-        }
+impl Step {
+    /// Whether the step completes a change that has begun, and so is taken even if reconciliation
+    /// is disabled.
+    pub fn is_mandatory(&self) -> bool {
+        use StepReason::{Lost, Relocated, StaleRecord, Unpromoted, Unrecorded, Unstarted};
+        matches!(self.reason, Unstarted | Unpromoted | Lost | Relocated | StaleRecord | Unrecorded)
     }
 }
 
 impl Action {
-    pub fn kind(&self) -> ActionKind {
+    /// The stable name used in metrics and machine-readable output.
+    pub fn kind(&self) -> &'static str {
         match self {
-            Self::Add { .. } => ActionKind::Add,
-            Self::Promote { .. } => ActionKind::Promote,
-            Self::Remove { .. } => ActionKind::Remove,
-            Self::Replace { .. } => ActionKind::Replace,
-            Self::Relocate { .. } => ActionKind::Relocate,
+            Self::Add { .. } => "add",
+            Self::Promote { .. } => "promote",
+            Self::Remove { .. } => "remove",
+            Self::Replace { .. } => "replace",
+            Self::Relocate { .. } => "relocate",
         }
     }
 
@@ -100,12 +96,6 @@ impl Action {
             | Self::Relocate { to: node, .. } => Some(node.id),
             Self::Remove { .. } => None,
         }
-    }
-}
-
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.action, self.reason)
     }
 }
 
@@ -128,11 +118,13 @@ impl fmt::Display for StepReason {
             Self::BelowTarget { size, target } => {
                 write!(f, "the queue has {size} of {target} members")
             }
-            Self::Unstarted => f.write_str("the node was down when the queue was declared"),
+            Self::Unstarted => f.write_str("it is recorded but has not started"),
             Self::Unpromoted => f.write_str("it is still a learner"),
             Self::NodeForgotten => f.write_str("the node was forgotten"),
-            Self::Lost => f.write_str("the node lost the member's data"),
-            Self::Superseded => f.write_str("it has already been replaced"),
+            Self::Lost | Self::Wiped => f.write_str("the node lost the member's data"),
+            Self::StaleRecord => f.write_str("only its record is left"),
+            Self::Unrecorded => f.write_str("it has no record in the metadata"),
+            Self::Relocated | Self::Superseded => f.write_str("it has already been replaced"),
             Self::NodeDown => f.write_str("the node has been down for longer than replace_after"),
             Self::BecameWitness => {
                 f.write_str("the node lost the member's data and no longer hosts queues")

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! If a change is interrupted, the member records in the metadata and the Raft membership determine
-//! the remaining steps, and [`change_recovery`] on the next leader runs them. A lost member is
+//! the remaining steps, and the reconciler of the next leader runs them. A lost member is
 //! therefore never removed before the need for a replacement is recorded. A new member does not
 //! start while the group still contains an earlier member on the same node.
 //!
@@ -24,8 +24,6 @@
 //! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
 //! publishers. One that replaces a member on its own node is kept: it takes the space that its
 //! predecessor frees.
-//!
-//! [`change_recovery`]: crate::change_recovery
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,9 +42,13 @@ use raft::api::Role;
 use raft::change::MembershipChange;
 use raft::host::GroupError;
 use raft::status::GroupStatus;
+use reconciler_planner::desired::DesiredState;
+use reconciler_planner::plan::plan;
+use reconciler_planner::step::{Action, Step};
 use tokio::time::Instant;
 
 use crate::membership_backend::MembershipBackend;
+use crate::observer::observe;
 
 /// Timeout for committing a Raft membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -79,7 +81,7 @@ pub enum MemberChange {
 }
 
 /// Exclusive right to change the membership of a queue. Released on drop.
-pub(crate) struct ChangeGuard<'a>(&'a Mutex<BTreeSet<QueueId>>, QueueId);
+struct ChangeGuard<'a>(&'a Mutex<BTreeSet<QueueId>>, QueueId);
 
 impl Drop for ChangeGuard<'_> {
     fn drop(&mut self) {
@@ -131,15 +133,36 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
+    /// Takes a step of the planner for a queue that this node leads. Fails with `ChangeInProgress`
+    /// if a mandatory step is no longer needed.
+    pub(crate) async fn perform(&self, queue: QueueId, step: &Step) -> MemberChangeResult {
+        if step.is_mandatory() {
+            // The local metadata may lag. Once this no-op is applied, so are all earlier commands.
+            self.backend.submit(Command::barrier()).await.map_err(unavailable_error)?;
+        }
+        let _guard = self.begin_change(queue)?;
+        // Planning again under the lock also keeps the step from undoing an operator's change.
+        if step.is_mandatory() {
+            let observed = observe(&self.backend, queue).ok_or(MemberError::NotLeader)?;
+            if !plan(&DesiredState::default(), &observed).steps.contains(step) {
+                return Err(MemberError::ChangeInProgress);
+            }
+        }
+        match &step.action {
+            // For a replacement, the add finds the old member in the metadata and removes it first.
+            Action::Add { node }
+            | Action::Promote { node }
+            | Action::Replace { replacement: node, .. } => {
+                self.add_member(queue, node.id, None).await
+            }
+            Action::Relocate { from, to } => self.relocate(queue, from.id, to.id).await,
+            Action::Remove { node } => self.delete_member(queue, node.id, false).await,
+        }
+    }
+
     /// Adds a voter on `to` to a queue that this node leads, and then removes the member on `from`,
     /// even if its node has returned meanwhile.
-    pub(crate) async fn relocate(
-        &self,
-        queue: QueueId,
-        from: NodeId,
-        to: NodeId,
-    ) -> MemberChangeResult {
-        let _guard = self.begin_change(queue)?;
+    async fn relocate(&self, queue: QueueId, from: NodeId, to: NodeId) -> MemberChangeResult {
         let added = self.add_member(queue, to, Some(from)).await?;
         // A member that existed before replaces nothing.
         if self.queue(queue)?.member(to).is_none_or(|member| member.replaces != Some(from)) {
@@ -157,7 +180,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         Ok(guard)
     }
 
-    pub(crate) fn try_lock(&self, queue: QueueId) -> Option<ChangeGuard<'_>> {
+    fn try_lock(&self, queue: QueueId) -> Option<ChangeGuard<'_>> {
         let is_free = self.busy.lock().insert(queue);
         // Construct the guard lazily: dropping an unused guard would release the current owner's
         // lock.
@@ -364,10 +387,10 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
                 );
                 Ok(MemberChangeOutcome { changed: true, size: queue.members.len() })
             }
-            // The change may still commit, so leave it to change recovery.
+            // The change may still commit, so leave it to the reconciler.
             Err(MemberError::TimedOut) => Err(MemberError::TimedOut),
             Err(error) => {
-                // Change recovery retries an addition that it has resumed, unless it does not fit.
+                // The reconciler retries an addition that it has resumed, unless it does not fit.
                 if member.is_addition && (is_new || self.backend.has_disk_alarm(node)) {
                     self.roll_back_add(id, &member).await;
                 }
@@ -454,7 +477,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         match queue.member(node) {
             // The new member must not start while the group contains the old member on this node.
             Some(member) if member.stage == MemberStage::Lost && view.contains(node) => {
-                self.remove_from_group(id, node, false).await?;
+                self.remove_from_group(id, node).await?;
             }
             Some(member) if member.stage == MemberStage::Lost => {}
             Some(member) if member.stage != MemberStage::Started || view.contains(node) => {
@@ -463,7 +486,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             // Stale record of a member that was already removed from the group.
             Some(member) => self.remove_record(id, member).await?,
             // The record was removed, but the member is still in the group.
-            None if view.contains(node) => self.remove_from_group(id, node, false).await?,
+            None if view.contains(node) => self.remove_from_group(id, node).await?,
             None => {}
         }
         let add = match outgoing {
@@ -493,7 +516,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;
         // The member may vote from here on, so it must never again start without its data.
         let mut started = vec![MemberRef::new(id, member)];
-        // A forced shrink needs a started survivor, so the leader must not wait for change recovery.
+        // A forced shrink needs a started survivor, so the leader must not wait for the next scan.
         let leader = self.queue(id)?.member(self.backend.local_id()).copied();
         let leader = leader
             .filter(|leader| matches!(leader.stage, MemberStage::Initial | MemberStage::Unstarted));
@@ -538,7 +561,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             }
             if Instant::now() > deadline {
                 if view.contains(node) && !view.is_voter(node) {
-                    self.remove_from_group(id, node, false).await?;
+                    self.remove_from_group(id, node).await?;
                 }
                 return Err(MemberError::Failed(format!(
                     "node {} does not run the new member; check that it is ready and try again",
@@ -597,7 +620,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let Ok(status) = self.leader_status(id) else { return };
         let (vhost, name) = self.backend.state().queue_label(id);
         let is_member = status.members.iter().any(|peer| peer.node == node);
-        if is_member && let Err(error) = self.remove_from_group(id, node, false).await {
+        if is_member && let Err(error) = self.remove_from_group(id, node).await {
             tracing::warn!(
                 %vhost, queue = %name, node = %self.backend.state().node_name(node), %error,
                 "failed to remove member from the Raft group during rollback"
@@ -640,7 +663,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             self.commit_change(id, MembershipChange::Remove(node)).await?;
         }
         if let Some(member) = &recorded {
-            // The removal is committed. If this fails, change recovery removes the record later.
+            // The removal is committed. If this fails, the reconciler removes the record later.
             self.remove_record(id, member).await.map_err(|_| MemberError::TimedOut)?;
             // A member that has reported its start in the meantime can no longer be withdrawn.
             if let Some(current) = self.queue(id)?.member(node).copied()
@@ -730,14 +753,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Removes a member from the Raft group if that is safe. The member record is not changed.
-    pub(crate) async fn remove_from_group(
-        &self,
-        id: QueueId,
-        node: NodeId,
-        force: bool,
-    ) -> Result<(), MemberError> {
+    async fn remove_from_group(&self, id: QueueId, node: NodeId) -> Result<(), MemberError> {
         let view = self.leader_view(id)?;
-        self.check_removal(&view, node, force).await?;
+        self.check_removal(&view, node, false).await?;
         self.commit_change(id, MembershipChange::Remove(node)).await
     }
 
@@ -775,7 +793,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         transfer.await.map_err(|error| MemberError::Failed(error.to_string().replace(&id, &name)))
     }
 
-    pub(crate) async fn commit_change(
+    async fn commit_change(
         &self,
         id: QueueId,
         change: MembershipChange,
@@ -798,11 +816,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// This node may have been deposed without knowing it. A newer leader may have promoted an
     /// unstarted member, so that record is removed only if it is still unstarted. A started member
     /// may be in a newer leader's group, so leadership is confirmed first.
-    pub(crate) async fn remove_record(
-        &self,
-        id: QueueId,
-        member: &Member,
-    ) -> Result<(), MemberError> {
+    async fn remove_record(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
         let key = MemberRef::new(id, member);
         let remove = match member.stage {
             MemberStage::Initial | MemberStage::Unstarted => Command::WithdrawMember(key),
@@ -830,7 +844,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Returns the Raft status of a queue, or an error if this node does not lead it.
-    pub(crate) fn leader_status(&self, id: QueueId) -> Result<GroupStatus, MemberError> {
+    fn leader_status(&self, id: QueueId) -> Result<GroupStatus, MemberError> {
         let status = self.backend.status(id);
         let is_leader = |status: &GroupStatus| matches!(status.role, Role::Leader { .. });
         status.filter(is_leader).ok_or(MemberError::NotLeader)

@@ -6,7 +6,7 @@ use metadata::objects::queue::Queue;
 use metadata::placement;
 use metadata::state::State;
 use model::time::Millis;
-use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
+use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::scheduler::SchedulerConfig;
 
 /// Settings of the quorum queue membership reconciler. They can be reloaded at runtime.
@@ -30,7 +30,7 @@ pub struct ReconciliationConfig {
     /// Maximum bytes of messages and log to copy to a new member of a quorum queue; 0 means
     /// unlimited.
     pub max_log_size: u64,
-    /// Maximum number of concurrent membership changes; at least 1.
+    /// Maximum number of concurrent optional steps; at least 1.
     pub concurrency: usize,
 }
 
@@ -59,7 +59,8 @@ impl ReconciliationConfig {
                 argument: sizes.argument,
                 declared,
             },
-            limits: Some(SafetyLimits { max_lag: self.max_lag, max_transfer_bytes }),
+            max_lag: self.max_lag,
+            max_transfer_bytes,
         }
     }
 

@@ -6,16 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::admin_request::MemberChangeResult;
 use admin_api::members::MemberError;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
+use metadata::command::{Command, MemberRef};
 use metadata::objects::node::Node;
 use metadata::objects::policy::Policy;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
-use model::time::{Millis, Timestamp};
+use model::time::Millis;
 use parking_lot::Mutex;
-use raft::api::Role;
 use raft::group::GroupId;
 use rand::Rng as _;
 use reconciler_planner::blocker::Blocker;
@@ -23,7 +24,7 @@ use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::ObservedState;
 use reconciler_planner::plan::{Plan, plan};
 use reconciler_planner::scheduler::{Event, Outcome, Scheduler, Task};
-use reconciler_planner::step::{Action, Step};
+use reconciler_planner::step::Step;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -31,8 +32,8 @@ use crate::clock;
 use crate::config::ReconciliationConfig;
 use crate::event_loop::{ReconcileLoop, run_loop};
 use crate::members::MembershipService;
-use crate::membership_backend::fetch_progress;
-use crate::observer::{ObserveContext, Observer};
+use crate::membership_backend::{MembershipBackend as _, fetch_progress};
+use crate::observer::{NodeCache, observe};
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
@@ -40,8 +41,9 @@ const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 const DOWNTIME_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the free disk space of the peers is cached.
 const HEADROOM_CACHE_TTL: Duration = Duration::from_secs(1);
-/// Number of scheduler tasks handled before yielding to the runtime.
-const TASKS_PER_YIELD: u32 = 32;
+/// Number of queues planned before yielding to the runtime.
+const QUEUES_PER_YIELD: usize = 32;
+const MAX_MEMBERS_PER_COMMAND: usize = 500;
 
 /// Feeds cluster events to the scheduler and executes the tasks that it returns.
 #[derive(Debug)]
@@ -51,7 +53,7 @@ pub struct Reconciler {
     members: Arc<MembershipService>,
     settings: Mutex<ReconciliationConfig>,
     scheduler: Mutex<Scheduler>,
-    observer: Mutex<Observer>,
+    nodes: Mutex<NodeCache>,
     /// The last result of [`Self::fetch_headroom`], and when it arrived.
     headroom: Mutex<Option<(BTreeMap<NodeId, u64>, Instant)>>,
     /// The error of each queue whose last step failed.
@@ -69,18 +71,6 @@ struct ReconcileInputs {
     connected: BTreeSet<(NodeId, u64)>,
 }
 
-/// A step and its result. `Ok(true)` means that the membership changed.
-type FinishedStep = (QueueId, Step, Result<bool, StepError>);
-
-/// The reason why a step did not complete.
-#[derive(Debug)]
-pub(crate) enum StepError {
-    /// A transient condition prevented the step. Not counted as a failure.
-    NotStarted(String),
-    /// The step failed or its outcome is unknown.
-    Failed(String),
-}
-
 impl Reconciler {
     pub fn new(members: Arc<MembershipService>, settings: ReconciliationConfig) -> Self {
         let scheduler = Scheduler::new(clock::now(), settings.timing(), jitter());
@@ -90,7 +80,7 @@ impl Reconciler {
             members,
             settings: Mutex::new(settings),
             scheduler: Mutex::new(scheduler),
-            observer: Mutex::default(),
+            nodes: Mutex::default(),
             headroom: Mutex::default(),
             failures: Mutex::default(),
             last_inputs: Mutex::default(),
@@ -128,11 +118,11 @@ impl Reconciler {
             let previous = std::mem::take(&mut overdue);
             let due = downtimes.iter().filter(|(_, downtime)| Some(**downtime) >= delay);
             overdue.extend(due.map(|(node, _)| *node));
-            let mut observer = self.observer.lock();
-            if !observer.downtimes.keys().eq(downtimes.keys()) {
+            let mut nodes = self.nodes.lock();
+            if !nodes.downtimes.keys().eq(downtimes.keys()) {
                 self.members.triggers.on_peers_changed();
             }
-            observer.downtimes = downtimes;
+            nodes.downtimes = downtimes;
             for node in overdue.difference(&previous) {
                 tracing::warn!(
                     node = %self.metadata.state().node_name(*node),
@@ -156,10 +146,6 @@ impl Reconciler {
     /// Plans the next step for `queue`. Returns `None` if the queue is deleted or not led by this
     /// node.
     async fn check(&self, queue: QueueId) -> Option<Plan> {
-        match self.cluster.host.role(GroupId::from(queue))? {
-            Role::Leader { .. } => {}
-            Role::Follower { .. } => return None,
-        }
         let (mut desired, mut observed) = self.observe(queue)?;
         if plan(&desired, &observed).needs_space() {
             let headroom = self.fetch_headroom(queue).await;
@@ -167,12 +153,47 @@ impl Reconciler {
             observed.disk_headroom = headroom;
         }
         let plan = plan(&desired, &observed);
-        self.log_blockers(&observed, &plan);
+        self.log_blockers(queue, &plan);
         if plan.awaits_progress() {
             // A group that fails to wake logs the error itself.
             drop(self.cluster.host.wake(GroupId::from(queue)).await);
         }
         Some(plan)
+    }
+
+    /// Plans the mandatory steps of all queues that this node leads. Queues without a leader have
+    /// none; their next leader scans them.
+    async fn scan(&self, tasks: &mut JoinSet<()>) {
+        // Every mandatory step changes the metadata.
+        if !self.cluster.metadata_group.proposer.is_available() {
+            return self.dispatch(Event::Scanned(BTreeMap::new()));
+        }
+        let executor = &self.members.executor;
+        let (mut steps, mut started) = (BTreeMap::new(), Vec::new());
+        for queues in self.members.queues.led_queues().chunks(QUEUES_PER_YIELD) {
+            for &queue in queues.iter().filter(|queue| !executor.is_busy(**queue)) {
+                let Some(observed) = observe(&executor.backend, queue) else { continue };
+                let plan = plan(&DesiredState::default(), &observed);
+                started.extend(plan.started.iter().map(|member| MemberRef::new(queue, member)));
+                if !plan.steps.is_empty() {
+                    steps.insert(queue, plan.steps);
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        self.dispatch(Event::Scanned(steps));
+        let members = Arc::clone(&self.members);
+        tasks.spawn(async move {
+            for chunk in started.chunks(MAX_MEMBERS_PER_COMMAND) {
+                if let Err(refusal) =
+                    members.metadata.submit(Command::MembersStarted(chunk.to_vec())).await
+                {
+                    tracing::info!(%refusal, "failed to record members as started; will retry");
+                    break;
+                }
+            }
+            members.drain_if_in_maintenance().await;
+        });
     }
 
     /// Returns the bytes that each connected peer can store before it raises a disk alarm. One that
@@ -196,66 +217,90 @@ impl Reconciler {
         headroom
     }
 
-    /// Calls [`Observer::observe`] with the current settings and scheduler state.
-    pub fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
-        let now = clock::now();
-        let cx = ObserveContext {
-            now,
-            settings: self.settings(),
-            is_busy: self.members.is_busy(id),
-            failed_nodes: self.scheduler.lock().failed_nodes(now, id),
-        };
-        self.observer.lock().observe(&self.members.executor.backend, id, cx)
+    /// Returns the planner's input for all steps, or `None` unless this node leads the queue.
+    fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
+        let (now, state, executor) = (clock::now(), self.metadata.state(), &self.members.executor);
+        let mut observed = observe(&executor.backend, id)?;
+        observed.is_changing |= executor.is_busy(id);
+        observed.failed_nodes = self.scheduler.lock().failed_nodes(now, id);
+        self.nodes.lock().fill(now, &state, &mut observed.nodes);
+        Some((self.settings().desired(&state, state.queue_by_id(id)?), observed))
     }
 
-    fn log_blockers(&self, observed: &ObservedState, plan: &Plan) {
-        // Warn about conditions that do not resolve themselves and are not logged elsewhere.
+    fn log_blockers(&self, queue: QueueId, plan: &Plan) {
         for blocker in &plan.blockers {
-            let state = self.metadata.state();
-            let queue = state.queue_by_id(observed.queue);
-            let (vhost, name) =
-                queue.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
+            let (vhost, name) = self.metadata.state().queue_label(queue);
+            // Warn about conditions that do not resolve themselves and are not logged elsewhere.
             if matches!(blocker, Blocker::NodeForgotten { .. } | Blocker::NoMajority { .. }) {
-                tracing::warn!(vhost, queue = name, reason = %blocker, "cannot reconcile queue membership");
+                tracing::warn!(%vhost, queue = %name, reason = %blocker, "cannot reconcile queue membership");
             } else {
-                tracing::debug!(vhost, queue = name, reason = %blocker, "skipped membership change");
+                tracing::debug!(%vhost, queue = %name, reason = %blocker, "skipped membership change");
             }
         }
     }
 
-    /// Confirms leadership and executes `step`. Returns whether the membership changed.
-    async fn perform(&self, queue: QueueId, step: &Step) -> Result<bool, StepError> {
-        let confirmation = self.cluster.host.read_index(GroupId::from(queue));
-        match tokio::time::timeout(LEADERSHIP_CHECK_TIMEOUT, confirmation).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => return Err(StepError::NotStarted(error.to_string())),
-            Err(_) => return Err(StepError::NotStarted(Blocker::Unconfirmed.to_string())),
+    /// Executes `step`. An optional step begins a new change, so leadership is confirmed first.
+    async fn perform(&self, queue: QueueId, step: &Step) -> MemberChangeResult {
+        let executor = &self.members.executor;
+        let confirmation = executor.backend.confirm_leadership(queue);
+        if !step.is_mandatory()
+            && tokio::time::timeout(LEADERSHIP_CHECK_TIMEOUT, confirmation).await != Ok(true)
+        {
+            return Err(MemberError::Unavailable(
+                "no majority confirmed the leader in time".into(),
+            ));
         }
-        let result = match &step.action {
-            // For a replacement, the add finds the old member in the metadata and removes it first.
-            Action::Add { node }
-            | Action::Promote { node }
-            | Action::Replace { replacement: node, .. } => {
-                self.members.add_as_leader(queue, node.id).await
+        executor.perform(queue, step).await
+    }
+
+    /// Performs `step` and reports the outcome to the scheduler.
+    async fn run_step(self: Arc<Self>, queue: QueueId, step: Step) {
+        let (this, task_step) = (Arc::clone(&self), step.clone());
+        // The nested task ensures that a panic does not leak the queue's concurrency slot.
+        let result =
+            runtime::task::spawn(async move { this.perform(queue, &task_step).await }).await;
+        let (vhost, name) = self.metadata.state().queue_label(queue);
+        let Step { action, reason } = step;
+        let outcome = match result
+            .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string())))
+        {
+            Ok(outcome) => {
+                self.failures.lock().remove(&queue);
+                if outcome.changed {
+                    tracing::info!(%vhost, queue = %name, step = %action, %reason, "reconciliation step completed");
+                }
+                Outcome::Done
             }
-            Action::Relocate { from, to } => {
-                self.members.executor.relocate(queue, from.id, to.id).await
+            Err(
+                cause @ (MemberError::ChangeInProgress
+                | MemberError::NotLeader
+                | MemberError::NoLeader
+                | MemberError::Unavailable(_)),
+            ) => {
+                tracing::info!(%vhost, queue = %name, step = %action, %reason, %cause, "reconciliation step not started");
+                Outcome::NotStarted
             }
-            Action::Remove { node } => self.members.delete_as_leader(queue, node.id, false).await,
+            Err(error) => {
+                tracing::warn!(%vhost, queue = %name, step = %action, %reason, %error, "reconciliation step failed");
+                // If leadership has moved, the new leader reports on this queue.
+                if self.scheduler.lock().is_leader(queue) {
+                    self.failures.lock().insert(queue, format!("{action}: {error}"));
+                }
+                Outcome::Failed
+            }
         };
-        Ok(result?.changed)
+        self.dispatch(Event::Finished(queue, outcome));
     }
 }
 
 impl ReconcileLoop for Arc<Reconciler> {
-    type StepOutput = FinishedStep;
-
     async fn wait_for_trigger(&self) {
         self.members.triggers.notified().await;
     }
 
-    fn deadline(&self) -> Option<Instant> {
-        self.scheduler.lock().deadline().map(to_instant)
+    fn deadline(&self) -> Instant {
+        let deadline = self.scheduler.lock().deadline();
+        Instant::now() + Duration::from_millis(deadline.0.saturating_sub(clock::now().0))
     }
 
     /// Converts pending triggers into scheduler events.
@@ -293,8 +338,8 @@ impl ReconcileLoop for Arc<Reconciler> {
         }
     }
 
-    async fn run_due_tasks(&self, steps: &mut JoinSet<FinishedStep>) {
-        for count in 1_u32.. {
+    async fn run_due_tasks(&self, steps: &mut JoinSet<()>) {
+        for count in 1_usize.. {
             let task = self.scheduler.lock().next_task(clock::now());
             match task {
                 None => return,
@@ -302,65 +347,17 @@ impl ReconcileLoop for Arc<Reconciler> {
                     Some(plan) => self.dispatch(Event::Checked(queue, Box::new(plan))),
                     None => self.on_leadership_lost(queue),
                 },
+                Some(Task::Scan) => self.scan(steps).await,
                 Some(Task::Perform(queue, step)) => {
                     if let Some(node) = step.action.target_node() {
-                        self.observer.lock().add_expected_member(node);
+                        self.nodes.lock().add_expected_member(node);
                     }
-                    let this = Arc::clone(self);
-                    steps.spawn(async move {
-                        let task_step = step.clone();
-                        let work = async move { this.perform(queue, &task_step).await };
-                        // The nested task ensures that a panic does not leak the queue's
-                        // concurrency slot.
-                        let result = runtime::task::spawn(work).await;
-                        let result = result.map_err(|error| StepError::Failed(error.to_string()));
-                        (queue, step, result.flatten())
-                    });
+                    steps.spawn(Arc::clone(self).run_step(queue, step));
                 }
             }
-            if count.is_multiple_of(TASKS_PER_YIELD) {
+            if count.is_multiple_of(QUEUES_PER_YIELD) {
                 tokio::task::yield_now().await;
             }
-        }
-    }
-
-    fn on_step_finished(&self, (queue, step, result): FinishedStep) {
-        let state = self.metadata.state();
-        let record = state.queue_by_id(queue);
-        let (vhost, name) = record.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
-        let outcome = match result {
-            Ok(changed) => {
-                self.failures.lock().remove(&queue);
-                if changed {
-                    tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
-                }
-                Outcome::Done
-            }
-            Err(StepError::NotStarted(cause)) => {
-                tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, cause, "reconciliation step not started");
-                Outcome::NotStarted
-            }
-            Err(StepError::Failed(error)) => {
-                tracing::warn!(vhost, queue = name, step = %step.action, reason = %step.reason, error, "reconciliation step failed");
-                // If leadership has moved, the new leader reports on this queue.
-                if self.scheduler.lock().is_leader(queue) {
-                    self.failures.lock().insert(queue, format!("{}: {error}", step.action));
-                }
-                Outcome::Failed
-            }
-        };
-        self.dispatch(Event::Finished { queue, step, outcome });
-    }
-}
-
-impl From<MemberError> for StepError {
-    fn from(error: MemberError) -> Self {
-        match error {
-            MemberError::ChangeInProgress
-            | MemberError::NotLeader
-            | MemberError::NoLeader
-            | MemberError::Unavailable(_) => Self::NotStarted(error.to_string()),
-            _ => Self::Failed(error.to_string()),
         }
     }
 }
@@ -393,13 +390,9 @@ fn jitter() -> i16 {
     rand::rng().random_range(-100..=100)
 }
 
-fn to_instant(at: Timestamp) -> Instant {
-    Instant::now() + Duration::from_millis(at.0.saturating_sub(clock::now().0))
-}
-
 #[cfg(test)]
 mod tests {
-    use metadata::command::{Command, PutNode};
+    use metadata::command::PutNode;
     use metadata::objects::node::NodeRole;
     use metadata::objects::policy::ApplyTo;
     use metadata::objects::vhost::Vhost;

@@ -14,70 +14,44 @@ pub(crate) const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
 /// Operations called by the reconciler loop.
 pub(crate) trait ReconcileLoop: Sync {
-    type StepOutput: Send + 'static;
-
     /// Waits for a trigger. Returns immediately if one has fired since the previous call.
     fn wait_for_trigger(&self) -> impl Future<Output = ()> + Send;
 
     fn process_triggers(&self);
 
-    /// Runs the tasks that are due, spawning steps onto `steps`.
-    fn run_due_tasks(
-        &self,
-        steps: &mut JoinSet<Self::StepOutput>,
-    ) -> impl Future<Output = ()> + Send;
+    /// Runs the tasks that are due, spawning steps onto `steps`. Each reports its own result.
+    fn run_due_tasks(&self, steps: &mut JoinSet<()>) -> impl Future<Output = ()> + Send;
 
     /// Returns when the next task is due in the absence of triggers.
-    fn deadline(&self) -> Option<Instant>;
-
-    fn on_step_finished(&self, step: Self::StepOutput);
+    fn deadline(&self) -> Instant;
 }
 
 /// Runs the loop. Never returns.
-pub(crate) async fn run_loop<W: ReconcileLoop>(driver: &W) {
-    let mut steps: JoinSet<W::StepOutput> = JoinSet::new();
+pub(crate) async fn run_loop(driver: &impl ReconcileLoop) {
+    let mut steps = JoinSet::new();
     // `None` while no trigger is pending.
-    let mut debounce_until = None;
+    let mut debounce_until: Option<Instant> = None;
     driver.process_triggers();
     loop {
         driver.run_due_tasks(&mut steps).await;
         let deadline = driver.deadline();
         tokio::select! {
             () = driver.wait_for_trigger(), if debounce_until.is_none() => debounce_until = Some(Instant::now() + DEBOUNCE_DELAY),
-            Some(result) = steps.join_next(), if !steps.is_empty() => {
-                on_joined(driver, result);
-                // Collect all finished steps so that their slots are refilled in one iteration.
-                while let Some(result) = steps.try_join_next() {
-                    on_joined(driver, result);
-                }
-            }
-            () = sleep_until(debounce_until) => {}
-            () = sleep_until(deadline) => {}
+            Some(result) = steps.join_next() => if let Err(error) = result {
+                tracing::error!(%error, "reconciliation task panicked or was cancelled");
+            },
+            () = tokio::time::sleep_until(debounce_until.map_or(deadline, |at| at.min(deadline))) => {}
         }
-        if debounce_until.is_some_and(|at| at <= Instant::now()) {
-            debounce_until = None;
+        if debounce_until.take_if(|at| *at <= Instant::now()).is_some() {
             driver.process_triggers();
         }
     }
 }
 
-fn on_joined<W: ReconcileLoop>(driver: &W, result: Result<W::StepOutput, tokio::task::JoinError>) {
-    match result {
-        Ok(output) => driver.on_step_finished(output),
-        Err(error) => tracing::error!(%error, "reconciliation step panicked or was cancelled"),
-    }
-}
-
-/// Sleeps forever if there is no deadline.
-async fn sleep_until(deadline: Option<Instant>) {
-    match deadline {
-        None => std::future::pending().await,
-        Some(deadline) => tokio::time::sleep_until(deadline).await,
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use parking_lot::Mutex;
     use tokio::sync::Notify;
 
@@ -100,9 +74,7 @@ mod tests {
         iterations: usize,
     }
 
-    impl ReconcileLoop for FakeReconciler {
-        type StepOutput = ();
-
+    impl ReconcileLoop for Arc<FakeReconciler> {
         async fn wait_for_trigger(&self) {
             self.trigger.notified().await;
         }
@@ -117,17 +89,17 @@ mod tests {
             while state.running < MAX_CONCURRENT_STEPS && state.remaining > 0 {
                 state.remaining -= 1;
                 state.running += 1;
-                steps.spawn(tokio::time::sleep(STEP_DURATION));
+                let this = Arc::clone(self);
+                steps.spawn(async move {
+                    tokio::time::sleep(STEP_DURATION).await;
+                    this.state.lock().running -= 1;
+                    this.trigger.notify_one();
+                });
             }
         }
 
-        fn deadline(&self) -> Option<Instant> {
-            None
-        }
-
-        fn on_step_finished(&self, (): ()) {
-            self.state.lock().running -= 1;
-            self.trigger.notify_one();
+        fn deadline(&self) -> Instant {
+            Instant::now() + Duration::from_hours(1)
         }
     }
 
@@ -135,7 +107,7 @@ mod tests {
     async fn free_slots_are_refilled_without_debounce() {
         let steps = 1_000;
         let state = Mutex::new(State { remaining: steps, ..State::default() });
-        let reconciler = FakeReconciler { trigger: Notify::new(), state };
+        let reconciler = Arc::new(FakeReconciler { trigger: Notify::new(), state });
         let started_at = Instant::now();
         let is_done = async {
             loop {
@@ -169,7 +141,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn triggers_are_processed_after_debounce() {
-        let reconciler = FakeReconciler { trigger: Notify::new(), state: Mutex::default() };
+        let reconciler =
+            Arc::new(FakeReconciler { trigger: Notify::new(), state: Mutex::default() });
         let started_at = Instant::now();
         reconciler.trigger.notify_one();
         tokio::select! {

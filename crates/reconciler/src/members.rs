@@ -8,7 +8,7 @@
 //! means that the member is a voter. A failed add is rolled back, with three exceptions. After
 //! `TimedOut` the change may still complete. After `NotLeader`, `NoLeader` or `Unavailable` the
 //! record may remain. The replacement of a lost member remains recorded, unless it continues a
-//! relocation. [`change_recovery`] completes the add for every recorded member that is not yet a voter.
+//! relocation. The reconciler completes the add for every recorded member that is not yet a voter.
 //!
 //! [`MembershipService::delete`] removes the member from the Raft group and then removes its
 //! record. The member's node deletes the replica immediately or when it returns. A leader transfers
@@ -19,7 +19,6 @@
 //! that is added again gets a new stream, which isolates it from the data of its predecessor.
 //!
 //! [`change_executor`]: crate::change_executor
-//! [`change_recovery`]: crate::change_recovery
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -104,9 +103,20 @@ impl MembershipService {
         self.drain_lock.lock().await
     }
 
-    /// Like [`Self::lock_drain`], but returns `None` if a drain is running.
-    pub(super) fn try_lock_drain(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
-        self.drain_lock.try_lock().ok()
+    /// Transfers any queue leadership that this node has gained while in maintenance mode, unless
+    /// all running nodes are drained and would only pass it around.
+    pub(crate) async fn drain_if_in_maintenance(self: &Arc<Self>) {
+        let state = self.metadata.state();
+        if state.node(self.cluster.local.node).is_some_and(|node| node.maintenance)
+            && !self.eligible_nodes().is_empty()
+            && let Ok(_guard) = self.drain_lock.try_lock()
+            && let (moved @ 1.., _) = self.transfer_all_leadership().await
+        {
+            tracing::info!(
+                moved,
+                "transferred quorum queue leadership away from this drained node"
+            );
+        }
     }
 
     /// Adds a voter on `node` to `queue`.
@@ -185,8 +195,8 @@ impl MembershipService {
                 {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                // Usually brief: a new leader is committing its first entry, or change recovery
-                // holds the queue.
+                // Usually brief: a new leader is committing its first entry, or the reconciler
+                // is completing a change.
                 Err(MemberError::ChangeInProgress) if Instant::now() < busy_deadline => {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
@@ -369,11 +379,6 @@ impl MembershipService {
     /// Fails if the member is damaged or not running.
     pub async fn verify_local(&self, queue: QueueId) -> Result<(), String> {
         self.executor.backend.verify_replica(queue).await.map_err(|error| error.to_string())
-    }
-
-    /// Returns whether this node is changing the membership of `queue`.
-    pub fn is_busy(&self, queue: QueueId) -> bool {
-        self.executor.is_busy(queue)
     }
 }
 

@@ -139,7 +139,7 @@ async fn repair_replicas(members: &MembershipService) {
         let mut pending = Vec::new();
         for queue in members.metadata.state().all_queues() {
             match queue.member(local_id) {
-                // Change recovery on the leader replaces a member that is recorded as lost.
+                // The leader's reconciler replaces a member that is recorded as lost.
                 Some(member)
                     if streams.remove(&member.stream)
                         && (members.cluster.host.recheck_damage(member.stream)

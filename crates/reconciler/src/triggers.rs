@@ -15,8 +15,6 @@ use tokio::sync::Notify;
 pub struct Triggers {
     pending: Mutex<PendingTriggers>,
     notify: Notify,
-    /// Wakes the task that completes interrupted membership changes.
-    pub recovery_wakeup: Notify,
 }
 
 /// Events since the last call to [`Triggers::take`].
@@ -68,7 +66,6 @@ impl Triggers {
 impl LeadershipObserver for Triggers {
     fn on_leadership_gained(&self, queue: QueueId) {
         self.set_leading(queue, true);
-        self.recovery_wakeup.notify_one();
     }
 
     fn on_leadership_lost(&self, queue: QueueId) {

@@ -397,8 +397,8 @@ pub const KEYS: &[Key] = &[
         "quorum_queue.continuous_membership_reconciliation.max_lag",
         count(1, 1_000_000_000),
         "1000",
-        "Maximum replication lag, in Raft log entries. Reconciliation adds a member or promotes\n\
-         it to voter only while no member is further behind.",
+        "Maximum replication lag, in Raft log entries. Reconciliation adds a member only\n\
+         while no member is further behind.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.max_log_size",

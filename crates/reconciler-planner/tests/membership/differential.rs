@@ -3,18 +3,29 @@
 use std::collections::BTreeMap;
 
 use model::id::NodeId;
-use reconciler_planner::blocker::{Blocker, BlockerKind};
+use reconciler_planner::blocker::Blocker;
 use reconciler_planner::desired::{DesiredState, TargetSize};
-use reconciler_planner::observed::{Leadership, ObservedState};
+use reconciler_planner::observed::ObservedState;
 use reconciler_planner::plan::plan;
 use reconciler_planner::step::Action;
 
 use crate::fixture::{
-    LAST_INDEX, LIMITS, Rng, added_node, observed, recompute_load, update_member, update_nodes,
+    LAST_INDEX, MAX_LAG, MAX_TRANSFER_BYTES, Rng, added_node, desired, observed, recompute_load,
+    update_member, update_nodes,
 };
 use crate::oracle::{Cluster, Decision, decide};
 
-const ITERATIONS: u64 = 10_000;
+const ITERATIONS: u64 = 20_000;
+/// The blockers that RabbitMQ's design lacks.
+const SAFETY_CHECKS: [&str; 7] = [
+    "changing",
+    "log_too_large",
+    "member_lags",
+    "member_without_vote",
+    "no_majority",
+    "not_in_cluster",
+    "recent_failure",
+];
 
 /// Up to nine nodes, some down or drained. Some members are on nodes that have left.
 fn random_cluster(rng: &mut Rng) -> Cluster {
@@ -75,13 +86,7 @@ fn as_desired(world: &Cluster, rng: &mut Rng) -> DesiredState {
         2 => target.operator_policy = Some(world.target),
         _ => target.argument = Some(world.target),
     }
-    DesiredState {
-        enabled: true,
-        auto_remove: world.auto_remove,
-        replace_after: None,
-        target,
-        limits: None,
-    }
+    DesiredState { auto_remove: world.auto_remove, target, ..desired(0) }
 }
 
 fn matches_oracle(decision: &Decision, action: Option<&Action>) -> bool {
@@ -93,29 +98,6 @@ fn matches_oracle(decision: &Decision, action: Option<&Action>) -> bool {
         }
         _ => false,
     }
-}
-
-#[test]
-fn matches_oracle_without_safety_limits() {
-    let mut rng = Rng(8218);
-    let mut seen = [0; 3];
-    for iteration in 0..ITERATIONS {
-        let world = random_cluster(&mut rng);
-        let expected = decide(&world);
-        let actual = plan(&as_desired(&world, &mut rng), &as_observed(&world));
-        let action = actual.step.as_ref().map(|step| &step.action);
-        assert!(
-            matches_oracle(&expected, action),
-            "cluster {iteration}: {world:?}\n{expected:?}\n{actual:#?}"
-        );
-        seen[match expected {
-            Decision::Nothing => 0,
-            Decision::Remove(_) => 1,
-            Decision::AddOneOf(_) => 2,
-        }] += 1;
-    }
-    // The comparison is meaningful only if every kind of decision is common.
-    assert!(seen.iter().all(|count| *count > 300), "{seen:?}");
 }
 
 /// Adds conditions that RabbitMQ's design ignores.
@@ -130,13 +112,13 @@ fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
         }
         if rng.one_in(12) {
             update_member(observed, id, |member| {
-                member.match_index = Some(LAST_INDEX - LIMITS.max_lag - 1);
+                member.match_index = Some(LAST_INDEX - MAX_LAG - 1);
             });
         }
     }
     observed.is_changing = rng.one_in(16);
     if rng.one_in(8) {
-        observed.transfer_bytes = LIMITS.max_transfer_bytes + 1;
+        observed.transfer_bytes = MAX_TRANSFER_BYTES + 1;
     }
     if rng.one_in(4) {
         observed.failed_nodes =
@@ -148,24 +130,29 @@ fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
 /// promotion that RabbitMQ's Raft performs automatically.
 #[test]
 fn safety_checks_explain_all_differences() {
-    let mut rng = Rng(33);
+    let (mut rng, mut matches) = (Rng(33), [0; 3]);
     let mut differences: BTreeMap<&str, u64> = BTreeMap::new();
     for iteration in 0..ITERATIONS {
         let world = random_cluster(&mut rng);
         let expected = decide(&world);
         let mut observed = as_observed(&world);
         inject_faults(&mut observed, &mut rng);
-        let desired = DesiredState { limits: Some(LIMITS), ..as_desired(&world, &mut rng) };
+        let desired = as_desired(&world, &mut rng);
         let actual = plan(&desired, &observed);
-        let action = actual.step.as_ref().map(|step| &step.action);
+        let action = actual.steps.first().map(|step| &step.action);
         if matches_oracle(&expected, action) {
+            matches[match expected {
+                Decision::Nothing => 0,
+                Decision::Remove(_) => 1,
+                Decision::AddOneOf(_) => 2,
+            }] += 1;
             continue;
         }
         let context =
             || format!("cluster {iteration}: {world:?}\n{observed:?}\n{expected:?}\n{actual:#?}");
         if let Some(Action::Promote { node }) = action {
             let member = observed.member(node.id).expect("the member exists");
-            assert!(!member.is_voter && !matches!(expected, Decision::Remove(_)), "{}", context());
+            assert!(!member.is_voter, "{}", context());
             *differences.entry("promote").or_default() += 1;
             continue;
         }
@@ -173,7 +160,7 @@ fn safety_checks_explain_all_differences() {
         if let (Decision::Remove(first), Some(Action::Remove { node })) = (&expected, action) {
             assert_ne!(node.id.0, *first);
             assert!(
-                actual.blockers.iter().any(|reason| reason.kind() == BlockerKind::NoMajority),
+                actual.blockers.iter().any(|reason| reason.kind() == "no_majority"),
                 "{}",
                 context()
             );
@@ -181,53 +168,15 @@ fn safety_checks_explain_all_differences() {
             continue;
         }
         assert_eq!(action, None, "{}", context());
-        let safety_check = actual.blockers.iter().map(Blocker::kind).find(|kind| {
-            use BlockerKind::{
-                Changing, LogTooLarge, MemberLags, MemberWithoutVote, NoMajority, NotInCluster,
-                RecentFailure,
-            };
-            let safety_checks = [
-                RecentFailure,
-                Changing,
-                LogTooLarge,
-                MemberLags,
-                MemberWithoutVote,
-                NoMajority,
-                NotInCluster,
-            ];
-            safety_checks.contains(kind)
-        });
+        let safety_check =
+            actual.blockers.iter().map(Blocker::kind).find(|kind| SAFETY_CHECKS.contains(kind));
         let safety_check = safety_check
             .unwrap_or_else(|| panic!("no safety check explains the difference: {}", context()));
-        *differences.entry(safety_check.as_str()).or_default() += 1;
+        *differences.entry(safety_check).or_default() += 1;
     }
-    for rule in [
-        "recent_failure",
-        "changing",
-        "log_too_large",
-        "member_lags",
-        "member_without_vote",
-        "no_majority",
-        "not_in_cluster",
-        "promote",
-    ] {
+    // The comparison is meaningful only if every kind of decision is common.
+    assert!(matches.iter().all(|count| *count > 200), "{matches:?}");
+    for rule in SAFETY_CHECKS.into_iter().chain(["promote"]) {
         assert!(differences.get(rule).is_some_and(|count| *count > 10), "{rule}: {differences:?}");
-    }
-}
-
-#[test]
-fn non_leader_plans_no_step() {
-    let mut rng = Rng(9);
-    for _ in 0..ITERATIONS / 10 {
-        let world = random_cluster(&mut rng);
-        let desired = as_desired(&world, &mut rng);
-        for leadership in [
-            Leadership::Unconfirmed,
-            Leadership::NotLeader(None),
-            Leadership::NotLeader(Some(NodeId(3))),
-        ] {
-            let observed = ObservedState { leadership, ..as_observed(&world) };
-            assert_eq!(plan(&desired, &observed).step, None);
-        }
     }
 }

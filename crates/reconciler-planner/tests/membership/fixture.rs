@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::id::{NodeId, QueueId};
-use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
-use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
+use model::id::{NodeId, QueueId, StreamId};
+use reconciler_planner::desired::{DesiredState, TargetSize};
+use reconciler_planner::observed::{Member, MemberRecord, MemberStage, Node, ObservedState};
 use reconciler_planner::plan::{Plan, plan};
-use reconciler_planner::step::Action;
+use reconciler_planner::step::{Action, Step};
 
 /// The index of the leader's last entry.
 pub(crate) const LAST_INDEX: u64 = 1000;
 
-pub(crate) const LIMITS: SafetyLimits = SafetyLimits { max_lag: 10, max_transfer_bytes: 1 << 20 };
+pub(crate) const MAX_LAG: u64 = 10;
+pub(crate) const MAX_TRANSFER_BYTES: u64 = 1 << 20;
 
 /// A queue led by the first of its members, in a cluster of `nodes` nodes that are all up.
 pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
@@ -21,11 +22,9 @@ pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
     let mut observed = ObservedState {
         queue: QueueId(1),
         local_id: NodeId(members[0]),
-        leadership: Leadership::Local,
         nodes: (1..=nodes).map(node).collect(),
+        records: sorted.iter().map(|id| record(*id, MemberStage::Started)).collect(),
         members: sorted.into_iter().map(member).collect(),
-        unstarted: Vec::new(),
-        outgoing: Vec::new(),
         is_changing: false,
         last_index: LAST_INDEX,
         transfer_bytes: 1000,
@@ -39,6 +38,7 @@ pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
 pub(crate) fn node(id: u64) -> Node {
     Node {
         id: NodeId(id),
+        previous_ids: Vec::new(),
         name: format!("n{id}").into(),
         is_up: true,
         downtime: None,
@@ -55,8 +55,25 @@ pub(crate) fn member(id: u64) -> Member {
         name: Some(format!("n{id}").into()),
         is_voter: true,
         match_index: Some(LAST_INDEX),
-        data: ReplicaData::Intact,
     }
+}
+
+pub(crate) fn record(id: u64, stage: MemberStage) -> MemberRecord {
+    MemberRecord { stage, ..MemberRecord::unstarted(StreamId(1), NodeId(id)) }
+}
+
+/// Adds or replaces the record of the member on `id`.
+pub(crate) fn recorded(mut observed: ObservedState, id: u64, stage: MemberStage) -> ObservedState {
+    observed.records.retain(|record| record.node.0 != id);
+    observed.records.push(record(id, stage));
+    observed
+}
+
+/// Records that the member on `new` takes the place of the one on `old`.
+pub(crate) fn relocating(mut observed: ObservedState, old: u64, new: u64) -> ObservedState {
+    let record = observed.records.iter_mut().find(|record| record.node.0 == new);
+    record.expect("the member is recorded").replaces = Some(NodeId(old));
+    observed
 }
 
 /// Sets each node's load as if this were the only queue.
@@ -65,10 +82,8 @@ pub(crate) fn recompute_load(observed: &mut ObservedState) {
     update_nodes(observed, |node| node.load = u64::from(members.contains(&node.id)));
 }
 
-pub(crate) fn update_nodes(observed: &mut ObservedState, mut update: impl FnMut(&mut Node)) {
-    let mut nodes = observed.nodes.to_vec();
-    nodes.iter_mut().for_each(&mut update);
-    observed.nodes = nodes.into();
+pub(crate) fn update_nodes(observed: &mut ObservedState, update: impl FnMut(&mut Node)) {
+    observed.nodes.iter_mut().for_each(update);
 }
 
 pub(crate) fn down(mut observed: ObservedState, member_ids: &[u64]) -> ObservedState {
@@ -83,22 +98,17 @@ pub(crate) fn drained(mut observed: ObservedState, member_ids: &[u64]) -> Observ
 
 /// Removes the given nodes from the cluster.
 pub(crate) fn forgotten(mut observed: ObservedState, member_ids: &[u64]) -> ObservedState {
-    observed.nodes =
-        observed.nodes.iter().filter(|node| !member_ids.contains(&node.id.0)).cloned().collect();
+    observed.nodes.retain(|node| !member_ids.contains(&node.id.0));
     observed
 }
 
 /// Models a node that was wiped and rejoined with a new ID.
 pub(crate) fn wiped(mut observed: ObservedState, old: u64, new: u64) -> ObservedState {
-    let mut nodes = observed.nodes.to_vec();
-    for node in nodes.iter_mut().filter(|node| node.id.0 == old) {
+    for node in observed.nodes.iter_mut().filter(|node| node.id.0 == old) {
+        node.previous_ids.push(node.id);
         node.id = NodeId(new);
         node.load = 0;
     }
-    observed.nodes = nodes.into();
-    update_member(&mut observed, old, |member| {
-        member.data = ReplicaData::Lost { replacement: NodeId(new) }
-    });
     observed
 }
 
@@ -118,7 +128,8 @@ pub(crate) fn desired(target: u64) -> DesiredState {
         auto_remove: false,
         replace_after: None,
         target,
-        limits: Some(LIMITS),
+        max_lag: MAX_LAG,
+        max_transfer_bytes: MAX_TRANSFER_BYTES,
     }
 }
 
@@ -131,19 +142,27 @@ pub(crate) fn sizes(desired: &DesiredState, observed: ObservedState) -> (Vec<u64
     let plans = reconciler_planner::dry_run::dry_run(desired, observed, 20);
     let sizes = plans.iter().map(|plan| plan.size).collect();
     let last = plans.last().expect("a dry run has at least one plan");
-    assert!(last.step.is_none(), "did not converge: {plans:#?}");
+    assert!(last.steps.is_empty(), "did not converge: {plans:#?}");
     (sizes, last.blockers.iter().map(ToString::to_string).collect())
+}
+
+pub(crate) fn first_step(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
+    plan(desired, observed).steps.into_iter().next()
+}
+
+pub(crate) fn describe(step: &Step) -> String {
+    format!("{}: {}", step.action, step.reason)
 }
 
 /// The next step, formatted.
 pub(crate) fn next_step(desired: &DesiredState, observed: &ObservedState) -> Option<String> {
-    plan(desired, observed).step.map(|step| step.to_string())
+    first_step(desired, observed).as_ref().map(describe)
 }
 
 /// Asserts that no step is planned and returns the formatted blockers.
 pub(crate) fn blocker_messages(desired: &DesiredState, observed: &ObservedState) -> Vec<String> {
     let plan: Plan = plan(desired, observed);
-    assert_eq!(plan.step, None);
+    assert_eq!(plan.steps, []);
     plan.blockers.iter().map(ToString::to_string).collect()
 }
 

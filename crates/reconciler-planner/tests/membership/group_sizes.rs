@@ -1,4 +1,4 @@
-//! Expected group sizes, checked against the oracle and the planner with and without safety limits.
+//! Expected group sizes, checked against the oracle and the planner.
 
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::ObservedState;
@@ -26,12 +26,6 @@ fn check(
         leader: observed.local_id.0,
     };
     assert_eq!(oracle::sizes(world), expected, "the oracle");
-    let without_limits = DesiredState { limits: None, ..*desired };
-    assert_eq!(
-        sizes(&without_limits, observed.clone()).0,
-        expected,
-        "the plan without safety limits"
-    );
     let (actual, reasons) = sizes(desired, observed);
     assert_eq!(actual, expected, "the plan");
     assert_eq!(reasons, expected_reasons);

@@ -3,6 +3,7 @@
 mod differential;
 mod fixture;
 mod group_sizes;
+mod mandatory;
 mod oracle;
 mod properties;
 mod reasons;

@@ -1,15 +1,14 @@
 //! Property tests that apply successive plans to random clusters.
 
-use model::id::NodeId;
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::dry_run::apply_action;
-use reconciler_planner::observed::{Member, ObservedState, ReplicaData};
+use reconciler_planner::observed::{Member, MemberStage, ObservedState};
 use reconciler_planner::plan::plan;
 use reconciler_planner::step::Action;
 
 use crate::fixture::{
-    LAST_INDEX, LIMITS, Rng, desired, down, drained, forgotten, member_ids, observed,
-    update_member, wiped, with_auto_remove, zone,
+    LAST_INDEX, MAX_LAG, MAX_TRANSFER_BYTES, Rng, desired, down, drained, first_step, forgotten,
+    member_ids, observed, recorded, update_member, wiped, with_auto_remove, zone,
 };
 
 /// A queue in a cluster with random faults.
@@ -34,11 +33,7 @@ pub(crate) fn random_state(rng: &mut Rng) -> (DesiredState, ObservedState) {
             1 => observed = down(observed, &[id]),
             2 => observed = drained(observed, &[id]),
             3 if is_member => observed = wiped(observed, id, id + 100),
-            4 if is_member => {
-                update_member(&mut observed, id, |member| {
-                    member.data = ReplicaData::Lost { replacement: NodeId(id) }
-                });
-            }
+            4 if is_member => observed = recorded(observed, id, MemberStage::Lost),
             5 if is_member => update_member(&mut observed, id, |member| member.is_voter = false),
             6 if is_member => update_member(&mut observed, id, |member| {
                 member.match_index = Some(LAST_INDEX - 100);
@@ -46,12 +41,12 @@ pub(crate) fn random_state(rng: &mut Rng) -> (DesiredState, ObservedState) {
             7 => crate::fixture::update_nodes(&mut observed, |node| {
                 node.hosts_queues &= node.id.0 != id;
             }),
-            8 if !is_member => observed.unstarted.push(NodeId(id)),
+            8 if !is_member => observed = recorded(observed, id, MemberStage::Unstarted),
             _ => {}
         }
     }
     if rng.one_in(10) {
-        observed.transfer_bytes = LIMITS.max_transfer_bytes + 1;
+        observed.transfer_bytes = MAX_TRANSFER_BYTES + 1;
     }
     let target = rng.below(8);
     (if rng.one_in(2) { desired(target) } else { with_auto_remove(target) }, observed)
@@ -76,7 +71,7 @@ fn max_reachable_size(size: u64, free: u64, target: u64) -> u64 {
 /// Whether the member is the leader or a running, caught-up voter.
 fn is_healthy(observed: &ObservedState, member: &Member) -> bool {
     let caught_up =
-        member.match_index.is_some_and(|matched| observed.last_index - matched <= LIMITS.max_lag);
+        member.match_index.is_some_and(|matched| observed.last_index - matched <= MAX_LAG);
     member.node == observed.local_id || caught_up && member.is_voter && observed.is_running(member)
 }
 
@@ -89,9 +84,7 @@ fn plans_are_safe_and_converge() {
         let context = format!("cluster {iteration}: {desired:?}\n{observed:#?}");
         let initial_size = observed.size();
         let mut steps = 0;
-        loop {
-            let actual = plan(&desired, &observed);
-            let Some(step) = actual.step else { break };
+        while let Some(step) = first_step(&desired, &observed) {
             steps += 1;
             assert!(steps <= 20, "did not converge: {context}");
             let had_quorum = has_quorum(&observed);
@@ -102,9 +95,9 @@ fn plans_are_safe_and_converge() {
                 assert!(!observed.is_running(member), "removed a running member: {context}");
             }
             apply_action(&mut observed, &step.action);
-            assert!(!had_quorum || has_quorum(&observed), "{step} loses the quorum: {context}");
+            assert!(!had_quorum || has_quorum(&observed), "{step:?} loses the quorum: {context}");
             let change = observed.size().abs_diff(size);
-            assert!(change <= 1, "{step} changed the size by more than 1: {context}");
+            assert!(change <= 1, "{step:?} changed the size by more than 1: {context}");
             let mut unique = member_ids(&observed);
             unique.dedup();
             assert_eq!(unique, member_ids(&observed), "duplicate member: {context}");
@@ -113,10 +106,7 @@ fn plans_are_safe_and_converge() {
         let lost_members: Vec<&Member> = observed
             .members
             .iter()
-            .filter(|member| match member.data {
-                ReplicaData::Intact => observed.node(member.node).is_none(),
-                ReplicaData::Lost { .. } => true,
-            })
+            .filter(|member| observed.is_lost(member.node) || observed.is_forgotten(member))
             .collect();
         for member in &lost_members {
             let has_reason = !plan(&desired, &observed).blockers.is_empty();
@@ -127,12 +117,12 @@ fn plans_are_safe_and_converge() {
             is_free && observed.member(node.id).is_none()
         });
         let all_healthy = observed.members.iter().all(|member| is_healthy(&observed, member));
-        let can_copy = observed.transfer_bytes <= LIMITS.max_transfer_bytes;
-        let has_unstarted = observed.unstarted.iter().any(|id| {
-            let node = observed.node(*id);
+        let can_copy = observed.transfer_bytes <= MAX_TRANSFER_BYTES;
+        let has_unstarted = observed.unstarted().any(|id| {
+            let node = observed.node(id);
             let ready =
                 node.is_some_and(|node| node.is_up && !node.is_drained && node.hosts_queues);
-            ready && observed.member(*id).is_none()
+            ready && observed.member(id).is_none()
         });
         if all_healthy && can_copy && lost_members.is_empty() {
             assert!(!has_unstarted, "an unstarted member was left out: {context}");
@@ -159,7 +149,7 @@ fn placement_prefers_zone_then_load_then_hash() {
         node.load = [0, 0, 0, 5, 4, 9][usize::try_from(node.id.0 - 1).unwrap()];
     });
     let mut order = Vec::new();
-    while let Some(step) = plan(&desired(5), &world).step {
+    while let Some(step) = first_step(&desired(5), &world) {
         order.push(crate::fixture::added_node(&step.action).expect("the action is an addition"));
         apply_action(&mut world, &step.action);
     }
@@ -172,9 +162,9 @@ fn placement_prefers_zone_then_load_then_hash() {
         let mut world = observed(7, &[7]);
         world.queue = model::id::QueueId(queue);
         crate::fixture::update_nodes(&mut world, |node| node.load = 0);
-        let step = plan(&desired(3), &world).step.expect("a step is planned");
+        let step = first_step(&desired(3), &world).expect("a step is planned");
         let node = crate::fixture::added_node(&step.action).expect("the action is an addition");
-        assert_eq!(plan(&desired(3), &world).step, Some(step), "placement is deterministic");
+        assert_eq!(first_step(&desired(3), &world), Some(step), "placement is deterministic");
         chosen[usize::try_from(node - 1).unwrap()] += 1;
     }
     assert!(chosen.iter().all(|count| (60..160).contains(count)), "{chosen:?}");

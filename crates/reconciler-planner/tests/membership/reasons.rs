@@ -1,6 +1,6 @@
 //! Tests for the reporting of blockers.
 
-use reconciler_planner::blocker::BlockerKind;
+use reconciler_planner::blocker::Blocker;
 use reconciler_planner::plan::plan;
 
 use crate::fixture::{blocker_messages, desired, down, forgotten, observed};
@@ -16,11 +16,7 @@ fn each_blocker_is_reported_once() {
             "cannot grow: the member on n2 is down",
         ]
     );
-    let kinds: Vec<&str> = plan(&desired(5), &world)
-        .blockers
-        .iter()
-        .map(|blocker| BlockerKind::as_str(blocker.kind()))
-        .collect();
+    let kinds: Vec<&str> = plan(&desired(5), &world).blockers.iter().map(Blocker::kind).collect();
     assert_eq!(kinds, ["node_forgotten", "even_size", "member_down"]);
 }
 

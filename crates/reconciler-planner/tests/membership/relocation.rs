@@ -4,13 +4,13 @@ use model::id::NodeId;
 use model::time::Millis;
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::dry_run::{apply_action, dry_run};
-use reconciler_planner::observed::{Member, ObservedState};
+use reconciler_planner::observed::{MemberStage, ObservedState};
 use reconciler_planner::plan::plan;
 use reconciler_planner::step::{Action, StepReason};
 
 use crate::fixture::{
-    Rng, blocker_messages, desired, down, drained, next_step, observed, sizes, update_member,
-    update_nodes, wiped, zone,
+    Rng, blocker_messages, desired, down, drained, first_step, next_step, observed, recorded,
+    relocating, sizes, update_member, update_nodes, wiped, zone,
 };
 use crate::properties::{has_quorum, random_state};
 
@@ -32,7 +32,7 @@ fn down_for(mut world: ObservedState, id: u64, millis: u64) -> ObservedState {
 /// The actions of a dry run.
 fn actions(world: ObservedState) -> Vec<String> {
     let plans = dry_run(&replacing(desired(3)), world, 20);
-    plans.into_iter().filter_map(|plan| Some(plan.step?.action.to_string())).collect()
+    plans.iter().filter_map(|plan| Some(plan.steps.first()?.action.to_string())).collect()
 }
 
 #[test]
@@ -62,7 +62,10 @@ fn obstacles_to_a_relocation_are_reported() {
             ObservedState { failed_nodes: vec![NodeId(4)], ..world() },
             "adding a member on n4 failed",
         ),
-        (ObservedState { outgoing: vec![NodeId(3)], ..world() }, "a membership change is in"),
+        (
+            relocating(recorded(down(world(), &[4]), 4, MemberStage::Unstarted), 3, 4),
+            "a membership change is in",
+        ),
         (ObservedState { transfer_bytes: 1 << 30, ..world() }, "would have to be copied"),
         (down(world(), &[2]), "1 of 2 remaining voters are running"),
     ] {
@@ -89,9 +92,9 @@ fn with_headroom(world: ObservedState, headroom: &[(u64, u64)]) -> ObservedState
 
 #[test]
 fn new_member_is_placed_only_where_its_copy_fits() {
-    let relocating = down_for(observed(5, &[1, 2, 3]), 3, DELAY);
+    let node_down = down_for(observed(5, &[1, 2, 3]), 3, DELAY);
     for (world, action) in [
-        (relocating, "replace the member on n3 with a new member on n"),
+        (node_down, "replace the member on n3 with a new member on n"),
         (observed(5, &[1, 2]), "add a member on n"),
     ] {
         let desired = replacing(desired(3));
@@ -118,8 +121,8 @@ fn queue_does_not_grow_to_an_even_size_for_lack_of_space() {
 #[test]
 fn lost_member_is_replaced_on_its_own_node_without_space() {
     let world = with_headroom(wiped(observed(3, &[1, 2, 3]), 3, 30), &[(30, 0)]);
-    let step = plan(&desired(3), &world).step.unwrap();
-    assert!(matches!(step.action, Action::Replace { .. }), "{step}");
+    let step = first_step(&desired(3), &world).unwrap();
+    assert!(matches!(step.action, Action::Replace { .. }), "{step:?}");
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn lost_and_unfinished_members_are_relocated_too() {
     assert_eq!(actions(lost), ["replace the member on n3 with a new member on n4"]);
     let mut learner = observed(4, &[1, 2, 3]);
     update_member(&mut learner, 3, |member| member.is_voter = false);
-    let unstarted = ObservedState { unstarted: vec![NodeId(3)], ..observed(4, &[1, 2]) };
+    let unstarted = recorded(observed(4, &[1, 2]), 3, MemberStage::Unstarted);
     for world in [learner, unstarted] {
         let expected = ["remove the member on n3", "add a member on n4"];
         assert_eq!(actions(down_for(world, 3, DELAY)), expected);
@@ -153,25 +156,25 @@ fn relocations_are_safe_and_converge() {
             node.downtime = rng.pick(&[None, Some(DELAY - 1), Some(DELAY)]).map(Millis);
         });
         let mut steps = 0;
-        while let Some(step) = plan(&desired, &world).step {
+        while let Some(step) = first_step(&desired, &world) {
             steps += 1;
             assert!(steps <= 20, "did not converge: {world:#?}");
             if let Action::Relocate { from: old, .. } | Action::Remove { node: old } = &step.action
                 && step.reason == StepReason::NodeDown
             {
-                let node = world.node(world.member(old.id).map_or(old.id, Member::host)).unwrap();
+                let node = world.current_node(old.id).unwrap();
                 let is_due = !node.is_up && node.downtime == Some(Millis(DELAY));
-                assert!(is_due && !node.is_drained, "{step}: {world:#?}");
+                assert!(is_due && !node.is_drained, "{step:?}: {world:#?}");
             }
             if let Action::Relocate { to, .. } = &step.action {
                 let node = world.node(to.id).unwrap();
                 let is_eligible = node.is_up && node.hosts_queues && !node.is_drained;
-                assert!(is_eligible && world.member(to.id).is_none(), "{step}: {world:#?}");
+                assert!(is_eligible && world.member(to.id).is_none(), "{step:?}: {world:#?}");
                 relocations += 1;
             }
             let had_quorum = has_quorum(&world);
             apply_action(&mut world, &step.action);
-            assert!(!had_quorum || has_quorum(&world), "{step} loses the quorum: {world:#?}");
+            assert!(!had_quorum || has_quorum(&world), "{step:?} loses the quorum: {world:#?}");
         }
     }
     assert!(relocations > 200, "{relocations}");

@@ -3,16 +3,17 @@
 use model::id::NodeId;
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::dry_run::apply_action;
-use reconciler_planner::observed::{Leadership, ObservedState, ReplicaData};
+use reconciler_planner::observed::{MemberStage, ObservedState};
 use reconciler_planner::plan::plan;
+use reconciler_planner::step::Step;
 
 use crate::fixture::{
-    blocker_messages, desired, down, drained, forgotten, member, member_ids, next_step, node,
-    observed, sizes, update_member, wiped, with_auto_remove,
+    blocker_messages, desired, down, drained, first_step, forgotten, member, member_ids, next_step,
+    node, observed, recorded, sizes, update_member, wiped, with_auto_remove,
 };
 
 fn joined(mut observed: ObservedState, id: u64) -> ObservedState {
-    observed.nodes = observed.nodes.iter().cloned().chain([node(id)]).collect();
+    observed.nodes.push(node(id));
     observed
 }
 
@@ -48,7 +49,7 @@ fn clearing_policy_keeps_added_members() {
         target: TargetSize { policy: Some(5), ..TargetSize::default() },
         ..desired(0)
     };
-    while let Some(step) = plan(&with_policy, &world).step {
+    while let Some(step) = first_step(&with_policy, &world) {
         apply_action(&mut world, &step.action);
     }
     assert_eq!(member_ids(&world), [1, 2, 3, 4, 5]);
@@ -94,7 +95,7 @@ fn zero_target_means_unset() {
     let zero = TargetSize { policy: Some(0), argument: Some(0), ..TargetSize::default() };
     let desired = DesiredState { target: zero, ..desired(0) };
     let actual = plan(&desired, &observed(5, &[1]));
-    assert!(actual.step.is_none() && actual.blockers.is_empty() && actual.is_idle());
+    assert!(actual.steps.is_empty() && actual.blockers.is_empty() && actual.is_idle());
 }
 
 /// The blocker names the member, so that an operator can see why the queue does not grow.
@@ -108,26 +109,15 @@ fn offline_member_blocks_growth() {
 #[test]
 fn unreadable_node_list_removes_no_members() {
     let mut world = observed(3, &[1, 2, 3]);
-    world.nodes = [].into();
+    world.nodes.clear();
     assert_eq!(
         blocker_messages(&with_auto_remove(3), &world),
-        ["the nodes of the cluster are not known yet"]
+        ["this node is not in the cluster's list of nodes"]
     );
     // A list that lacks the local node is not trusted either.
     let world = forgotten(observed(3, &[1, 2, 3]), &[1]);
     let expected = "this node is not in the cluster's list of nodes";
     assert_eq!(blocker_messages(&with_auto_remove(3), &world), [expected]);
-}
-
-#[test]
-fn follower_skips_and_unconfirmed_leader_retries() {
-    let world = forgotten(observed(5, &[1, 2, 3]), &[3]);
-    let elsewhere =
-        ObservedState { leadership: Leadership::NotLeader(Some(NodeId(2))), ..world.clone() };
-    assert_eq!(blocker_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
-    assert!(plan(&with_auto_remove(3), &elsewhere).is_idle());
-    let unconfirmed = ObservedState { leadership: Leadership::Unconfirmed, ..world };
-    assert!(!plan(&with_auto_remove(3), &unconfirmed).is_idle());
 }
 
 // The node was wiped and rejoined under the same name without being forgotten.
@@ -139,7 +129,7 @@ fn wiped_member_is_replaced_without_auto_remove_or_target() {
                 the node lost the member's data";
     assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
     let mut world = world;
-    while let Some(step) = plan(&desired(0), &world).step {
+    while let Some(step) = first_step(&desired(0), &world) {
         apply_action(&mut world, &step.action);
     }
     assert_eq!(member_ids(&world), [1, 2, 30]);
@@ -147,19 +137,9 @@ fn wiped_member_is_replaced_without_auto_remove_or_target() {
 
 #[test]
 fn interrupted_replacement_is_completed() {
-    let mut world = wiped(observed(3, &[1, 2, 3]), 3, 30);
-    let mut learner = member(30);
-    learner.is_voter = false;
-    world.members.push(learner);
-    // Once the new member exists, the old member is removed without waiting for catch-up.
+    let mut world = recorded(wiped(observed(3, &[1, 2, 3]), 3, 30), 30, MemberStage::Started);
+    world.members.push(member(30));
     let step = "remove the member on n3: it has already been replaced";
-    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
-    world.members.retain(|member| member.node != NodeId(3));
-    update_member(&mut world, 30, |member| member.match_index = Some(1));
-    let expected = "cannot grow: the member on n3 is still a learner";
-    assert_eq!(plan(&desired(5), &world).blockers[1].to_string(), expected);
-    update_member(&mut world, 30, |member| member.match_index = Some(crate::fixture::LAST_INDEX));
-    let step = "promote the member on n3 to voter: it is still a learner";
     assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
 }
 
@@ -193,30 +173,6 @@ fn replacement_waits_for_eligible_node() {
     assert_eq!(next_step(&with_auto_remove(3), &removed).as_deref(), Some(step));
 }
 
-#[test]
-fn lost_replica_is_replaced_on_same_node() {
-    let mut world = observed(3, &[1, 2, 3]);
-    update_member(&mut world, 3, |member| {
-        member.data = ReplicaData::Lost { replacement: NodeId(3) }
-    });
-    assert!(next_step(&desired(0), &world).unwrap().starts_with("replace the member"));
-    assert_eq!(sizes(&desired(0), world).0, [3, 3]);
-}
-
-#[test]
-fn unstarted_member_is_added_when_node_is_up() {
-    let mut world = observed(3, &[1, 2]);
-    world.unstarted = vec![NodeId(3)];
-    assert_eq!(
-        blocker_messages(&desired(0), &down(world.clone(), &[3])),
-        ["waiting for n3, which is down"]
-    );
-    let step = "add a member on n3: the node was down when the queue was declared";
-    assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
-    assert_eq!(sizes(&desired(0), world.clone()).0, [2, 3]);
-    assert_eq!(sizes(&with_auto_remove(0), forgotten(world, &[3])).0, [2]);
-}
-
 /// Otherwise several members could be catching up at once.
 #[test]
 fn learner_blocks_growth() {
@@ -225,9 +181,9 @@ fn learner_blocks_growth() {
         member.is_voter = false;
         member.match_index = Some(1);
     });
-    let expected = "cannot grow: the member on n3 is still a learner";
-    assert_eq!(blocker_messages(&desired(5), &world), [expected]);
-    assert!(!plan(&desired(5), &world).is_idle());
+    let actual = plan(&desired(5), &world);
+    assert!(actual.steps.iter().all(Step::is_mandatory), "{actual:?}");
+    assert_eq!(actual.blockers[0].to_string(), "cannot grow: the member on n3 is still a learner");
     assert!(plan(&desired(3), &world).is_below_target(), "learners do not count");
 }
 
@@ -273,7 +229,7 @@ fn lag_and_large_log_block_growth() {
 }
 
 #[test]
-fn no_step_when_disabled() {
+fn no_optional_step_when_disabled() {
     let off = DesiredState { enabled: false, ..with_auto_remove(5) };
     let world = wiped(forgotten(observed(5, &[1, 2, 3]), &[2]), 3, 30);
     let expected = "continuous membership reconciliation is disabled";
@@ -292,13 +248,7 @@ fn witness_is_not_a_candidate() {
 #[test]
 fn partition_does_not_change_membership() {
     let world = observed(5, &[1, 2, 3]);
-    assert_eq!(sizes(&with_auto_remove(5), down(world.clone(), &[3, 4])).0, [3]);
-    let minority = ObservedState {
-        local_id: NodeId(3),
-        leadership: Leadership::NotLeader(None),
-        ..down(world, &[1, 2, 5])
-    };
-    assert_eq!(blocker_messages(&with_auto_remove(5), &minority), ["the queue has no leader"]);
+    assert_eq!(sizes(&with_auto_remove(5), down(world, &[3, 4])).0, [3]);
 }
 
 #[test]

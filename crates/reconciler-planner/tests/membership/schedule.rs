@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
-use reconciler_planner::blocker::{self, Blocker};
+use reconciler_planner::blocker::Blocker;
 use reconciler_planner::observed::NodeLabel;
 use reconciler_planner::plan::Plan;
 use reconciler_planner::scheduler::{
-    Event, MAX_DEBOUNCE_INTERVALS, Outcome, Scheduler, SchedulerConfig, Task,
+    Event, MANDATORY_CONCURRENCY, MAX_DEBOUNCE_INTERVALS, Outcome, Scheduler, SchedulerConfig, Task,
 };
-use reconciler_planner::step::{Action, ActionKind, Step, StepReason};
+use reconciler_planner::step::{Action, Step, StepReason};
 
 const INTERVAL: u64 = 3_600_000;
 const TRIGGER_INTERVAL: u64 = 10_000;
@@ -48,12 +48,33 @@ impl Harness {
         self.scheduler.on_event(Timestamp(self.now), event, 0);
     }
 
+    /// Returns the next task other than a scan. Scans find nothing.
     fn next_task(&mut self) -> Option<Task> {
-        self.scheduler.next_task(Timestamp(self.now))
+        match self.scheduler.next_task(Timestamp(self.now))? {
+            Task::Scan => {
+                self.on_event(Event::Scanned(BTreeMap::new()));
+                self.next_task()
+            }
+            task => Some(task),
+        }
+    }
+
+    /// Waits for the next scan, in which each of `queues` needs `steps`. Returns the time waited.
+    fn scan(&mut self, queues: std::ops::Range<u64>, steps: &[Step]) -> u64 {
+        let started = self.now;
+        loop {
+            match self.scheduler.next_task(Timestamp(self.now)) {
+                None => self.now = self.scheduler.deadline().0,
+                Some(Task::Scan) => break,
+                Some(task) => panic!("{task:?}"),
+            }
+        }
+        self.on_event(Event::Scanned(queues.map(|id| (QueueId(id), steps.to_vec())).collect()));
+        self.now - started
     }
 
     fn advance_to_deadline(&mut self) {
-        self.now = self.scheduler.deadline().expect("a deadline is set").0;
+        self.now = self.scheduler.next_check().expect("a deadline is set").0;
     }
 
     /// Responds to every due check with `plan`, and returns the queue IDs.
@@ -76,12 +97,12 @@ impl Harness {
     fn perform(&mut self) -> Option<(u64, Step)> {
         match self.next_task()? {
             Task::Perform(queue, step) => Some((queue.0, step)),
-            task @ Task::Check(_) => panic!("{task:?}"),
+            task @ (Task::Check(_) | Task::Scan) => panic!("{task:?}"),
         }
     }
 
     fn finish(&mut self, queue: u64, outcome: Outcome) {
-        self.on_event(Event::Finished { queue: QueueId(queue), step: step(), outcome });
+        self.on_event(Event::Finished(QueueId(queue), outcome));
     }
 }
 
@@ -91,21 +112,21 @@ fn step() -> Step {
 }
 
 fn idle() -> Plan {
-    Plan { size: 3, voters: 3, target: 3, step: None, blockers: Vec::new() }
+    Plan { size: 3, voters: 3, target: 3, ..Plan::default() }
 }
 
 fn below_target() -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: Some(step()), blockers: Vec::new() }
+    Plan { size: 2, voters: 2, target: 3, steps: vec![step()], ..Plan::default() }
 }
 
 fn blocked_plan(blocker: Blocker) -> Plan {
-    Plan { size: 2, voters: 2, target: 3, step: None, blockers: vec![blocker] }
+    Plan { size: 2, voters: 2, target: 3, blockers: vec![blocker], ..Plan::default() }
 }
 
 #[test]
 fn passes_run_at_interval() {
     let mut harness = Harness::new(CONFIG);
-    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(INTERVAL)));
+    assert_eq!(harness.scheduler.next_check(), Some(Timestamp(INTERVAL)));
     let mut with_queues = Harness::with_idle_queues(3);
     // The queues were checked on gaining leadership, before the first pass.
     assert_eq!(with_queues.now, TRIGGER_INTERVAL);
@@ -123,10 +144,11 @@ fn passes_run_at_interval() {
 fn jitter_is_limited_to_ten_percent() {
     for (jitter, expected) in [(0, 1000), (100, 1100), (-100, 900), (1000, 1100), (37, 1037)] {
         let mut scheduler = Scheduler::new(Timestamp(0), CONFIG, 0);
-        let at = scheduler.deadline().expect("a pass is scheduled");
-        scheduler.on_event(at, Event::QueueChanged(QueueId(1)), jitter);
+        let at = scheduler.next_check().expect("a pass is scheduled");
+        scheduler.on_event(at, Event::NodeUp(NodeId(1)), jitter);
+        assert_eq!(scheduler.next_task(at), Some(Task::Scan));
         assert_eq!(scheduler.next_task(at), None);
-        let next = scheduler.deadline().expect("a pass is scheduled");
+        let next = scheduler.next_check().expect("a pass is scheduled");
         assert_eq!(next.0 - at.0, INTERVAL / 1000 * expected, "{jitter}");
     }
 }
@@ -135,7 +157,7 @@ fn jitter_is_limited_to_ten_percent() {
 fn triggers_are_debounced() {
     let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::Trigger);
-    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + TRIGGER_INTERVAL)));
+    assert_eq!(harness.scheduler.next_check(), Some(Timestamp(harness.now + TRIGGER_INTERVAL)));
     harness.now += TRIGGER_INTERVAL - 1;
     harness.on_event(Event::Trigger);
     // The first trigger's deadline has been superseded.
@@ -169,20 +191,19 @@ fn triggers_coalesce_into_one_pass() {
     }
     harness.advance_to_deadline();
     assert_eq!(harness.check_all(&idle()), [0]);
-    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
+    assert_eq!(harness.scheduler.next_check(), Some(Timestamp(harness.now + INTERVAL)));
 }
 
 #[test]
-fn changed_queue_is_checked_individually() {
+fn newly_led_queue_is_checked_individually() {
     let mut harness = Harness::with_idle_queues(3);
-    harness.on_event(Event::QueueChanged(QueueId(1)));
-    harness.on_event(Event::QueueChanged(QueueId(9)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     harness.now += TRIGGER_INTERVAL / 2;
     // Repeated events do not postpone the recheck.
-    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     harness.now += TRIGGER_INTERVAL / 2;
     assert_eq!(harness.check_all(&idle()), [1]);
-    harness.on_event(Event::QueueChanged(QueueId(2)));
+    harness.on_event(Event::LeadershipGained(QueueId(2)));
     harness.on_event(Event::LeadershipLost(QueueId(2)));
     harness.now += TRIGGER_INTERVAL;
     assert_eq!(harness.check_all(&idle()), [0; 0]);
@@ -191,7 +212,7 @@ fn changed_queue_is_checked_individually() {
 #[test]
 fn queue_is_rechecked_after_step() {
     let mut harness = Harness::with_idle_queues(2);
-    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     harness.advance_to_deadline();
     assert_eq!(harness.check(&below_target()), Some(1));
     assert_eq!(harness.perform(), Some((1, step())));
@@ -201,7 +222,7 @@ fn queue_is_rechecked_after_step() {
     harness.advance_to_deadline();
     assert_eq!(harness.check_all(&idle()), [1]);
     let counts = harness.scheduler.stats();
-    assert_eq!(counts.done, BTreeMap::from([(ActionKind::Add, 1)]));
+    assert_eq!(counts.done, BTreeMap::from([("add", 1)]));
     assert_eq!(counts.below_target, 0);
 }
 
@@ -244,7 +265,7 @@ fn queue_with_running_step_is_skipped() {
 #[test]
 fn failures_back_off_and_avoid_node() {
     let mut harness = Harness::with_idle_queues(2);
-    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     harness.advance_to_deadline();
     assert_eq!(harness.next_task(), Some(Task::Check(QueueId(1))));
     let mut waited = Vec::new();
@@ -273,7 +294,7 @@ fn failures_back_off_and_avoid_node() {
     }
     assert_eq!(waited[..3], [TRIGGER_INTERVAL, 2 * TRIGGER_INTERVAL, 4 * TRIGGER_INTERVAL]);
     assert!(waited.iter().all(|span| *span <= INTERVAL + TRIGGER_INTERVAL), "{waited:?}");
-    assert_eq!(harness.scheduler.stats().failed, BTreeMap::from([(ActionKind::Add, 14)]));
+    assert_eq!(harness.scheduler.stats().failed, BTreeMap::from([("add", 14)]));
 }
 
 /// Runs until a step starts for queue 1 and returns the elapsed milliseconds. Other queues need no
@@ -287,6 +308,7 @@ fn run_until_step(harness: &mut Harness) -> u64 {
                 let plan = if queue.0 == 1 { below_target() } else { idle() };
                 harness.on_event(Event::Checked(queue, Box::new(plan)));
             }
+            Some(Task::Scan) => unreachable!("the harness responds to scans"),
             Some(Task::Perform(queue, _)) => {
                 assert_eq!(queue, QueueId(1));
                 return harness.now - started;
@@ -298,7 +320,7 @@ fn run_until_step(harness: &mut Harness) -> u64 {
 /// A harness in which the step for queue 1 has failed `times` times in a row.
 fn after_failures(times: u32) -> Harness {
     let mut harness = Harness::with_idle_queues(2);
-    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     for attempt in 0..times {
         let waited = run_until_step(&mut harness);
         assert_eq!(waited, TRIGGER_INTERVAL << attempt.saturating_sub(1));
@@ -311,7 +333,7 @@ fn after_failures(times: u32) -> Harness {
 #[test]
 fn unstarted_step_is_not_a_failure() {
     let mut harness = Harness::with_idle_queues(2);
-    harness.on_event(Event::QueueChanged(QueueId(1)));
+    harness.on_event(Event::LeadershipGained(QueueId(1)));
     for _ in 0..5 {
         assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL, "no backoff");
         harness.finish(1, Outcome::NotStarted);
@@ -362,13 +384,12 @@ fn unrelated_node_up_keeps_backoff() {
 fn only_transient_skips_are_rechecked() {
     for (blocker, soon) in [
         (Blocker::Changing, true),
-        (Blocker::Unconfirmed, true),
         (Blocker::LogTooLarge { bytes: 2, limit: 1 }, true),
         (Blocker::NoSpace { node: NodeLabel { id: NodeId(7), name: None }, bytes: 2 }, true),
         (Blocker::NoCandidate { size: 2, target: 3 }, false),
     ] {
         let mut harness = Harness::with_idle_queues(3);
-        harness.on_event(Event::QueueChanged(QueueId(1)));
+        harness.on_event(Event::LeadershipGained(QueueId(1)));
         harness.advance_to_deadline();
         let kind = blocker.kind();
         assert_eq!(harness.check_all(&blocked_plan(blocker)), [1]);
@@ -381,17 +402,12 @@ fn only_transient_skips_are_rechecked() {
 }
 
 #[test]
-fn disabled_scheduler_is_idle_until_enabled() {
+fn disabled_scheduler_checks_nothing_until_enabled() {
     let off = SchedulerConfig { enabled: false, ..CONFIG };
     let mut harness = Harness::new(off);
-    for event in [
-        Event::LeadershipGained(QueueId(4)),
-        Event::Trigger,
-        Event::RunNow,
-        Event::QueueChanged(QueueId(4)),
-    ] {
+    for event in [Event::LeadershipGained(QueueId(4)), Event::Trigger, Event::RunNow] {
         harness.on_event(event);
-        assert_eq!((harness.scheduler.deadline(), harness.next_task()), (None, None));
+        assert_eq!((harness.scheduler.next_check(), harness.next_task()), (None, None));
     }
     harness.on_event(Event::Reloaded(CONFIG));
     harness.advance_to_deadline();
@@ -400,8 +416,8 @@ fn disabled_scheduler_is_idle_until_enabled() {
     assert_eq!(harness.check_all(&blocked), [4]);
     harness.on_event(Event::RunNow);
     harness.on_event(Event::Reloaded(off));
-    assert_eq!((harness.scheduler.deadline(), harness.next_task()), (None, None));
-    assert_eq!(harness.scheduler.stats().blocked, BTreeMap::<blocker::BlockerKind, u64>::new());
+    assert_eq!((harness.scheduler.next_check(), harness.next_task()), (None, None));
+    assert_eq!(harness.scheduler.stats().blocked, BTreeMap::new());
 }
 
 #[test]
@@ -451,5 +467,115 @@ fn pass_issues_one_task_per_idle_queue() {
     assert_eq!(harness.check_all(&plan).len(), 10_000);
     let counts = harness.scheduler.stats();
     assert_eq!((counts.passes, counts.queues, counts.checked), (1, 10_000, 20_000));
-    assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + INTERVAL)));
+    assert_eq!(harness.scheduler.next_check(), Some(Timestamp(harness.now + INTERVAL)));
+}
+
+fn mandatory_step(node: u64) -> Step {
+    let node = NodeLabel { id: NodeId(node), name: None };
+    Step { action: Action::Promote { node }, reason: StepReason::Unpromoted }
+}
+
+/// A scheduler that leads `queues` queues with reconciliation disabled, right after a scan.
+fn disabled(queues: u64) -> Harness {
+    let mut harness = Harness::new(SchedulerConfig { enabled: false, ..CONFIG });
+    for queue in 0..queues {
+        harness.on_event(Event::LeadershipGained(QueueId(queue)));
+    }
+    harness.scan(0..0, &[]);
+    harness
+}
+
+#[test]
+fn events_start_a_scan_promptly_even_when_disabled() {
+    let mut harness = disabled(1);
+    for event in [Event::LeadershipGained(QueueId(1)), Event::Trigger, Event::RunNow] {
+        harness.on_event(event.clone());
+        harness.now += 50;
+        // A second event does not postpone the scan.
+        harness.on_event(event);
+        assert_eq!(harness.scan(0..0, &[]), 50);
+    }
+}
+
+#[test]
+fn idle_scans_become_rarer_with_many_queues() {
+    for (queues, interval) in [(1, 5_000), (4_000, 12_000), (20_000, 30_000)] {
+        let mut harness = disabled(queues);
+        assert_eq!(harness.scan(0..1, &[mandatory_step(2)]), interval);
+        harness.perform().expect("a step is ready");
+        harness.finish(0, Outcome::NotStarted);
+        assert_eq!(harness.scan(0..0, &[]), 5_000, "the previous scan found a step");
+    }
+}
+
+#[test]
+fn failed_mandatory_steps_take_turns_without_backoff() {
+    let (mut harness, steps) = (disabled(1), [mandatory_step(2), mandatory_step(3)]);
+    for attempt in 0..10 {
+        assert_eq!(harness.scan(0..1, &steps), 5_000);
+        assert_eq!(harness.perform(), Some((0, steps[attempt % 2].clone())));
+        harness.finish(0, Outcome::Failed);
+    }
+    harness.scan(0..1, &steps);
+    harness.perform().expect("a step is ready");
+    harness.finish(0, Outcome::Done);
+    assert_eq!(harness.scan(0..0, &[]), 100, "the next step follows at once");
+    let counts = harness.scheduler.stats();
+    assert_eq!((counts.failed["promote"], counts.done["promote"]), (10, 1));
+}
+
+#[test]
+fn slow_mandatory_step_delays_neither_scans_nor_other_queues() {
+    let limit = MANDATORY_CONCURRENCY as u64;
+    let (mut harness, steps) = (disabled(limit + 2), [mandatory_step(2)]);
+    let start_all = |harness: &mut Harness| -> Vec<u64> {
+        std::iter::from_fn(|| Some(harness.perform()?.0)).collect()
+    };
+    harness.scan(0..limit + 2, &steps);
+    assert_eq!(start_all(&mut harness), (0..limit).collect::<Vec<_>>());
+    assert_eq!(harness.scan(0..limit + 2, &steps), 5_000, "scans need no slot");
+    harness.finish(1, Outcome::NotStarted);
+    harness.finish(2, Outcome::NotStarted);
+    assert_eq!(start_all(&mut harness), [1, 2], "queue 0 is still running");
+    harness.finish(3, Outcome::NotStarted);
+    harness.on_event(Event::LeadershipLost(QueueId(3)));
+    assert_eq!(start_all(&mut harness), [limit]);
+}
+
+#[test]
+fn optional_and_mandatory_steps_do_not_compete_for_slots() {
+    let mut harness = Harness::with_idle_queues(6);
+    harness.scan(0..3, &[mandatory_step(2)]);
+    assert_eq!(std::iter::from_fn(|| harness.perform()).count(), 3);
+    harness.on_event(Event::RunNow);
+    for queue in [3, 4] {
+        assert_eq!(harness.check(&below_target()), Some(queue));
+        harness.perform().expect("a step is ready");
+    }
+    harness.scan(4..6, &[mandatory_step(2)]);
+    assert_eq!(harness.perform(), Some((5, mandatory_step(2))), "queue 4 is busy");
+}
+
+#[test]
+fn optional_step_waits_for_mandatory_steps_unless_they_fail() {
+    let mut harness = Harness::with_idle_queues(1);
+    let plan = Plan { steps: vec![mandatory_step(2), step()], ..below_target() };
+    harness.on_event(Event::RunNow);
+    assert_eq!(harness.check_all(&plan), [0]);
+    for _ in 0..2 {
+        harness.scan(0..1, &plan.steps[..1]);
+        assert_eq!(harness.perform(), Some((0, mandatory_step(2))));
+        harness.finish(0, Outcome::Failed);
+    }
+    assert_eq!(harness.check(&plan), Some(0));
+    assert_eq!(harness.perform(), Some((0, step())));
+}
+
+#[test]
+fn check_that_finds_a_mandatory_step_starts_a_scan() {
+    let mut harness = Harness::with_idle_queues(1);
+    harness.on_event(Event::Trigger);
+    harness.advance_to_deadline();
+    assert_eq!(harness.check_all(&Plan { steps: vec![mandatory_step(2)], ..idle() }), [0]);
+    assert_eq!(harness.scan(0..0, &[]), 100);
 }

@@ -2,7 +2,7 @@
 //!
 //! The Raft group is modelled as a member list, and a new member catches up as soon as its node
 //! starts it. For every n, the leader crashes just before or after its n-th step; another voter
-//! then takes over and runs change recovery.
+//! then takes over and takes the mandatory steps of the planner.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +12,10 @@ use metadata::objects::user::HashingAlgorithm;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use raft::status::MemberStatus;
+use reconciler_planner::dry_run::dry_run;
 use tokio::sync::watch;
 
 use super::*;
-use crate::change_recovery;
 
 /// The state of the whole cluster, and the faults to inject.
 #[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
@@ -61,6 +61,8 @@ struct Fixture {
     last: u64,
     /// A node that restarts when it is added, so that an earlier replica acknowledges the log.
     restarts_as_learner: Option<NodeId>,
+    /// A committed command that the local metadata applies only with the next one.
+    unapplied: Option<Command>,
 }
 
 struct FakeBackend {
@@ -250,7 +252,10 @@ impl MembershipBackend for FakeBackend {
 
     async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
         self.run_step(|fixture| {
-            if matches!(command, Command::MembersStarted(_)) {
+            if let Some(earlier) = fixture.unapplied.take() {
+                fixture.state.apply(earlier)?;
+            }
+            if matches!(&command, Command::MembersStarted(members) if !members.is_empty()) {
                 fixture.down.extend(fixture.fails_before_promotion);
             }
             if let (true, Command::WithdrawMember(member)) =
@@ -407,6 +412,7 @@ fn with_unused_queue() -> Fixture {
         small_disk: None,
         last: 7,
         restarts_as_learner: None,
+        unapplied: None,
     }
 }
 
@@ -494,7 +500,19 @@ async fn run_change(
     }
 }
 
-/// Makes another healthy voter the leader and runs change recovery until it converges.
+/// Returns the next mandatory step, after recording the started members as a scan does.
+async fn scan(executor: &ChangeExecutor<FakeBackend>, queue: QueueId) -> Option<Step> {
+    let plan = plan(&DesiredState::default(), &observe(&executor.backend, queue)?);
+    let started = plan.started.iter().map(|member| MemberRef::new(queue, member)).collect();
+    executor
+        .backend
+        .submit(Command::MembersStarted(started))
+        .await
+        .expect("record started members");
+    plan.steps.into_iter().next()
+}
+
+/// Makes another healthy voter the leader, which must take exactly the steps of its dry run.
 async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<FakeBackend> {
     let mut fixture = executor.backend.fixture.into_inner();
     (fixture.crash_point, fixture.hibernating) = (None, true);
@@ -507,11 +525,15 @@ async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<Fake
     );
     let queue = fixture.queue;
     let executor = executor_for(fixture);
-    for _ in 0..4 {
-        for id in change_recovery::scan(&executor, &[queue], true).await {
-            change_recovery::recover_queue(&executor, id).await;
+    let observed = observe(&executor.backend, queue).expect("the voter leads");
+    for plan in dry_run(&DesiredState::default(), observed, 8) {
+        let step = scan(&executor, queue).await;
+        assert_eq!(step.as_ref(), plan.steps.first());
+        if let Some(step) = step {
+            executor.perform(queue, &step).await.expect("the step succeeds");
         }
     }
+    assert_eq!(scan(&executor, queue).await, None);
     executor
 }
 
@@ -595,7 +617,8 @@ async fn recovery_does_not_promote_a_learner_for_what_an_earlier_replica_acknowl
         fixture.state.apply(add).expect("add member");
         fixture.group.insert(node, false);
         let executor = executor_for(fixture);
-        change_recovery::recover_queue(&executor, queue).await;
+        let step = scan(&executor, queue).await.expect("the learner needs a step");
+        assert!(executor.perform(queue, &step).await.is_err());
         {
             let mut fixture = executor.backend.fixture.lock();
             assert_eq!(fixture.group.get(&node), None);
@@ -615,6 +638,42 @@ async fn empty_replica_of_an_unused_queue_is_not_promoted() {
     let queue = executor.backend.fixture.lock().queue;
     let result = executor.execute(queue, node, MemberChange::Add).await;
     assert!(matches!(result, Err(MemberError::Failed(_))), "{result:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn mandatory_step_yields_to_an_operator() {
+    let (executor, node) = (executor_for(fixture()), NodeId(4));
+    let queue = executor.backend.fixture.lock().queue;
+    let add = Command::AddMember { queue: SerdeQueueId(queue), node: node.0 };
+    executor.backend.submit(add).await.expect("record the member");
+    let step = scan(&executor, queue).await.expect("the member needs a step");
+    let operator = executor.try_lock(queue);
+    assert_eq!(executor.perform(queue, &step).await, Err(MemberError::ChangeInProgress));
+    drop(operator);
+    // The member is deleted while the step waits for a slot.
+    executor.execute(queue, node, MemberChange::Delete { force: false }).await.unwrap();
+    assert_eq!(executor.perform(queue, &step).await, Err(MemberError::ChangeInProgress));
+    assert_eq!(executor.backend.fixture.lock().stage(4), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_whose_record_arrives_late_is_not_removed() {
+    let mut fixture = fixture();
+    fixture.group.insert(NodeId(4), false);
+    let (queue, executor) = (fixture.queue, executor_for(fixture));
+    let step = scan(&executor, queue).await.expect("the member looks unrecorded");
+    let add = Command::AddMember { queue: SerdeQueueId(queue), node: 4 };
+    executor.backend.fixture.lock().unapplied = Some(add);
+    assert_eq!(executor.perform(queue, &step).await, Err(MemberError::ChangeInProgress));
+    assert!(executor.backend.fixture.lock().group.contains_key(&NodeId(4)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unrecorded_member_is_removed() {
+    let mut fixture = fixture();
+    let before = fixture.group.clone();
+    fixture.group.insert(NodeId(4), true);
+    assert_eq!(fail_over(executor_for(fixture)).await.backend.fixture.into_inner().group, before);
 }
 
 /// Node 3 was down when the queue was declared, so it is an unstarted voter.
@@ -920,10 +979,9 @@ async fn deposed_leader_keeps_member_promoted_by_successor() {
     let refused = Err(MemberError::Failed("stale leader".into()));
     assert_eq!(executor.execute(queue, four, MemberChange::Add).await, refused);
     assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));
-    // Change recovery on the deposed leader must not treat the new record as stale.
-    for id in change_recovery::scan(&executor, &[queue], true).await {
-        change_recovery::recover_queue(&executor, id).await;
-    }
+    // The deposed leader takes the new record for stale, but must not remove it.
+    let step = scan(&executor, queue).await.expect("the record looks stale");
+    assert!(executor.perform(queue, &step).await.is_err());
     let delete = MemberChange::Delete { force: false };
     assert_eq!(executor.execute(queue, four, delete).await, Err(MemberError::TimedOut));
     assert_eq!(executor.backend.fixture.lock().stage(4), Some(MemberStage::Started));

@@ -8,7 +8,7 @@ use model::id::QueueId;
 use model::time::Timestamp;
 use reconciler_planner::blocker::Blocker;
 use reconciler_planner::dry_run::dry_run;
-use reconciler_planner::observed::{Leadership, Member, ObservedState, ReplicaData};
+use reconciler_planner::observed::{Member, MemberStage, ObservedState};
 use reconciler_planner::step::Step;
 use runtime::clock::system_time_ms;
 
@@ -34,9 +34,9 @@ impl Reconciler {
             target_group_size: settings.target_group_size,
             queues: counts.queues,
             below_target: counts.below_target,
-            blocked: counts.blocked.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
-            done: counts.done.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
-            failed: counts.failed.iter().map(|(kind, n)| (kind.as_str().into(), *n)).collect(),
+            blocked: counts.blocked.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),
+            done: counts.done.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),
+            failed: counts.failed.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),
             running: counts.running,
             waiting: counts.waiting,
             checked: counts.checked,
@@ -50,24 +50,21 @@ impl Reconciler {
     /// Returns a dry run of the steps for `queue`, or `None` if this node does not lead it.
     pub async fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
         let (desired, mut observed) = self.observe(queue)?;
-        if observed.leadership != Leadership::Local {
-            return None;
-        }
         // The metadata does not record a damaged member until it can be replaced.
         let nodes = observed.members.iter().map(|member| member.node).collect();
         let (statuses, headroom) =
             tokio::join!(fetch_members(&self.cluster, queue, nodes), self.fetch_headroom(queue));
         observed.disk_headroom = headroom;
-        for member in &mut observed.members {
-            if statuses.get(&member.node).is_some_and(|status| status.damaged) {
-                member.data = ReplicaData::Lost { replacement: member.node };
+        for record in &mut observed.records {
+            if statuses.get(&record.node).is_some_and(|status| status.damaged) {
+                record.stage = MemberStage::Lost;
             }
         }
         let members = observed.members.iter().map(|member| member_report(&observed, member));
-        let unstarted = observed.unstarted.iter().map(|node| PlannedMember {
-            node: observed.label(*node).to_string(),
+        let unstarted = observed.unstarted().map(|node| PlannedMember {
+            node: observed.label(node).to_string(),
             state: "unstarted".to_owned(),
-            running: observed.node(*node).is_some_and(|node| node.is_up),
+            running: observed.node(node).is_some_and(|node| node.is_up),
             behind: None,
         });
         let members: Vec<PlannedMember> = members.chain(unstarted).collect();
@@ -77,7 +74,7 @@ impl Reconciler {
             leader: qualified_node_name(&self.cluster.name),
             target: first.target,
             members,
-            steps: plans.iter().filter_map(|plan| plan.step.as_ref()).map(step_report).collect(),
+            steps: plans.iter().filter_map(|plan| plan.steps.first()).map(step_report).collect(),
             blockers: first.blockers.iter().map(blocker_report).collect(),
             afterwards: last.blockers.iter().map(blocker_report).collect(),
             size_afterwards: last.size,
@@ -87,29 +84,28 @@ impl Reconciler {
 }
 
 fn member_report(observed: &ObservedState, member: &Member) -> PlannedMember {
-    let state = match member.data {
+    let state = match member.is_voter {
         _ if observed.is_forgotten(member) => "node_forgotten",
-        ReplicaData::Lost { .. } => "lost",
-        ReplicaData::Intact if member.is_voter => "voter",
-        ReplicaData::Intact => "learner",
+        _ if observed.is_lost(member.node) => "lost",
+        true => "voter",
+        false => "learner",
     };
-    let behind = member.match_index.map(|matched| observed.last_index.saturating_sub(matched));
     PlannedMember {
         node: observed.label(member.node).to_string(),
         state: state.to_owned(),
         running: observed.is_running(member),
-        behind: if member.node == observed.local_id { Some(0) } else { behind },
+        behind: observed.lag(member),
     }
 }
 
 fn step_report(step: &Step) -> PlannedStep {
     PlannedStep {
-        kind: step.action.kind().as_str().to_owned(),
+        kind: step.action.kind().to_owned(),
         step: step.action.to_string(),
         reason: step.reason.to_string(),
     }
 }
 
 fn blocker_report(reason: &Blocker) -> PlanBlocker {
-    PlanBlocker { kind: reason.kind().as_str().to_owned(), reason: reason.to_string() }
+    PlanBlocker { kind: reason.kind().to_owned(), reason: reason.to_string() }
 }
