@@ -1,4 +1,4 @@
-//! Reasons for skipping a reconciliation step.
+//! The conditions that prevent a reconciliation step.
 
 use std::fmt;
 
@@ -9,23 +9,17 @@ use crate::step::Action;
 
 /// The reason a step was not planned. The `Display` output is shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SkipReason {
+pub enum Blocker {
     /// Reconciliation is switched off in the configuration.
     Disabled,
-    /// The list of the cluster's nodes could not be read.
-    NodesUnknown,
     /// The planning node is not in the list of the cluster's nodes.
     NotInCluster,
-    /// The local node is not the queue's leader.
-    NotLeader { leader: Option<NodeLabel> },
-    /// The leadership check timed out.
-    Unconfirmed,
     /// The leader's node is in maintenance.
     Maintenance { node: NodeLabel },
     /// Another membership change is in progress.
     Changing,
     /// The member's node has left the cluster, but `auto_remove` is off.
-    Dangling { node: NodeLabel },
+    NodeForgotten { node: NodeLabel },
     /// Removing the member on `node` would leave only `running` of `remaining` voters running.
     NoMajority { node: NodeLabel, running: u64, remaining: u64 },
     /// The destination node is down.
@@ -45,7 +39,7 @@ pub enum SkipReason {
     /// The log and message bodies to copy to a new member exceed the limit.
     LogTooLarge { bytes: u64, limit: u64 },
     /// Adding a member recently failed on every eligible node, of which `node` is the first.
-    Avoided { node: NodeLabel },
+    RecentFailure { node: NodeLabel },
     /// The leader cannot reach the member's node, but the other nodes have not confirmed that.
     DownUnconfirmed { node: NodeLabel },
     /// The member's node is down, and no other node can take its place.
@@ -56,135 +50,57 @@ pub enum SkipReason {
     Scheduled { action: Action, remaining: Millis },
 }
 
-/// The variant of a [`SkipReason`], used as a key in statistics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SkipKind {
-    Disabled,
-    NodesUnknown,
-    NotInCluster,
-    NotLeader,
-    Unconfirmed,
-    Maintenance,
-    Changing,
-    Dangling,
-    NoMajority,
-    NodeDown,
-    NodeDrained,
-    NoCandidate,
-    EvenSize,
-    MemberDown,
-    MemberWithoutVote,
-    MemberLags,
-    LogTooLarge,
-    Avoided,
-    DownUnconfirmed,
-    NoSpare,
-    NoSpace,
-    Scheduled,
-}
-
-impl SkipKind {
+impl Blocker {
     /// The stable name used in metrics and machine-readable output.
-    pub fn as_str(self) -> &'static str {
+    pub fn kind(&self) -> &'static str {
         match self {
             Self::Disabled => "disabled",
-            Self::NodesUnknown => "nodes_unknown",
             Self::NotInCluster => "not_in_cluster",
-            Self::NotLeader => "not_leader",
-            Self::Unconfirmed => "unconfirmed",
-            Self::Maintenance => "maintenance",
+            Self::Maintenance { .. } => "maintenance",
             Self::Changing => "changing",
-            Self::Dangling => "dangling",
-            Self::NoMajority => "no_majority",
-            Self::NodeDown => "node_down",
-            Self::NodeDrained => "node_drained",
-            Self::NoCandidate => "no_candidate",
-            Self::EvenSize => "even_size",
-            Self::MemberDown => "member_down",
-            Self::MemberWithoutVote => "member_without_vote",
-            Self::MemberLags => "member_lags",
-            Self::LogTooLarge => "log_too_large",
-            Self::Avoided => "avoided",
-            Self::DownUnconfirmed => "down_unconfirmed",
-            Self::NoSpare => "no_spare",
-            Self::NoSpace => "no_space",
-            Self::Scheduled => "scheduled",
-        }
-    }
-}
-
-impl SkipReason {
-    pub fn kind(&self) -> SkipKind {
-        match self {
-            Self::Disabled => SkipKind::Disabled,
-            Self::NodesUnknown => SkipKind::NodesUnknown,
-            Self::NotInCluster => SkipKind::NotInCluster,
-            Self::NotLeader { .. } => SkipKind::NotLeader,
-            Self::Unconfirmed => SkipKind::Unconfirmed,
-            Self::Maintenance { .. } => SkipKind::Maintenance,
-            Self::Changing => SkipKind::Changing,
-            Self::Dangling { .. } => SkipKind::Dangling,
-            Self::NoMajority { .. } => SkipKind::NoMajority,
-            Self::NodeDown { .. } => SkipKind::NodeDown,
-            Self::NodeDrained { .. } => SkipKind::NodeDrained,
-            Self::NoCandidate { .. } => SkipKind::NoCandidate,
-            Self::EvenSize { .. } => SkipKind::EvenSize,
-            Self::MemberDown { .. } => SkipKind::MemberDown,
-            Self::MemberWithoutVote { .. } => SkipKind::MemberWithoutVote,
-            Self::MemberLags { .. } => SkipKind::MemberLags,
-            Self::LogTooLarge { .. } => SkipKind::LogTooLarge,
-            Self::Avoided { .. } => SkipKind::Avoided,
-            Self::DownUnconfirmed { .. } => SkipKind::DownUnconfirmed,
-            Self::NoSpare { .. } => SkipKind::NoSpare,
-            Self::NoSpace { .. } => SkipKind::NoSpace,
-            Self::Scheduled { .. } => SkipKind::Scheduled,
+            Self::NodeForgotten { .. } => "node_forgotten",
+            Self::NoMajority { .. } => "no_majority",
+            Self::NodeDown { .. } => "node_down",
+            Self::NodeDrained { .. } => "node_drained",
+            Self::NoCandidate { .. } => "no_candidate",
+            Self::EvenSize { .. } => "even_size",
+            Self::MemberDown { .. } => "member_down",
+            Self::MemberWithoutVote { .. } => "member_without_vote",
+            Self::MemberLags { .. } => "member_lags",
+            Self::LogTooLarge { .. } => "log_too_large",
+            Self::RecentFailure { .. } => "recent_failure",
+            Self::DownUnconfirmed { .. } => "down_unconfirmed",
+            Self::NoSpare { .. } => "no_spare",
+            Self::NoSpace { .. } => "no_space",
+            Self::Scheduled { .. } => "scheduled",
         }
     }
 
     /// Whether the condition can clear without an event that starts a pass, so that the queue must
     /// be polled.
     pub fn is_transient(&self) -> bool {
-        match self {
-            Self::NodesUnknown
-            | Self::Unconfirmed
-            | Self::Changing
-            | Self::MemberWithoutVote { .. }
-            | Self::MemberLags { .. }
-            | Self::LogTooLarge { .. }
-            | Self::NoSpace { .. }
-            | Self::Avoided { .. } => true,
-            Self::Disabled
-            | Self::NotInCluster
-            | Self::NotLeader { .. }
-            | Self::Maintenance { .. }
-            | Self::Dangling { .. }
-            | Self::NoMajority { .. }
-            | Self::NodeDown { .. }
-            | Self::NodeDrained { .. }
-            | Self::NoCandidate { .. }
-            | Self::EvenSize { .. }
-            | Self::MemberDown { .. }
-            | Self::DownUnconfirmed { .. }
-            | Self::NoSpare { .. }
-            | Self::Scheduled { .. } => false,
-        }
+        matches!(
+            self,
+            Self::Changing
+                | Self::MemberWithoutVote { .. }
+                | Self::MemberLags { .. }
+                | Self::LogTooLarge { .. }
+                | Self::NoSpace { .. }
+                | Self::RecentFailure { .. }
+        )
     }
 }
 
-impl fmt::Display for SkipReason {
+impl fmt::Display for Blocker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Disabled => f.write_str("continuous membership reconciliation is disabled"),
-            Self::NodesUnknown => f.write_str("the nodes of the cluster are not known yet"),
             Self::NotInCluster => f.write_str("this node is not in the cluster's list of nodes"),
-            Self::NotLeader { leader: Some(leader) } => write!(f, "{leader} leads the queue"),
-            Self::NotLeader { leader: None } => f.write_str("the queue has no leader"),
-            Self::Unconfirmed => f.write_str("timed out confirming queue leadership"),
             Self::Maintenance { node } => write!(f, "leader node {node} is in maintenance"),
             Self::Changing => f.write_str("a membership change is in progress"),
-            Self::Dangling { node } => write!(
+            Self::NodeForgotten { node } => write!(
                 f,
-                "the member on {node} is dangling: the node has left the cluster, and \
+                "the member on {node} is kept: its node was forgotten, and \
                  auto_remove is off"
             ),
             Self::NoMajority { node, running, remaining } => write!(
@@ -218,7 +134,7 @@ impl fmt::Display for SkipReason {
             Self::LogTooLarge { bytes, limit } => {
                 write!(f, "cannot grow: {bytes} bytes would have to be copied, limit {limit}")
             }
-            Self::Avoided { node } => {
+            Self::RecentFailure { node } => {
                 write!(f, "adding a member on {node} failed; will retry later")
             }
             Self::DownUnconfirmed { node } => {
