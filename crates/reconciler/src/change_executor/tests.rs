@@ -644,7 +644,7 @@ async fn empty_replica_of_an_unused_queue_is_not_promoted() {
 async fn mandatory_step_yields_to_an_operator() {
     let (executor, node) = (executor_for(fixture()), NodeId(4));
     let queue = executor.backend.fixture.lock().queue;
-    let add = Command::AddMember { queue: SerdeQueueId(queue), node: node.0 };
+    let add = Command::AddMember { queue, node: node.0 };
     executor.backend.submit(add).await.expect("record the member");
     let step = scan(&executor, queue).await.expect("the member needs a step");
     let operator = executor.try_lock(queue);
@@ -662,7 +662,7 @@ async fn member_whose_record_arrives_late_is_not_removed() {
     fixture.group.insert(NodeId(4), false);
     let (queue, executor) = (fixture.queue, executor_for(fixture));
     let step = scan(&executor, queue).await.expect("the member looks unrecorded");
-    let add = Command::AddMember { queue: SerdeQueueId(queue), node: 4 };
+    let add = Command::AddMember { queue, node: 4 };
     executor.backend.fixture.lock().unapplied = Some(add);
     assert_eq!(executor.perform(queue, &step).await, Err(MemberError::ChangeInProgress));
     assert!(executor.backend.fixture.lock().group.contains_key(&NodeId(4)));
