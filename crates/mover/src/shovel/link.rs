@@ -9,9 +9,8 @@
 //!
 //! A source is never reconnected because of its destination: every lost connection counts as a
 //! failed delivery, and a quorum queue drops a message after too many of those. For the same
-//! reason, a message that can never be forwarded is *set aside*: it stays unacknowledged while the
-//! others continue. Not even a stream gets an acknowledgement for it, because AMQP cannot prove that
-//! a queue is one.
+//! reason, an unforwardable message stays unacknowledged while the others continue. Not even a
+//! stream gets an acknowledgement for it, because AMQP cannot prove that a queue is one.
 
 use std::time::Duration;
 
@@ -40,12 +39,12 @@ const BACKOFF_PERIOD: Duration = Duration::from_mins(1);
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
 /// A shovel that has competed for memory this long without a confirm says so in its status.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Messages that are set aside are requeued and tried again before RabbitMQ's consumer timeout.
-const SET_ASIDE_INTERVAL: Duration = Duration::from_mins(20);
+/// Unforwardable messages are requeued and tried again before RabbitMQ's consumer timeout.
+const UNFORWARDABLE_RETRY_INTERVAL: Duration = Duration::from_mins(20);
 /// Unroutable messages of this total size may wait while others pass them.
 const MAX_UNROUTABLE_BYTES: usize = 1 << 20;
 /// A queue with more unforwardable messages than this blocks the shovel.
-const MAX_SET_ASIDE: usize = 1000;
+const MAX_UNFORWARDABLE: usize = 1000;
 const MAX_LISTED: usize = 100;
 
 /// An instruction to the driver.
@@ -156,15 +155,15 @@ pub(super) struct Link {
     forwarded_before: u64,
     counts: DeliveryCounts,
     prefetch: u16,
-    /// When to subscribe anew, with the full prefetch count and without messages set aside.
+    /// When to subscribe anew, with the full prefetch count and without unforwardable messages.
     resubscribe_at: Option<Duration>,
     /// Since when the shovel has competed for memory, and the last tag that it held then.
     contention: Option<(Duration, u64)>,
     /// The last time at which the shovel had a consumer, or an end that was not open.
     responsive_at: Duration,
-    /// The tags of the messages that are set aside. A defined stream keeps them without one.
-    set_aside: Vec<u64>,
-    /// The messages that are set aside and count against the prefetch of the current consumer.
+    /// The tags of the unforwardable messages. A defined stream keeps them without one.
+    unforwardable_tags: Vec<u64>,
+    /// The unforwardable messages that count against the prefetch of the current consumer.
     blocked_slots: u16,
     unforwardable: Vec<UnforwardableMessage>,
     unforwardable_count: u64,
@@ -207,7 +206,7 @@ impl Link {
                 }
                 self.forwarded_before = self.forwarded;
                 self.counts.on_opened(ready);
-                self.forget_set_aside();
+                self.forget_unforwardable();
             }
             SourceEvent::Delivery { held, is_redelivered, body_len, refusal } => {
                 self.counts.on_arrived(held.tag);
@@ -221,8 +220,10 @@ impl Link {
                     u64::from(is_redelivered && self.lost_acks.take(&held.message));
                 match (self.cursor.on_delivery(&held.message, body_len), refusal) {
                     (Verdict::Forward, None) => self.window.backlog_mut().push_back(held),
-                    (Verdict::Forward, Some(reason)) => self.set_aside(&held, body_len, reason),
-                    // It may be the message that was set aside.
+                    (Verdict::Forward, Some(reason)) => {
+                        self.keep_unforwardable(&held, body_len, reason);
+                    }
+                    // It may be the unforwardable message.
                     (Verdict::Discard, _) if self.unforwardable_count > 0 => {}
                     (Verdict::Discard, _) => self.acknowledge(held.tag),
                     (Verdict::Resubscribe, _) => self.pause(),
@@ -246,18 +247,18 @@ impl Link {
     }
 
     /// Call when the messages return to the source. Only a queue delivers them again.
-    fn forget_set_aside(&mut self) {
-        self.set_aside.clear();
+    fn forget_unforwardable(&mut self) {
+        self.unforwardable_tags.clear();
         if !self.cursor.is_stream() {
             (self.unforwardable, self.unforwardable_count) = (Vec::new(), 0);
         }
     }
 
-    fn set_aside(&mut self, held: &HeldMessage, body_len: u64, reason: String) {
+    fn keep_unforwardable(&mut self, held: &HeldMessage, body_len: u64, reason: String) {
         if self.cursor.is_stream() {
-            self.cursor.on_set_aside(&held.message);
+            self.cursor.on_unforwardable(&held.message);
         }
-        self.set_aside.extend((!self.cursor.has_configured_offset()).then_some(held.tag));
+        self.unforwardable_tags.extend((!self.cursor.has_configured_offset()).then_some(held.tag));
         self.blocked_slots = self.blocked_slots.saturating_add(1);
         self.unforwardable_count += 1;
         if self.unforwardable.len() < MAX_LISTED {
@@ -292,7 +293,7 @@ impl Link {
             }
             DestinationEvent::Refused { number, refusal: PublishRefusal::Invalid(reason) } => {
                 let Some(held) = self.window.on_confirmed(number) else { return };
-                self.set_aside(&held, held.message.body().len() as u64, reason);
+                self.keep_unforwardable(&held, held.message.body().len() as u64, reason);
                 (self.progress_at, self.is_stalled, self.is_message_at_fault) = (now, false, true);
             }
             DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected } => {
@@ -440,13 +441,15 @@ impl Link {
         } else if self.resubscribe_at.take_if(|at| *at <= now).is_some() {
             // Subscribing again discards the message in transit, which may be the first to arrive.
             let has_forwarded = self.forwarded > self.forwarded_before;
-            if self.may_requeue() && (self.has_set_aside() || self.is_stalled || has_forwarded) {
-                self.forget_set_aside();
+            if self.may_requeue() && (self.has_unforwardable() || self.is_stalled || has_forwarded)
+            {
+                self.forget_unforwardable();
                 (self.prefetch, self.is_stalled) = (self.max_prefetch, false);
                 self.pause();
             }
         } else if self.subscription == Subscription::Active
-            && (self.blocked_slots >= self.prefetch && self.set_aside.len() < MAX_SET_ASIDE
+            && (self.blocked_slots >= self.prefetch
+                && self.unforwardable_tags.len() < MAX_UNFORWARDABLE
                 || self.cursor.is_overdue(now))
         {
             self.pause();
@@ -458,8 +461,8 @@ impl Link {
             && let Some(start) = self.cursor.subscribe(now)
         {
             // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
-            // A stream may deliver one that was set aside again.
-            let kept = self.set_aside.len().max((self.unforwardable_count > 0).into());
+            // A stream may deliver an unforwardable message again.
+            let kept = self.unforwardable_tags.len().max((self.unforwardable_count > 0).into());
             let prefetch = self.prefetch + u16::try_from(kept).unwrap_or(0);
             self.actions.push(Action::Source(SourceCommand::Subscribe(start, prefetch)));
             (self.subscription, self.blocked_slots, self.progress_at) =
@@ -467,7 +470,8 @@ impl Link {
         }
         if self.subscription == Subscription::Active && self.resubscribe_at.is_none() {
             let lowered = (self.prefetch < self.max_prefetch).then_some(BACKOFF_PERIOD);
-            let delay = lowered.or(self.has_set_aside().then_some(SET_ASIDE_INTERVAL));
+            let delay =
+                lowered.or(self.has_unforwardable().then_some(UNFORWARDABLE_RETRY_INTERVAL));
             self.resubscribe_at = delay.map(|delay| now + delay);
         }
     }
@@ -505,8 +509,8 @@ impl Link {
         };
     }
 
-    fn has_set_aside(&self) -> bool {
-        self.blocked_slots > 0 || !self.set_aside.is_empty()
+    fn has_unforwardable(&self) -> bool {
+        self.blocked_slots > 0 || !self.unforwardable_tags.is_empty()
     }
 
     fn on_stall(&mut self, now: Duration, is_contended: bool) {
@@ -544,7 +548,7 @@ impl Link {
     }
 
     fn held_tags(&self) -> Vec<u64> {
-        self.window.iter().map(|held| &held.tag).chain(&self.set_aside).copied().collect()
+        self.window.iter().map(|held| &held.tag).chain(&self.unforwardable_tags).copied().collect()
     }
 
     fn pause(&mut self) {
@@ -600,7 +604,8 @@ impl Link {
             is_halted: [&self.source, &self.destination]
                 .iter()
                 .any(|end| end.connection == Connection::Closed(None))
-                || (self.blocked_slots >= self.prefetch && self.set_aside.len() >= MAX_SET_ASIDE),
+                || (self.blocked_slots >= self.prefetch
+                    && self.unforwardable_tags.len() >= MAX_UNFORWARDABLE),
             unforwardable_count: self.unforwardable_count,
             unforwardable: self.unforwardable.clone(),
         }

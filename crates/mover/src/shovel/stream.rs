@@ -80,8 +80,8 @@ pub(super) struct StreamCursor {
     /// The position of each held message, by offset.
     unconfirmed: BTreeMap<u64, StreamPosition>,
     last_confirmed: Option<u64>,
-    /// A position at or before the first message that was set aside.
-    first_set_aside: Option<StreamPosition>,
+    /// A position at or before the first unforwardable message.
+    first_unforwardable: Option<StreamPosition>,
     /// RabbitMQ also gives offsets to entries that are not messages. Gaps up to this are normal.
     tolerated_gap: u64,
     skipped: u64,
@@ -110,13 +110,13 @@ impl StreamCursor {
         *self.unconfirmed.values().next().unwrap_or(&self.next)
     }
 
-    /// Where a restarted shovel resumes. It tries the messages that were set aside again.
+    /// Where a restarted shovel resumes. It tries the unforwardable messages again.
     pub(super) fn restart_position(&self) -> StreamPosition {
-        self.first_set_aside.unwrap_or_else(|| self.resume_position())
+        self.first_unforwardable.unwrap_or_else(|| self.resume_position())
     }
 
-    pub(super) fn on_set_aside(&mut self, message: &Message) {
-        self.first_set_aside = Some(self.restart_position());
+    pub(super) fn on_unforwardable(&mut self, message: &Message) {
+        self.first_unforwardable = Some(self.restart_position());
         self.on_confirmed(message);
     }
 
@@ -233,7 +233,7 @@ impl StreamCursor {
     fn on_ordinary_queue(&mut self) {
         if !self.has_configured_offset {
             (self.phase, self.next) = (Phase::Queue, StreamPosition::default());
-            (self.last_confirmed, self.first_set_aside) = (None, None);
+            (self.last_confirmed, self.first_unforwardable) = (None, None);
             self.unconfirmed.clear();
         }
     }

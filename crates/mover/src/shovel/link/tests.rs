@@ -285,7 +285,7 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
     fixture.source(SourceEvent::Paused);
     assert_eq!(fixture.poll(), "Subscribe(Initial, 6)");
     assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
-    assert!(fixture.now > SET_ASIDE_INTERVAL);
+    assert!(fixture.now > UNFORWARDABLE_RETRY_INTERVAL);
 }
 
 #[test]
@@ -445,7 +445,7 @@ fn only_messages_whose_acknowledgement_was_lost_count_as_forwarded_again() {
 }
 
 #[test]
-fn known_message_is_not_acknowledged_if_it_was_set_aside() {
+fn known_message_is_not_acknowledged_if_it_was_unforwardable() {
     let mut fixture = Fixture::new();
     fixture.has_offsets = true;
     fixture.deliver([1]);

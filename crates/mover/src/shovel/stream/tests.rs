@@ -108,7 +108,7 @@ fn message_that_was_too_large_is_recognised_once_its_body_is_read() {
     let mut cursor = from_first(REMOTE, saved(None));
     read(&mut cursor, &[0, 1, 2], "old");
     cursor.on_delivery(&message(3, ""), 3);
-    cursor.on_set_aside(&message(3, ""));
+    cursor.on_unforwardable(&message(3, ""));
     let mut restarted = from_first(REMOTE, cursor.restart_position());
     assert_eq!(read(&mut restarted, &[0, 1, 2, 3, 4], "old"), [3, 4]);
 }
