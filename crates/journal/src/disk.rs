@@ -2,4 +2,4 @@
 
 pub use runtime::disk::*;
 
-pub(crate) mod salvage;
+pub(crate) mod tolerant;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-use crate::disk::salvage::is_unreadable;
+use crate::disk::tolerant::is_unreadable;
 use crate::loss::{self, SegmentLoss};
 
 /// An error from opening a journal. Nothing was changed on disk, except where noted.

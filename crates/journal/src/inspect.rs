@@ -178,7 +178,7 @@ pub fn verify(
             };
             live_intact += u64::from(index.location(key).is_at(source.slot, offset));
         };
-        let reader = source.salvage_reader();
+        let reader = source.tolerant_reader();
         let checked = check_segment(&reader, &source.header, source.seed, last, &mut on_entry);
         let file = file_name(source.slot);
         let directory = Directory { disk, dir };

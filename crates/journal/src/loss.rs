@@ -9,7 +9,7 @@ use std::{fmt, io};
 
 use serde::Serialize;
 
-use crate::disk::salvage::SalvageReader;
+use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File};
 use crate::error::OpenError;
 use crate::format::{
@@ -153,7 +153,7 @@ pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
     };
     let seal = || -> io::Result<()> {
         let file = open_segment(disk, dir, *slot)?;
-        if read_trailer(&SalvageReader::new(&*file), header)?.is_none() {
+        if read_trailer(&TolerantReader::new(&*file), header)?.is_none() {
             file.sync()?;
             seal_truncated(&*file)?;
         }
@@ -164,7 +164,7 @@ pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
 
 /// Restores the length of a truncated segment and seals it after its last intact record.
 fn seal_truncated(file: &dyn File) -> io::Result<()> {
-    let readable = SalvageReader::new(file);
+    let readable = TolerantReader::new(file);
     let header = read_header(&readable)?.map_err(|_| io::ErrorKind::InvalidData)?;
     let SegmentHeader { generation, bytes, uid, .. } = header;
     let mut records_end = RECORDS_OFFSET;
@@ -207,7 +207,7 @@ impl Directory<'_> {
             let (name, generation) = (file_name(*slot), header.generation);
             let (seed, is_last) = (checksum_seed(header.uid, generation), last == Some(generation));
             let scan = self.disk.open(&self.dir.join(&name), Access::Read).and_then(|file| {
-                read_segment(&SalvageReader::new(&*file), header, seed, is_last, &mut |_| {})
+                read_segment(&TolerantReader::new(&*file), header, seed, is_last, &mut |_| {})
             });
             let scan = scan.map_err(self.io_error(format!("reading {name}")))?;
             let entry = ManifestEntry::scanned(generation, &scan);
@@ -230,7 +230,7 @@ impl Directory<'_> {
             let read_error = self.io_error(format!("reading {name}"));
             let file = self.disk.open(&self.dir.join(&name), Access::Read).map_err(&read_error)?;
             let length = file.length().map_err(&read_error)?;
-            let header = read_header(&SalvageReader::new(&*file)).map_err(&read_error)?;
+            let header = read_header(&TolerantReader::new(&*file)).map_err(&read_error)?;
             let kind = match (header, listed.remove(&segment)) {
                 (Err(BlockError::UnsupportedVersion(found)), _) => {
                     return Err(self.unsupported_version(found));

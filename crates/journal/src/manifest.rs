@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::disk::salvage::SalvageReader;
+use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File};
 use crate::format::{Identity, checksum, u32_at};
 use crate::index::{MAX_SLOT, Slot};
@@ -84,7 +84,7 @@ impl Manifest {
             opened => opened?,
         };
         let mut image = vec![0; file.length()?.min(offset(MAX_SLOT + 1) as u64) as usize];
-        let reader = SalvageReader::new(&*file);
+        let reader = TolerantReader::new(&*file);
         let is_intact = reader.read_at(&mut image, 0)? as u64 >= INITIAL_BYTES
             && reader.unreadable_ranges().is_empty()
             && Identity::decode(&image).is_ok();

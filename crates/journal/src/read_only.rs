@@ -59,7 +59,7 @@ impl ReadOnlyJournal {
     pub fn released(&self) -> io::Result<ReleasedKeys> {
         let mut keys: Vec<(Key, Key)> = Vec::new();
         for source in &self.sources {
-            let file = source.salvage_reader();
+            let file = source.tolerant_reader();
             read_segment(
                 &file,
                 &source.header,

@@ -186,7 +186,7 @@ pub(crate) fn visit_live(
                 failure = Some(error);
             }
         };
-        let file = source.salvage_reader();
+        let file = source.tolerant_reader();
         read_segment(&file, &source.header, source.seed, false, &mut on_entry)?;
         if let Some(error) = failure {
             return Err(error);

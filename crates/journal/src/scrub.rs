@@ -12,7 +12,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::disk::salvage::SalvageReader;
+use crate::disk::tolerant::TolerantReader;
 use crate::disk::{File, is_out_of_descriptors};
 use crate::format::{RECORDS_OFFSET, RecordFields, SegmentHeader};
 use crate::index::{Segment, SegmentState, Slot};
@@ -138,7 +138,7 @@ impl SegmentWorker {
         let Segment { generation, bytes, seed, written, state, .. } = *segment;
         drop(index);
         let header = SegmentHeader { free: false, generation, bytes, uid: self.uid };
-        let file = SalvageReader::new(&*file);
+        let file = TolerantReader::new(&*file);
         outcome.bytes += u64::from(written);
         // Payloads that compaction found corrupt have valid checksums.
         let mut lost = BTreeSet::new();

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::salvage::SalvageReader;
+use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File, LockGuard, LockResult};
 use crate::error::OpenError;
 use crate::format::{
@@ -31,8 +31,8 @@ pub(crate) struct SegmentSource {
 
 impl SegmentSource {
     /// Returns a view of the file that tolerates bad sectors.
-    pub(crate) fn salvage_reader(&self) -> SalvageReader<'_> {
-        SalvageReader::new(&*self.file)
+    pub(crate) fn tolerant_reader(&self) -> TolerantReader<'_> {
+        TolerantReader::new(&*self.file)
     }
 }
 
@@ -214,7 +214,7 @@ impl Directory<'_> {
             Err(error) => return Err(read_error(error)),
         };
         let mut block = [0; BLOCK_LEN];
-        let read = SalvageReader::new(&*file).read_at(&mut block, 0).map_err(&read_error)?;
+        let read = TolerantReader::new(&*file).read_at(&mut block, 0).map_err(&read_error)?;
         match Identity::decode(&block[..read]) {
             Ok(identity) => Ok(Some(identity.uid)),
             Err(BlockError::Corrupt) => match self.segment_uid()? {
@@ -228,7 +228,7 @@ impl Directory<'_> {
     fn segment_uid(&self) -> Result<Option<u64>, OpenError> {
         for name in self.list()?.iter().filter(|name| parse_slot(name).is_some()) {
             let file = self.disk.open(&self.dir.join(name), Access::Read);
-            let header = file.and_then(|file| read_header(&SalvageReader::new(&*file)));
+            let header = file.and_then(|file| read_header(&TolerantReader::new(&*file)));
             if let Ok(header) = header.map_err(self.io_error(format!("reading {name}")))? {
                 return Ok(Some(header.uid));
             }
@@ -278,7 +278,7 @@ impl Directory<'_> {
             };
             let file = file.map_err(&read_error)?;
             let length = file.length().map_err(&read_error)?;
-            let header = match read_header(&SalvageReader::new(&*file)).map_err(&read_error)? {
+            let header = match read_header(&TolerantReader::new(&*file)).map_err(&read_error)? {
                 Ok(header) => Some(header),
                 Err(BlockError::UnsupportedVersion(found)) => {
                     return Err(self.unsupported_version(found));
@@ -376,14 +376,14 @@ impl Directory<'_> {
                 RecordFields::SyncMark { .. } => {}
             }
         };
-        let salvage_reader = source.salvage_reader();
+        let tolerant_reader = source.tolerant_reader();
         let scanned =
-            read_segment(&salvage_reader, &source.header, source.seed, last, &mut on_entry)
+            read_segment(&tolerant_reader, &source.header, source.seed, last, &mut on_entry)
                 .map_err(self.io_error(format!("reading {}", file_name(slot))))?;
         let file = file_name(slot);
         let report = &mut replayed.report;
         report.quarantined.extend(scanned.corruptions.iter().map(|found| found.in_file(&file)));
-        let unreadable = salvage_reader.unreadable_ranges();
+        let unreadable = tolerant_reader.unreadable_ranges();
         for &(from, to) in &unreadable {
             let overlaps = |damage: &Corruption| {
                 let damage = u64::from(damage.offset)..u64::from(damage.offset + damage.bytes);

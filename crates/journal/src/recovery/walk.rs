@@ -145,7 +145,7 @@ impl<'a> RecordWalker<'a> {
         }
         match self.sources.iter().find(|source| source.slot == slot) {
             Some(source) => {
-                read_meta_update(&source.salvage_reader(), meta_update.offset(), source.seed)
+                read_meta_update(&source.tolerant_reader(), meta_update.offset(), source.seed)
             }
             None => Ok(None),
         }
@@ -160,26 +160,32 @@ impl<'a> RecordWalker<'a> {
         };
         let mut table = SegmentTable::default();
         let index = self.index;
-        read_segment(&source.salvage_reader(), &source.header, source.seed, false, &mut |entry| {
-            let (key, meta, offset, payload_len) = match entry.fields {
-                RecordFields::Put { key, meta, payload_len, .. } => {
-                    (key, meta, entry.offset, payload_len)
-                }
-                RecordFields::Ref { key, meta, body_offset, payload_len, .. } => {
-                    (key, meta, body_offset, payload_len)
-                }
-                RecordFields::MetaUpdate { key, meta } => {
-                    if index.lock().meta_update_location(key).is_at(slot, entry.offset) {
-                        table.meta_updates.insert(key, RecordMeta::new(meta));
+        read_segment(
+            &source.tolerant_reader(),
+            &source.header,
+            source.seed,
+            false,
+            &mut |entry| {
+                let (key, meta, offset, payload_len) = match entry.fields {
+                    RecordFields::Put { key, meta, payload_len, .. } => {
+                        (key, meta, entry.offset, payload_len)
                     }
-                    return;
+                    RecordFields::Ref { key, meta, body_offset, payload_len, .. } => {
+                        (key, meta, body_offset, payload_len)
+                    }
+                    RecordFields::MetaUpdate { key, meta } => {
+                        if index.lock().meta_update_location(key).is_at(slot, entry.offset) {
+                            table.meta_updates.insert(key, RecordMeta::new(meta));
+                        }
+                        return;
+                    }
+                    _ => return,
+                };
+                if index.lock().location(key).is_at(slot, offset) {
+                    table.records.insert(key, (RecordMeta::new(meta), payload_len));
                 }
-                _ => return,
-            };
-            if index.lock().location(key).is_at(slot, offset) {
-                table.records.insert(key, (RecordMeta::new(meta), payload_len));
-            }
-        })?;
+            },
+        )?;
         if self.tables.len() == MAX_CACHED_TABLES {
             self.tables.pop_front();
         }

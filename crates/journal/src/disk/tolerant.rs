@@ -13,13 +13,13 @@ const PAGE_BYTES: u64 = 4096;
 
 /// A file wrapper that returns zeros for unreadable pages and records their ranges.
 #[derive(Debug)]
-pub(crate) struct SalvageReader<'a> {
+pub(crate) struct TolerantReader<'a> {
     file: &'a dyn File,
     /// Half-open byte ranges, in the order in which the reads failed.
     unreadable: Mutex<Vec<(u64, u64)>>,
 }
 
-impl<'a> SalvageReader<'a> {
+impl<'a> TolerantReader<'a> {
     pub(crate) fn new(file: &'a dyn File) -> Self {
         Self { file, unreadable: Mutex::default() }
     }
@@ -60,7 +60,7 @@ impl<'a> SalvageReader<'a> {
     }
 }
 
-impl File for SalvageReader<'_> {
+impl File for TolerantReader<'_> {
     fn length(&self) -> io::Result<u64> {
         self.file.length()
     }
