@@ -451,13 +451,13 @@ tests:
   - name: LeveretJournalPairNotInSync
     interval: 1m
     input_series:
-      - series: leveret_journal_state{job="leveret", instance="a", state="active, alone", journal="orders"}
+      - series: leveret_journal_state{job="leveret", instance="a", state="active_unreplicated", journal="orders"}
         values: 1x4 stale
-      - series: leveret_journal_state{job="leveret", instance="a", state="active, copying", journal="orders"}
+      - series: leveret_journal_state{job="leveret", instance="a", state="active_syncing", journal="orders"}
         values: _x5 1x10
-      - series: leveret_journal_state{job="leveret", instance="a", state="active, replicated", journal="invoices"}
+      - series: leveret_journal_state{job="leveret", instance="a", state="active_replicated", journal="invoices"}
         values: 1x90
-      - series: leveret_journal_state{job="leveret", instance="a", state="single", journal="unpaired"}
+      - series: leveret_journal_state{job="leveret", instance="a", state="unpaired", journal="unpaired"}
         values: 1x90
     alert_rule_test:
       - eval_time: 9m
@@ -471,19 +471,19 @@ tests:
               summary: "Journal orders has no backup that is in sync"
               runbook: docs/monitoring.md#journal-pair-degraded
 
-  - name: LeveretJournalCopyHeld
+  - name: LeveretJournalCopyBlocked
     interval: 1m
     input_series:
-      - series: leveret_journal_is_held{job="leveret", instance="a", journal="orders"}
+      - series: leveret_journal_blocked{job="leveret", instance="a", journal="orders"}
         values: 1x90
-      - series: leveret_journal_is_held{job="leveret", instance="b", journal="orders"}
+      - series: leveret_journal_blocked{job="leveret", instance="b", journal="orders"}
         values: 0x90
     alert_rule_test:
       - eval_time: 4m
-        alertname: LeveretJournalCopyHeld
+        alertname: LeveretJournalCopyBlocked
         exp_alerts: []
       - eval_time: 5m
-        alertname: LeveretJournalCopyHeld
+        alertname: LeveretJournalCopyBlocked
         exp_alerts:
           - exp_labels: {severity: warning, job: leveret, instance: a, journal: orders}
             exp_annotations:
@@ -493,9 +493,9 @@ tests:
   - name: LeveretJournalBackupLagging
     interval: 1m
     input_series:
-      - series: leveret_journal_replica_lag_seconds{job="leveret", instance="a", journal="orders"}
+      - series: leveret_journal_backup_lag_seconds{job="leveret", instance="a", journal="orders"}
         values: 0.6x90
-      - series: leveret_journal_replica_lag_seconds{job="leveret", instance="a", journal="invoices"}
+      - series: leveret_journal_backup_lag_seconds{job="leveret", instance="a", journal="invoices"}
         values: 0.4x90
     alert_rule_test:
       - eval_time: 4m

@@ -197,7 +197,7 @@ groups:
       - alert: LeveretJournalPairNotInSync
         expr: |
           max by (namespace, job, journal) (
-            leveret_journal_state{state=~"active, .*", state!="active, replicated"}
+            leveret_journal_state{state=~"active_.*", state!="active_replicated"}
           )
         for: 10m
         labels:
@@ -206,8 +206,8 @@ groups:
           summary: "Journal {{ $labels.journal }} has no backup that is in sync"
           runbook: docs/monitoring.md#journal-pair-degraded
 
-      - alert: LeveretJournalCopyHeld
-        expr: leveret_journal_is_held == 1
+      - alert: LeveretJournalCopyBlocked
+        expr: leveret_journal_blocked == 1
         for: 5m
         labels:
           severity: warning
@@ -216,7 +216,7 @@ groups:
           runbook: docs/monitoring.md#journal-not-served
 
       - alert: LeveretJournalBackupLagging
-        expr: leveret_journal_replica_lag_seconds > 0.5
+        expr: leveret_journal_backup_lag_seconds > 0.5
         for: 5m
         labels:
           severity: warning

@@ -507,7 +507,7 @@ impl EffectiveConfig {
             scrub_rate: self.size("journal.scrub_rate"),
             scrub_interval: self.duration("journal.scrub_interval"),
             lease: self.duration("journal.lease"),
-            replica_timeout: self.duration("journal.replica_timeout"),
+            backup_timeout: self.duration("journal.backup_timeout"),
             allow_failback: self.flag("journal.allow_failback"),
             max_saved_copies: self.limit("journal.max_saved_copies"),
         };

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
 use journal::{atomic_file, audit, data_dir};
-use journal_activation::class::classify;
+use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::force;
@@ -49,10 +49,16 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match command {
         ActivationCommand::List { directory: None, .. }
         | ActivationCommand::Set { directory: None, .. } => return Ok(false),
-        ActivationCommand::List { directory: Some(directory), journal, coordinated, founder } => {
+        ActivationCommand::List {
+            directory: Some(directory),
+            journal,
+            coordinated,
+            initial_member,
+        } => {
             let register = coordinated.map(parse_register).transpose()?;
             let copies = find_copies(directory, journal.as_deref())?;
-            let rows = copies.iter().map(|copy| copy_row(copy, register, *founder)).collect();
+            let rows =
+                copies.iter().map(|copy| copy_row(copy, register, *initial_member)).collect();
             cx.print(&Table::new(&COLUMNS, rows))?;
         }
         ActivationCommand::Set {
@@ -125,10 +131,10 @@ fn copy_row(copy: &JournalCopy, register: Option<Register>, is_initial_member: b
             state_cell(record.state),
             record.incarnation.map_or(Value::Null, |id| json!(format!("{:016x}", id.0))),
         ),
-        Err(reason) => (Value::Null, json!(format!("damaged: {reason}")), Value::Null),
+        Err(reason) => (Value::Null, json!(format!("unreadable: {reason}")), Value::Null),
     };
     let class = match (record, register) {
-        (Err(_), _) => json!("held: the state file is damaged"),
+        (Err(_), _) => json!(CopyClass::Blocked(BlockReason::Unreadable).to_string()),
         (Ok(_), None) => Value::Null,
         (Ok(record), Some(register)) => {
             // Assume that `--coordinated` refers to the register incarnation stored in the copy.
@@ -145,9 +151,8 @@ fn copy_row(copy: &JournalCopy, register: Option<Register>, is_initial_member: b
 
 fn state_cell(state: CopyState) -> Value {
     match state {
-        CopyState::Empty => json!("none"),
         CopyState::Valid(_) => json!("valid"),
-        CopyState::Syncing | CopyState::Marked(..) => json!(state.to_string()),
+        _ => json!(state.to_string()),
     }
 }
 
@@ -246,7 +251,7 @@ impl SequenceChange<'_> {
     fn describe_current(&self) -> String {
         match &self.copy.record {
             Ok(record) => record.unwrap_or(StateRecord::NONE).state.to_string(),
-            Err(_) => "a damaged state file".to_owned(),
+            Err(_) => "an unreadable state file".to_owned(),
         }
     }
 

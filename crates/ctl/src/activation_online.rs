@@ -72,9 +72,9 @@ fn list(cx: &mut CommandContext<'_>, journal: Option<&str>) -> Result<()> {
                 "node": copy["node"],
                 "local_sequence": copy["local_sequence"],
                 "class": copy["class"],
-                "may_start": copy["may_start"],
+                "may_activate": copy["may_activate"],
                 "state": copy["state"],
-                "waits_for": copy["waits_for"],
+                "wait_reason": copy["wait_reason"],
             }));
         }
     }
@@ -85,9 +85,9 @@ fn list(cx: &mut CommandContext<'_>, journal: Option<&str>) -> Result<()> {
         "node",
         "local_sequence",
         "class",
-        "may_start",
+        "may_activate",
         "state",
-        "waits_for",
+        "wait_reason",
     ];
     cx.print_columns(&rows, &columns)
 }
@@ -102,7 +102,7 @@ fn set(cx: &mut CommandContext<'_>, journal: &str, kind: &str, body: &Value) -> 
     let location = result["node"].as_str().map(|node| format!(" on {node}")).unwrap_or_default();
     let (from, to) = (to_text(&result["from"]), to_text(&result["to"]));
     writeln!(cx.out, "journal '{journal}' {kind} sequence{location} from {from} to {to}")?;
-    for warning in elements(&result["dangers"]) {
+    for warning in elements(&result["risks"]) {
         writeln!(cx.out, "- {}", to_text(warning))?;
     }
     for copy in elements(&result["copies"]) {

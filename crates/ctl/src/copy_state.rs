@@ -62,7 +62,7 @@ fn read_state(dir: &Path) -> Result<Value> {
             "incarnation": record.incarnation.map(|id| format!("{:016x}", id.0)),
         }),
         Some(Err(error)) => {
-            json!({ "sequence": null, "state": format!("damaged: {error}"), "incarnation": null })
+            json!({ "sequence": null, "state": format!("unreadable: {error}"), "incarnation": null })
         }
     })
 }

@@ -71,11 +71,11 @@ fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result
     }
     let fields = result.as_object().into_iter().flatten();
     let visible = fields
-        .filter(|(name, value)| !value.is_null() && !matches!(name.as_str(), "done" | "dangers"));
+        .filter(|(name, value)| !value.is_null() && !matches!(name.as_str(), "done" | "risks"));
     let pairs: Vec<(&str, Value)> =
         visible.map(|(name, value)| (name.as_str(), value.clone())).collect();
     cx.print_pairs(&pairs)?;
-    for warning in elements(&result["dangers"]) {
+    for warning in elements(&result["risks"]) {
         writeln!(cx.out, "- {}", warning.as_str().unwrap_or_default())?;
     }
     if result["done"] == false {
@@ -90,7 +90,7 @@ fn list_abandoned(cx: &mut CommandContext<'_>) -> Result<()> {
         return cx.print_json(&journals);
     }
     cx.print_info("Listing abandoned journals ...")?;
-    let columns = ["name", "uid", "node", "sequence", "standing", "queues", "reason"];
+    let columns = ["name", "uid", "node", "sequence", "state_file_summary", "queues", "reason"];
     cx.print_columns(elements(&journals), &columns)
 }
 

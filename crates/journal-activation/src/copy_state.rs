@@ -9,25 +9,17 @@ use crate::sequence::ActivationSequence;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum CopyState {
     /// There is no state file: the copy is new or of unknown origin.
-    Empty,
+    None,
     /// The copy is complete at this sequence. 0 occurs only before the first activation.
     Valid(ActivationSequence),
     /// An initial sync has started. The copy is unusable until it completes.
     Syncing,
-    /// The copy is excluded from activation. Except for [`CopyMark::Damaged`], only an operator can
-    /// clear the mark.
-    Marked(CopyMark, Option<ActivationSequence>),
-}
-
-/// The reason a copy is excluded from activation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum CopyMark {
-    /// The data directory was restored or copied, and the node has since been given a new identity.
-    Reincarnated,
-    /// Segments are missing or truncated. The copy is replaced from the active node.
-    Damaged,
-    /// An operator marked the copy.
-    Operator,
+    /// Segments are missing or truncated. The copy cannot activate, and is replaced from the active
+    /// node. Contains its last sequence, if known.
+    Damaged(Option<ActivationSequence>),
+    /// The data directory was restored or copied, so the sequence cannot be trusted. The copy is
+    /// blocked until an operator adopts or discards it.
+    Quarantined(Option<ActivationSequence>),
 }
 
 /// The content of the state file.
@@ -50,7 +42,7 @@ pub struct LocalState {
 
 impl StateRecord {
     /// The record of a node without a state file.
-    pub const NONE: Self = Self { state: CopyState::Empty, incarnation: None };
+    pub const NONE: Self = Self { state: CopyState::None, incarnation: None };
 }
 
 impl CopyState {
@@ -58,7 +50,7 @@ impl CopyState {
     pub fn sequence(self) -> Option<ActivationSequence> {
         match self {
             Self::Valid(sequence) => Some(sequence),
-            Self::Empty | Self::Syncing | Self::Marked(..) => None,
+            Self::None | Self::Syncing | Self::Damaged(_) | Self::Quarantined(_) => None,
         }
     }
 }
@@ -66,21 +58,13 @@ impl CopyState {
 impl fmt::Display for CopyState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Empty => f.write_str("none"),
+            Self::None => f.write_str("none"),
             Self::Valid(sequence) => write!(f, "{sequence}"),
-            Self::Syncing => f.write_str("being copied"),
-            Self::Marked(mark, None) => write!(f, "quarantined ({mark})"),
-            Self::Marked(mark, Some(sequence)) => write!(f, "quarantined at {sequence} ({mark})"),
+            Self::Syncing => f.write_str("syncing"),
+            Self::Damaged(None) => f.write_str("damaged"),
+            Self::Damaged(Some(sequence)) => write!(f, "damaged at {sequence}"),
+            Self::Quarantined(None) => f.write_str("quarantined"),
+            Self::Quarantined(Some(sequence)) => write!(f, "quarantined at {sequence}"),
         }
-    }
-}
-
-impl fmt::Display for CopyMark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Reincarnated => "the data directory was restored or copied",
-            Self::Damaged => "the journal is damaged",
-            Self::Operator => "by an operator",
-        })
     }
 }

@@ -26,9 +26,9 @@ pub enum Diagnostic {
     /// The local disk makes no progress while the backup's disk does.
     DiskStalled,
     WaitingForQuorum,
-    ReplicaInSync(ActivationSequence),
+    BackupInSync(ActivationSequence),
     /// The backup was lost and the sequence is being incremented.
-    ReplicaLost(ActivationSequence),
+    BackupLost(ActivationSequence),
     /// This node is in sync with the active node.
     InSync(ActivationSequence),
     /// The active node was lost, has stepped down or has detached this backup.
@@ -48,7 +48,7 @@ pub enum IncrementCause {
     /// The node became active.
     Activation,
     /// A backup that was or may have been in sync was lost.
-    ReplicaLost,
+    BackupLost,
     /// The journal was paired.
     Pairing,
 }
@@ -63,7 +63,7 @@ impl fmt::Display for Diagnostic {
                 write!(f, "this copy is {class} ({}), so it is not served", describe(*value))
             }
             Self::Blocked(reason, register) => {
-                write!(f, "this copy is held: {reason}")?;
+                write!(f, "this copy is blocked: {reason}")?;
                 // `None` may also mean that the register was not read.
                 if register.is_some() {
                     write!(f, " ({})", describe(*register))?;
@@ -73,7 +73,7 @@ impl fmt::Display for Diagnostic {
             Self::Incremented(sequence, cause) => {
                 let cause = match cause {
                     IncrementCause::Activation => "this node became active",
-                    IncrementCause::ReplicaLost => "the backup was lost",
+                    IncrementCause::BackupLost => "the backup was lost",
                     IncrementCause::Pairing => "the journal was paired",
                 };
                 write!(f, "serving without a backup at sequence {sequence}: {cause}")
@@ -96,10 +96,10 @@ impl fmt::Display for Diagnostic {
                 f.write_str("local disk writes have stalled; yielding the lock to the backup")
             }
             Self::WaitingForQuorum => f.write_str("waiting for a majority of the cluster"),
-            Self::ReplicaInSync(sequence) => {
+            Self::BackupInSync(sequence) => {
                 write!(f, "the backup is in sync at sequence {sequence}")
             }
-            Self::ReplicaLost(sequence) => write!(
+            Self::BackupLost(sequence) => write!(
                 f,
                 "lost the backup at sequence {sequence}; holding confirms until the next \
                  sequence is committed"
@@ -133,9 +133,9 @@ fn remedy(reason: BlockReason) -> &'static str {
              with `leveretctl journal discard_copy JOURNAL --node NODE`"
         }
         BlockReason::LocalAhead
-        | BlockReason::QuorumDataLost
+        | BlockReason::RegisterLost
         | BlockReason::NeedsAdoption
-        | BlockReason::Marked(_)
+        | BlockReason::Quarantined
         | BlockReason::Unreadable => {
             "Compare the copies with `leveretctl activation list`, then continue from this one with \
              `leveretctl journal adopt JOURNAL --node NODE`, or replace it with \
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_copy_names_command_and_omits_unread_register() {
+    fn blocked_copy_names_command_and_omits_unread_register() {
         let text = Diagnostic::Blocked(BlockReason::Unloadable, None).to_string();
         assert!(text.contains("discard_copy") && !text.contains("coordinated"), "{text}");
     }

@@ -19,9 +19,9 @@ pub enum Event {
     /// Stops cleanly because the node is shutting down or no longer hosts the journal. Never waits
     /// for the metadata quorum.
     Stop,
-    /// Switches over to the replica if it is in sync. Caused by an operator command or a drain.
+    /// Switches over to the backup if it is in sync. Caused by an operator command or a drain.
     StepDown {
-        /// Whether to rejoin as the successor's replica.
+        /// Whether to rejoin as the successor's backup.
         rejoin: bool,
     },
     /// Creates a register and a sequence for an unpaired journal without interrupting service.
@@ -45,7 +45,7 @@ pub enum Event {
     Unavailable,
     /// The driver gave up renewing the lease, or the lock service reported the lock as lost.
     LeaseExpired,
-    /// The local disk has not completed writes that the in-sync replica completed long ago. The
+    /// The local disk has not completed writes that the in-sync backup completed long ago. The
     /// driver stops renewing the lease.
     DiskStalled,
 
@@ -66,33 +66,33 @@ pub enum Event {
     /// can be sent.
     Closed,
 
-    /// Active side: a node requests to become the replica.
+    /// Active side: a node requests to become the backup.
     Registration {
         /// Whether the requester is the journal's primary.
         is_primary: bool,
     },
     /// Active side: all existing data has been sent; only new operations follow.
     CopySent,
-    /// Active side: the replica has persisted its sequence and acknowledges every operation.
-    ReplicaInSync,
-    /// Active side: the replica disconnected, was too slow or was removed by an operator. The
+    /// Active side: the backup has persisted its sequence and acknowledges every operation.
+    BackupInSync,
+    /// Active side: the backup disconnected, was too slow or was removed by an operator. The
     /// connection is closed and further acknowledgements are ignored.
-    ReplicaLost,
-    /// Active side: the cluster has recorded the replica as the journal's backup.
+    BackupLost,
+    /// Active side: the cluster has recorded the backup in the metadata.
     BackupAnnounced,
 
-    /// Replica side: an active node accepted the registration.
+    /// Backup side: an active node accepted the registration.
     Accepted,
-    /// Replica side: the registration was declined, or no active node was found.
+    /// Backup side: the registration was declined, or no active node was found.
     NotAccepted,
-    /// Replica side: the initial sync is complete and **all received data is durable**. Contains
+    /// Backup side: the initial sync is complete and **all received data is durable**. Contains
     /// the active node's sequence.
     SyncDone { sequence: ActivationSequence },
-    /// Replica side: the active node is stopping.
+    /// Backup side: the active node is stopping.
     ActiveStopping,
-    /// Replica side: the active node has stopped serving and released the lock.
+    /// Backup side: the active node has stopped serving and released the lock.
     SwitchedOver,
-    /// Replica side: the connection to the active node was lost.
+    /// Backup side: the connection to the active node was lost.
     ActiveLost,
 
     /// A timer started by [`crate::output::Output::SetTimer`] fired.
@@ -109,7 +109,7 @@ pub enum Timer {
     Discovery,
     /// Delay before reclassifying a blocked copy.
     Recheck,
-    /// Timeout after [`Event::ActiveStopping`] at which the replica attempts to take over.
+    /// Timeout after [`Event::ActiveStopping`] at which the backup attempts to take over.
     Takeover,
     /// Timeout for [`Event::BackupAnnounced`], after which failback is abandoned.
     Announcement,

@@ -4,8 +4,8 @@
 //!  offset  bytes
 //!       0      4  "LVAS"
 //!       4      1  version: 1
-//!       5      1  copy state: 0 empty, 1 valid, 2 syncing, 3 marked
-//!       6      1  mark: 0 none, 1 reincarnated, 2 damaged, 3 operator
+//!       5      1  copy state: 0 none, 1 valid, 2 syncing, 3 damaged, 4 quarantined
+//!       6      1  0
 //!       7      1  1 if a sequence is present
 //!       8     16  journal UID
 //!      24      8  activation sequence
@@ -20,7 +20,7 @@
 
 use std::fmt;
 
-use crate::copy_state::{CopyMark, CopyState, StateRecord};
+use crate::copy_state::{CopyState, StateRecord};
 use crate::register::Incarnation;
 use crate::sequence::ActivationSequence;
 
@@ -52,16 +52,17 @@ pub enum StateFileError {
 }
 
 pub fn encode(journal: JournalUid, record: &StateRecord) -> [u8; LENGTH] {
-    let (state, mark, sequence) = match record.state {
-        CopyState::Empty => (0, 0, None),
-        CopyState::Valid(sequence) => (1, 0, Some(sequence)),
-        CopyState::Syncing => (2, 0, None),
-        CopyState::Marked(mark, sequence) => (3, encode_mark(mark), sequence),
+    let (state, sequence) = match record.state {
+        CopyState::None => (0, None),
+        CopyState::Valid(sequence) => (1, Some(sequence)),
+        CopyState::Syncing => (2, None),
+        CopyState::Damaged(sequence) => (3, sequence),
+        CopyState::Quarantined(sequence) => (4, sequence),
     };
     let incarnation = record.incarnation;
     let mut out = [0; LENGTH];
     out[..4].copy_from_slice(&MAGIC);
-    out[4..8].copy_from_slice(&[VERSION, state, mark, u8::from(sequence.is_some())]);
+    out[4..8].copy_from_slice(&[VERSION, state, 0, u8::from(sequence.is_some())]);
     out[8..24].copy_from_slice(&journal.0.to_be_bytes());
     out[24..32].copy_from_slice(&sequence.map_or(0, ActivationSequence::get).to_be_bytes());
     out[32..40].copy_from_slice(&u64::from(incarnation.is_some()).to_be_bytes());
@@ -104,12 +105,11 @@ pub fn decode_any(bytes: &[u8]) -> Result<(JournalUid, StateRecord), StateFileEr
         _ => return Err(invalid_fields),
     };
     let state = match (bytes[5], bytes[6], sequence) {
-        (0, 0, None) => CopyState::Empty,
+        (0, 0, None) => CopyState::None,
         (1, 0, Some(sequence)) => CopyState::Valid(sequence),
         (2, 0, None) => CopyState::Syncing,
-        (3, mark, sequence) => {
-            CopyState::Marked(decode_mark(mark).ok_or(invalid_fields)?, sequence)
-        }
+        (3, 0, sequence) => CopyState::Damaged(sequence),
+        (4, 0, sequence) => CopyState::Quarantined(sequence),
         _ => return Err(invalid_fields),
     };
     let incarnation = match (read_u64(32), read_u64(40)) {
@@ -119,23 +119,6 @@ pub fn decode_any(bytes: &[u8]) -> Result<(JournalUid, StateRecord), StateFileEr
     };
     let journal = u128::from_be_bytes(*bytes[8..].first_chunk().expect("length was checked"));
     Ok((JournalUid(journal), StateRecord { state, incarnation }))
-}
-
-fn encode_mark(mark: CopyMark) -> u8 {
-    match mark {
-        CopyMark::Reincarnated => 1,
-        CopyMark::Damaged => 2,
-        CopyMark::Operator => 3,
-    }
-}
-
-fn decode_mark(tag: u8) -> Option<CopyMark> {
-    match tag {
-        1 => Some(CopyMark::Reincarnated),
-        2 => Some(CopyMark::Damaged),
-        3 => Some(CopyMark::Operator),
-        _ => None,
-    }
 }
 
 impl fmt::Display for JournalUid {
@@ -155,17 +138,12 @@ mod tests {
     fn records() -> impl Strategy<Value = StateRecord> {
         let sequence = (0..=ActivationSequence::MAX.get())
             .prop_map(|sequence| ActivationSequence::new(sequence).expect("value is in range"));
-        let mark = prop_oneof![
-            Just(CopyMark::Reincarnated),
-            Just(CopyMark::Damaged),
-            Just(CopyMark::Operator)
-        ];
         let state = prop_oneof![
-            Just(CopyState::Empty),
+            Just(CopyState::None),
             sequence.clone().prop_map(CopyState::Valid),
             Just(CopyState::Syncing),
-            (mark, proptest::option::of(sequence))
-                .prop_map(|(mark, sequence)| CopyState::Marked(mark, sequence)),
+            proptest::option::of(sequence.clone()).prop_map(CopyState::Damaged),
+            proptest::option::of(sequence).prop_map(CopyState::Quarantined),
         ];
         let incarnation = proptest::option::of(any::<u64>().prop_map(Incarnation));
         (state, incarnation).prop_map(|(state, incarnation)| StateRecord { state, incarnation })

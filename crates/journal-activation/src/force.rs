@@ -74,12 +74,14 @@ impl ForcedSequence {
                 risks.push(ForceRisk::Unavailable(index));
                 continue;
             };
-            let is_candidate = self.classify(local).may_serve();
+            let is_candidate = self.classify(local).may_activate();
             has_candidate |= is_candidate;
-            if !is_candidate && classify(local, before).may_serve() {
+            if !is_candidate && classify(local, before).may_activate() {
                 risks.push(ForceRisk::BecomesIneligible(index));
             }
-            if let CopyState::Valid(sequence) | CopyState::Marked(_, Some(sequence)) = local.record.state
+            if let CopyState::Valid(sequence)
+            | CopyState::Damaged(Some(sequence))
+            | CopyState::Quarantined(Some(sequence)) = local.record.state
                 && sequence > self.to
                 // Nothing is confirmed under an open claim.
                 && confirmed.is_none_or(|confirmed| confirmed > self.to || sequence > confirmed.next())
@@ -103,7 +105,7 @@ pub fn promotes_copy(before: CopyState, to: ActivationSequence) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::copy_state::{CopyMark, StateRecord};
+    use crate::copy_state::StateRecord;
 
     const INCARNATION: Incarnation = Incarnation(7);
 
@@ -169,8 +171,8 @@ mod tests {
             risks(None, 4, &[copy_at(3), Some(copy(CopyState::Syncing))]),
             [ForceRisk::NoCandidate]
         );
-        let marked = Some(copy(CopyState::Marked(CopyMark::Reincarnated, Some(sequence(9)))));
-        assert_eq!(risks(None, 5, &[copy_at(5), marked]), [ForceRisk::Newer(1, sequence(9))]);
+        let quarantined = Some(copy(CopyState::Quarantined(Some(sequence(9)))));
+        assert_eq!(risks(None, 5, &[copy_at(5), quarantined]), [ForceRisk::Newer(1, sequence(9))]);
     }
 
     #[test]

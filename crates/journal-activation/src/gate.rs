@@ -10,8 +10,8 @@ pub enum ConfirmGate {
     Closed,
     /// Operations are accepted and executed, but confirms are withheld.
     Hold,
-    /// Operations are confirmed once durable locally and on the replica. During the increment that
-    /// follows a replica loss, only earlier acknowledgements count.
+    /// Operations are confirmed once durable locally and on the backup. During the increment that
+    /// follows a backup loss, only earlier acknowledgements count.
     Replicated,
     /// Operations are confirmed once durable locally.
     LocalOnly,

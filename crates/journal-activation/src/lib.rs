@@ -3,7 +3,7 @@
 //! A lock ensures that one node serves at a time, but not that its copy is the newest. Every
 //! journal therefore has an *activation sequence*, stored next to each copy and in a cluster-wide
 //! register (the coordinated sequence). A node increments the sequence before it serves without a
-//! replica, and never serves a copy that is behind the committed sequence.
+//! backup, and never serves a copy that is behind the committed sequence.
 //!
 //! ```text
 //!   events from the driver ──► ActivationMachine::step ──► ordered outputs for the driver

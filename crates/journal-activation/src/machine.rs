@@ -9,11 +9,11 @@
 //!     │           │ stale, blank, incomplete    │ active          │
 //!     │           ▼                             │ lost, or        ▼
 //!     │  Passive: Discovering ► Verifying ►     │ switchover   Incrementing ◄──────────┐
-//!     │           Invalidating ► Copying ►      │              (repair: file, register)│
+//!     │           Invalidating ► Syncing ►      │              (repair: file, register)│
 //!     │           Persisting ► InSync ──────────┘              claim ► file ► commit   │
-//!     │                                                           │            replica │
+//!     │                                                           │             backup │
 //!     │                                                           ▼               lost │
-//!     └──── Closing ◄────── Active: Unreplicated ► Syncing ► MaybeInSync ► Replicated ─┘
+//!     └──── Closing ◄──── Active: Unreplicated ► Syncing ► FinishingSync ► Replicated ─┘
 //!           close the queues, release the lock, then
 //!           stop, restart, or switch over ► AwaitingSuccessor
 //! ```
@@ -23,13 +23,13 @@
 //! # Invariants
 //!
 //! 1. At most one node confirms operations of a journal.
-//! 2. A node confirms without a replica only under a committed sequence that no other copy has.
+//! 2. A node confirms without a backup only under a committed sequence that no other copy has.
 //! 3. Every confirmed operation is durable in every copy that may be activated.
 //! 4. The register only moves `i ► -(i + 1) ► i + 1`, unless an operator forces a value.
 //! 5. Only in-sync copies are served. Only copies behind a linearizable read are overwritten.
 //! 6. While a claim `-i` is open, some copy at `i - 1` or `i` has every confirmed operation.
 //!
-//! The invariants rely on three guarantees from the driver: a replica acknowledges only durable
+//! The invariants rely on three guarantees from the driver: a backup acknowledges only durable
 //! operations; the copy is durable before [`Event::SyncDone`]; and a confirm is sent only while
 //! [`ActivationMachine::gate`] allows it and the lease is usable.
 
@@ -141,27 +141,27 @@ pub enum IncrementStep {
 pub enum IncrementReason {
     /// The node is becoming active. Nothing is confirmed.
     Activation,
-    /// An in-sync replica was lost. Operations it acknowledged may still be confirmed.
-    ReplicaLost,
-    /// The replica was lost before it acknowledged the end of the initial sync, so it may be in
+    /// An in-sync backup was lost. Operations it acknowledged may still be confirmed.
+    BackupLost,
+    /// The backup was lost before it acknowledged the end of the initial sync, so it may be in
     /// sync. Nothing is confirmed.
     SyncUnacknowledged,
     /// The journal is being paired. No other copy exists, so confirms continue.
     Pairing,
 }
 
-/// The replication state of an active node. `is_primary` means that the replica is the primary.
+/// The replication state of an active node. `is_primary` means that the backup is the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ActiveMode {
-    /// No replica is attached.
+    /// No backup is attached.
     Unreplicated,
-    /// The initial sync is running. The replica cannot take over yet.
+    /// The initial sync is running. The backup cannot take over yet.
     Syncing { is_primary: bool },
-    /// The end of the initial sync was sent but not acknowledged. The replica may already be able
+    /// The end of the initial sync was sent but not acknowledged. The backup may already be able
     /// to take over.
-    MaybeInSync { is_primary: bool },
-    /// The replica is in sync and can take over. With `failback`, this node switches over once the
-    /// replica is announced as the backup.
+    FinishingSync { is_primary: bool },
+    /// The backup is in sync and can take over. With `failback`, this node switches over once the
+    /// backup is announced in the metadata.
     Replicated { failback: bool },
 }
 
@@ -170,12 +170,12 @@ pub enum ActiveMode {
 pub enum AfterClose {
     /// Reread the register, as on startup.
     Restart,
-    /// Release the lock and leave it to the replica, without notifying the replica.
+    /// Release the lock and leave it to the backup, without notifying the backup.
     Yield,
     Stop,
-    /// Notify the replica that it should take over.
+    /// Notify the backup that it should take over.
     SwitchOver {
-        /// Whether to rejoin as the successor's replica.
+        /// Whether to rejoin as the successor's backup.
         rejoin: bool,
     },
     /// The queues are closed, but a state file write is still pending.
@@ -196,7 +196,7 @@ pub enum PassivePhase {
     /// Writing [`CopyState::Syncing`] to the state file.
     Invalidating { active_lost: bool },
     /// Receiving the initial sync.
-    Copying,
+    Syncing,
     /// The copy is complete and durable; writing its sequence to the state file.
     Persisting { active_lost: bool },
     /// Ready to take over if the active node is lost.
@@ -262,8 +262,8 @@ impl ActivationMachine {
             Event::Closed => self.on_closed(out),
             Event::Registration { is_primary } => self.on_registration(is_primary, out),
             Event::CopySent => self.on_copy_sent(out),
-            Event::ReplicaInSync => self.on_replica_in_sync(out),
-            Event::ReplicaLost => self.on_replica_lost(out),
+            Event::BackupInSync => self.on_backup_in_sync(out),
+            Event::BackupLost => self.on_backup_lost(out),
             Event::BackupAnnounced => self.on_backup_announced(out),
             Event::Accepted => self.on_accepted(out),
             Event::NotAccepted => self.on_not_accepted(out),
@@ -280,12 +280,12 @@ impl ActivationMachine {
             Phase::Unpaired { serving: true } | Phase::Pairing(_) => ConfirmGate::LocalOnly,
             Phase::Active { mode, .. } => match mode {
                 ActiveMode::Unreplicated | ActiveMode::Syncing { .. } => ConfirmGate::LocalOnly,
-                ActiveMode::MaybeInSync { .. } => ConfirmGate::Hold,
+                ActiveMode::FinishingSync { .. } => ConfirmGate::Hold,
                 ActiveMode::Replicated { .. } => ConfirmGate::Replicated,
             },
             Phase::Incrementing { reason, .. } => match reason {
                 IncrementReason::Activation => ConfirmGate::Closed,
-                IncrementReason::ReplicaLost => ConfirmGate::Replicated,
+                IncrementReason::BackupLost => ConfirmGate::Replicated,
                 IncrementReason::SyncUnacknowledged => ConfirmGate::Hold,
                 IncrementReason::Pairing => ConfirmGate::LocalOnly,
             },
@@ -317,7 +317,7 @@ impl ActivationMachine {
     }
 
     /// Enables or disables failback. Disabling cancels a pending failback; enabling takes effect
-    /// when a replica next becomes in sync.
+    /// when a backup next becomes in sync.
     pub fn set_allow_failback(&mut self, allow: bool) {
         self.settings.allow_failback = allow;
         if let Phase::Active { mode: ActiveMode::Replicated { failback }, .. } = &mut self.phase {

@@ -49,23 +49,23 @@ pub enum Output {
     Accept,
     /// Active side: decline the registration.
     Decline,
-    /// Active side: notify the replica that the initial sync is complete.
+    /// Active side: notify the backup that the initial sync is complete.
     SendSyncDone(ActivationSequence),
-    /// Active side: close the replica's connection.
-    DropReplica,
-    /// Active side: notify the replica that this node is stopping.
+    /// Active side: close the backup's connection.
+    DropBackup,
+    /// Active side: notify the backup that this node is stopping.
     SendStopping,
-    /// Active side: notify the replica that replication has ended and the lock is being released.
+    /// Active side: notify the backup that replication has ended and the lock is being released.
     SendSwitchover,
 
-    /// Replica side: find the active node and register with it. Response: `Accepted` or
+    /// Backup side: find the active node and register with it. Response: `Accepted` or
     /// `NotAccepted`.
     DiscoverActive,
-    /// Replica side: save the old copy and receive the initial sync.
+    /// Backup side: save the old copy and receive the initial sync.
     ReceiveCopy,
-    /// Replica side: notify the active node that the sequence is durable.
+    /// Backup side: notify the active node that the sequence is durable.
     SendInSync,
-    /// Replica side: close the connection to the active node, or cancel discovery.
+    /// Backup side: close the connection to the active node, or cancel discovery.
     Disconnect,
 
     /// Start or restart a timer.

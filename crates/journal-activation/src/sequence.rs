@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// A counter that is incremented whenever a node starts to serve a journal without a replica.
+/// A counter that is incremented whenever a node starts to serve a journal without a backup.
 ///
 /// Ranges from 0 to [`Self::MAX`]. Only an operator command can decrease it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

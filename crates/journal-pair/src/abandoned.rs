@@ -8,7 +8,7 @@ use admin_api::view::copy::AbandonedJournalInfo;
 use journal::atomic_file;
 use journal::error::OpenError;
 use journal::inspect::inspect;
-use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::sequence::ActivationSequence;
 use metadata::declarations::{Declarations, DeclarationsDecodeError};
@@ -74,7 +74,8 @@ pub fn list(data_dir: &Path, state: &State) -> io::Result<Vec<AbandonedJournalIn
             name: dir.name.clone(),
             uid: dir.uid.to_string(),
             sequence: copy_state.ok().and_then(CopyState::sequence).map(ActivationSequence::get),
-            standing: copy_state.map_or_else(|error| error.to_string(), |state| state.to_string()),
+            state_file_summary: copy_state
+                .map_or_else(|error| error.to_string(), |state| state.to_string()),
             queues: declared.as_ref().ok().map(|declarations| declarations.queues.len()),
             reason: declared.err().map(|error| error.to_string()),
         });
@@ -112,10 +113,10 @@ impl AbandonedJournal {
         Ok(streams.iter().map(|stream| stream.stream).max().unwrap_or_default())
     }
 
-    /// Marks the copy to exclude it from activation, because it may be stale. Blocks.
-    pub fn mark_reincarnated(&self) -> io::Result<()> {
+    /// Excludes the copy from activation, because it may be stale. Blocks.
+    pub fn quarantine(&self) -> io::Result<()> {
         let record = self.read_state()?.unwrap_or(StateRecord::NONE);
-        let state = CopyState::Marked(CopyMark::Reincarnated, record.state.sequence());
+        let state = CopyState::Quarantined(record.state.sequence());
         let record = StateRecord { state, ..record };
         atomic_file::replace(
             &*disk::current(),
@@ -141,7 +142,7 @@ mod tests {
     use crate::listener::JournalListener;
 
     #[test]
-    fn journal_dirs_are_listed_and_marked() {
+    fn journal_dirs_are_listed_and_quarantined() {
         let tmp = tempfile::tempdir().unwrap();
         assert_eq!(list(tmp.path(), &State::new()).unwrap(), []);
         let uid = JournalUid(7);
@@ -161,13 +162,10 @@ mod tests {
             ("a-b", Some(5), None)
         );
         assert!(abandoned[0].reason.as_ref().unwrap().contains("no declarations file"));
-        list_dirs(tmp.path()).unwrap()[0].mark_reincarnated().unwrap();
+        list_dirs(tmp.path()).unwrap()[0].quarantine().unwrap();
         let abandoned = list(tmp.path(), &State::new()).unwrap();
         assert_eq!(abandoned[0].sequence, None);
-        assert_eq!(
-            abandoned[0].standing,
-            "quarantined at 5 (the data directory was restored or copied)"
-        );
+        assert_eq!(abandoned[0].state_file_summary, "quarantined at 5");
         let error = read_declarations(tmp.path(), "0").unwrap_err().to_string();
         assert!(error.contains("no such journal"), "{error}");
     }

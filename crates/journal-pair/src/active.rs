@@ -378,7 +378,7 @@ mod tests {
             active.replicated.set_gate(ConfirmGate::LocalOnly);
             active.drop_orphaned_streams(&cx.metadata.state(), Some(last_adopted_queue));
             active.close(&name, &cx.pairs).await;
-            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "{last_adopted_queue}");
+            assert_eq!(dir.inspect().unwrap().is_empty, is_dropped, "{last_adopted_queue}");
         }
     }
 }

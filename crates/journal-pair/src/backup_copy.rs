@@ -176,7 +176,7 @@ mod tests {
             journal.submit(vec![Op::Put { stream, seq, class: PutClass::Bulk, meta, payload }]);
         }
         journal.close().unwrap();
-        dir.archive(&StateRecord::NONE).unwrap();
+        dir.save_copy(&StateRecord::NONE).unwrap();
         let copy = BackupCopy {
             journal: Box::new(open()),
             dir: Arc::new(dir),

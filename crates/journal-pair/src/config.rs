@@ -22,7 +22,7 @@ pub struct JournalConfig {
     /// Lease duration of a journal pair's lock, 500 ms to 1 min.
     pub lease: Duration,
     /// How long the active node waits for a response from the passive node, 100 ms to 1 min.
-    pub replica_timeout: Duration,
+    pub backup_timeout: Duration,
     /// Whether a pair switches back to its primary once that is in sync.
     pub allow_failback: bool,
     /// Number of saved copies to retain; `None` retains all.
@@ -35,7 +35,7 @@ impl JournalConfig {
     #[must_use]
     pub fn with_reloadable_from(self, new: Self) -> Self {
         Self {
-            replica_timeout: new.replica_timeout,
+            backup_timeout: new.backup_timeout,
             allow_failback: new.allow_failback,
             max_saved_copies: new.max_saved_copies,
             ..self

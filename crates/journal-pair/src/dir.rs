@@ -51,7 +51,7 @@ pub struct DirContents {
     /// The decoding error, if the state file is corrupt.
     pub state_file_error: Option<StateFileError>,
     /// Whether the copy contains no records.
-    pub vacant: bool,
+    pub is_empty: bool,
     pub saved: Vec<SavedCopy>,
 }
 
@@ -85,8 +85,8 @@ impl FsJournalDir {
     /// Reads the state file and lists the saved copies, without checking for data loss.
     fn read_contents(&self) -> io::Result<DirContents> {
         let (record, state_file_error) = self.read_state()?;
-        let vacant = self.is_vacant()?;
-        Ok(DirContents { record, state_file_error, vacant, saved: self.saved_copies()? })
+        let is_empty = self.is_empty()?;
+        Ok(DirContents { record, state_file_error, is_empty, saved: self.saved_copies()? })
     }
 
     /// Returns the content of the state file, and the reason if it cannot be decoded.
@@ -101,7 +101,7 @@ impl FsJournalDir {
     }
 
     /// Returns whether the copy contains no records.
-    fn is_vacant(&self) -> io::Result<bool> {
+    fn is_empty(&self) -> io::Result<bool> {
         match disk::current().list(&self.data_path()) {
             Ok(names) if names.is_empty() => Ok(true),
             Ok(_) => Ok(journal::inspect::inspect(&*disk::current(), &self.data_path(), false)
@@ -116,7 +116,7 @@ impl FsJournalDir {
         let DirContents { record, state_file_error, .. } = self.read_contents()?;
         Ok(match state_file_error {
             None => (record, record.state.to_string()),
-            Some(_) => (record, "a damaged state file".to_owned()),
+            Some(_) => (record, "an unreadable state file".to_owned()),
         })
     }
 
@@ -152,7 +152,7 @@ impl FsJournalDir {
         if !disk::current().exists(&data) {
             return Ok(());
         }
-        if state.state == CopyState::Syncing || self.is_vacant()? {
+        if state.state == CopyState::Syncing || self.is_empty()? {
             // A partial or empty copy is useless and must not displace useful saved copies.
             disk::current().remove_dir(&data)?;
             return disk::current().sync_dir(&self.path);
@@ -236,7 +236,7 @@ impl JournalDir for FsJournalDir {
 
     /// A retry resumes an interrupted call, because the previous state is removed only after the
     /// data has moved.
-    fn archive(&self, state: &StateRecord) -> io::Result<()> {
+    fn save_copy(&self, state: &StateRecord) -> io::Result<()> {
         let previous = atomic_file::peek(&*disk::current(), &self.path, PREVIOUS_STATE_FILE)?;
         let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
         let state = match &previous {
@@ -296,7 +296,7 @@ impl JournalDir for FsJournalDir {
         self.append_audit(&format!("discarded: {before}"))?;
         // Clear the state file first, so that it never vouches for missing data.
         self.write_state(&StateRecord::NONE)?;
-        self.archive(&record)?;
+        self.save_copy(&record)?;
         Ok(before)
     }
 
@@ -317,7 +317,7 @@ impl JournalDir for FsJournalDir {
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         if disk::current().exists(&from.join("data")) {
             self.write_state(&syncing)?;
-            self.archive(&record)?;
+            self.save_copy(&record)?;
             disk::current().rename(&from.join("data"), &self.data_path())?;
             disk::current().sync_dir(&from)?;
             disk::current().sync_dir(&self.path)?;
@@ -343,7 +343,7 @@ impl JournalDir for FsJournalDir {
             copies.push(SavedCopy {
                 name: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
                 sequence: decoded.state.sequence().map(ActivationSequence::get),
-                standing: record.err().unwrap_or_else(|| decoded.state.to_string()),
+                state_file_summary: record.err().unwrap_or_else(|| decoded.state.to_string()),
                 incarnation: decoded.incarnation.map(|id| format!("{:016x}", id.0)),
                 bytes: dir_size(&path.join("data"))?,
             });
@@ -441,7 +441,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         let contents = dir.read_contents().unwrap();
-        assert_eq!((contents.record, contents.vacant), (StateRecord::NONE, true));
+        assert_eq!((contents.record, contents.is_empty), (StateRecord::NONE, true));
         dir.write_state(&record(5)).unwrap();
         assert_eq!(dir.read_contents().unwrap().record, record(5));
         std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
@@ -457,12 +457,12 @@ mod tests {
         for sequence in 1..=4 {
             std::fs::create_dir(dir.data_path()).unwrap();
             std::fs::write(dir.data_path().join("segment"), sequence.to_string()).unwrap();
-            dir.archive(&record(sequence)).unwrap();
+            dir.save_copy(&record(sequence)).unwrap();
         }
         // A partial copy is not saved.
         std::fs::create_dir(dir.data_path()).unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         assert_eq!(dir.list_saved().unwrap().len(), 4);
         for limit in [None, Some(9)] {
             dir.prune(limit).unwrap();
@@ -497,13 +497,13 @@ mod tests {
         // The disk can fill up before or after the copy is marked as syncing.
         for state in [record(5), syncing] {
             fill(&dir, "saved");
-            dir.archive(&record(3)).unwrap();
+            dir.save_copy(&record(3)).unwrap();
             fill(&dir, "stale");
             dir.write_state(&record(5)).unwrap();
             dir.write_state(&state).unwrap();
             dir.make_room(1).unwrap();
             let kept = dir.read_contents().unwrap();
-            assert_eq!((kept.record, kept.vacant, kept.saved.len()), (state, false, 1));
+            assert_eq!((kept.record, kept.is_empty, kept.saved.len()), (state, false, 1));
             dir.make_room(u64::MAX).unwrap();
             assert_eq!(disk::current().list(&dir.path).unwrap(), ["LOCK"]);
         }
@@ -514,7 +514,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         fill(&dir, "new");
         dir.write_state(&record(5)).unwrap();
         let saved = dir.saved_copies().unwrap();
@@ -534,7 +534,7 @@ mod tests {
         // A partial copy is replaced without being saved.
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         dir.write_state(&syncing).unwrap();
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore(&saved[0].name).unwrap();
         assert_eq!(
@@ -552,11 +552,11 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         // The restore replaces a partial copy.
         dir.write_state(&syncing).unwrap();
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore("3-1").unwrap();
         assert_eq!(
@@ -564,7 +564,7 @@ mod tests {
             (record(3), "old".to_owned())
         );
         // Interrupted after moving the data.
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         dir.write_state(&syncing).unwrap();
         let saved = dir.path.join("saved/3-1");
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
@@ -575,7 +575,7 @@ mod tests {
         );
         assert!(!saved.exists());
         // Interrupted before removing the saved directory.
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
         dir.restore("3-1").unwrap();
         assert_eq!(
@@ -584,7 +584,7 @@ mod tests {
         );
         assert!(!saved.exists());
         // The saved copy has lost its data and is not the current copy.
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         std::fs::remove_dir_all(saved.join("data")).unwrap();
         dir.write_state(&record(5)).unwrap();
         let error = dir.restore("3-1").unwrap_err();
@@ -611,7 +611,7 @@ mod tests {
             let state = dir.read_contents().unwrap().record;
             assert_eq!(state, syncing);
             dir.write_state(&syncing).unwrap();
-            dir.archive(&state).unwrap();
+            dir.save_copy(&state).unwrap();
             let saved = dir.saved_copies().unwrap();
             assert_eq!(saved.len(), number, "{saved:?}");
             let kept = dir.path.join("saved").join(&saved[number - 1].name).join("data/segment");
@@ -620,14 +620,14 @@ mod tests {
             // The partial copy that follows is not saved.
             fill(&dir, "half");
             dir.write_state(&syncing).unwrap();
-            dir.archive(&syncing).unwrap();
+            dir.save_copy(&syncing).unwrap();
             assert_eq!(dir.saved_copies().unwrap().len(), number);
             assert!(!dir.data_path().exists());
         }
     }
 
     #[test]
-    fn interrupted_archive_resumes() {
+    fn interrupted_save_resumes() {
         let tmp = tempfile::tempdir().unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
@@ -651,9 +651,9 @@ mod tests {
         dir.write_state(&syncing).unwrap();
         // Interrupted after moving the data, before removing the previous state.
         let before = std::fs::read(dir.path.join(PREVIOUS_STATE_FILE)).unwrap();
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         std::fs::write(dir.path.join(PREVIOUS_STATE_FILE), before).unwrap();
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         let saved = dir.saved_copies().unwrap();
         assert_eq!((saved.len(), saved[0].sequence), (1, Some(7)));
         assert!(!dir.path.join(PREVIOUS_STATE_FILE).exists());
@@ -662,7 +662,7 @@ mod tests {
         dir.write_state(&record(9)).unwrap();
         dir.write_state(&syncing).unwrap();
         std::fs::create_dir(dir.path.join("saved/9-7")).unwrap();
-        dir.archive(&syncing).unwrap();
+        dir.save_copy(&syncing).unwrap();
         assert_eq!(
             std::fs::read_to_string(dir.path.join("saved/9-8/data/segment")).unwrap(),
             "next"
@@ -674,7 +674,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.archive(&record(3)).unwrap();
+        dir.save_copy(&record(3)).unwrap();
         fill(&dir, "new");
         dir.write_state(&record(5)).unwrap();
         dir.write_state(&StateRecord { state: CopyState::Syncing, incarnation: None }).unwrap();
@@ -692,7 +692,7 @@ mod tests {
         std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
         assert_eq!(
             dir.record_adoption(ActivationSequence::new(6).unwrap(), Incarnation(9)).unwrap(),
-            "a damaged state file"
+            "an unreadable state file"
         );
         let adopted = dir.read_contents().unwrap().record;
         assert_eq!(adopted, StateRecord { incarnation: Some(Incarnation(9)), ..record(6) });
@@ -700,7 +700,7 @@ mod tests {
         assert_eq!(dir.discard().unwrap(), "4");
         let contents = dir.read_contents().unwrap();
         assert_eq!(
-            (contents.record, contents.vacant, contents.saved.len()),
+            (contents.record, contents.is_empty, contents.saved.len()),
             (StateRecord::NONE, true, 1)
         );
         assert_eq!(contents.saved[0].sequence, Some(4));

@@ -232,7 +232,7 @@ impl Driver {
         let (sender, inputs) = mpsc::unbounded_channel();
         let local = cx.local;
         let lease_duration = Millis::from(cx.settings.lease);
-        let replica_timeout = Millis::from(cx.settings.replica_timeout);
+        let backup_timeout = Millis::from(cx.settings.backup_timeout);
         let id = Name::clone(&entry.uid);
         let lock_client =
             Arc::new(LockClient::new(Arc::clone(&cx.metadata), id, local, lease_duration));
@@ -246,7 +246,7 @@ impl Driver {
             state_file_error,
             lock_client,
             machine: ActivationMachine::new(settings, local_state),
-            limits: Limits { replica_timeout, ..Limits::DEFAULT },
+            limits: Limits { backup_timeout, ..Limits::DEFAULT },
             lease_duration,
             lease: None,
             is_lease_published: false,
@@ -443,10 +443,10 @@ impl Driver {
 
     fn on_config_reloaded(&mut self, settings: JournalConfig) {
         self.cx.settings = self.cx.settings.with_reloadable_from(settings);
-        self.limits.replica_timeout = Millis::from(self.cx.settings.replica_timeout);
+        self.limits.backup_timeout = Millis::from(self.cx.settings.backup_timeout);
         self.machine.set_allow_failback(self.cx.settings.allow_failback);
-        let timeout = self.limits.replica_timeout;
-        self.with_replicated(|replicated| replicated.set_replica_timeout(timeout));
+        let timeout = self.limits.backup_timeout;
+        self.with_replicated(|replicated| replicated.set_backup_timeout(timeout));
     }
 
     /// Returns the journal's entry in the local metadata state.
@@ -528,7 +528,7 @@ impl Driver {
     }
 
     /// Gives up the lease if the local disk lags behind the backup for longer than
-    /// `replica_timeout` plus `sync_delay`. Does nothing if both disks are slow.
+    /// `backup_timeout` plus `sync_delay`. Does nothing if both disks are slow.
     fn check_disk_stall(&mut self, now: Millis) {
         let is_replicated = matches!(
             self.machine.phase(),
@@ -537,7 +537,7 @@ impl Driver {
         let since = self.active.as_ref().and_then(|active| active.replicated.stalled_since());
         let Some(since) = since.filter(|_| is_replicated) else { return };
         let max_stall_ms =
-            self.limits.replica_timeout.0 + Millis::from(self.cx.settings.sync_delay).0;
+            self.limits.backup_timeout.0 + Millis::from(self.cx.settings.sync_delay).0;
         if since.0 + max_stall_ms <= now.0 {
             // Stop renewing and let the lease expire.
             self.lease = None;
@@ -672,11 +672,11 @@ impl Driver {
             ReplicationEvent::SyncSent => self.step(Event::CopySent),
             ReplicationEvent::InSync => {
                 self.read_failure = None;
-                self.step(Event::ReplicaInSync);
+                self.step(Event::BackupInSync);
             }
             ReplicationEvent::BackupLost(loss) => {
                 tracing::warn!(journal = %self.name, reason = %loss, "lost the backup");
-                self.step(Event::ReplicaLost);
+                self.step(Event::BackupLost);
             }
         }
     }

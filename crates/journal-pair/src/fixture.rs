@@ -84,7 +84,7 @@ pub(super) fn isolated_pair_context(
             scrub_rate: 0,
             scrub_interval: Duration::ZERO,
             lease: Duration::from_millis(500),
-            replica_timeout: Duration::from_millis(300),
+            backup_timeout: Duration::from_millis(300),
             allow_failback: false,
             max_saved_copies: Some(2),
         },

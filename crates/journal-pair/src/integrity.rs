@@ -1,13 +1,13 @@
 //! Named journals with missing or truncated segments.
 //!
-//! A copy of a pair is marked in its state file and is replaced from the other node. A journal that
-//! never had a backup continues with its remaining records, like the node's own journal.
+//! A copy of a pair is marked as damaged and is replaced from the other node. A journal that never
+//! had a backup continues with its remaining records, like the node's own journal.
 
 use std::io;
 
 use journal::error::OpenError;
 use journal::loss;
-use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::sequence::ActivationSequence;
 use runtime::disk::{self, Disk};
 
@@ -21,7 +21,7 @@ impl FsJournalDir {
     pub(super) fn mark_if_incomplete(&self, disk: &dyn Disk) -> io::Result<bool> {
         let (record, _) = self.read_state()?;
         let CopyState::Valid(sequence) = record.state else {
-            return Ok(matches!(record.state, CopyState::Marked(CopyMark::Damaged, _)));
+            return Ok(matches!(record.state, CopyState::Damaged(_)));
         };
         // Sequence 0 is written before the journal is created.
         let Some(loss) = self.find_loss(disk, sequence > ActivationSequence::ZERO)? else {
@@ -32,7 +32,7 @@ impl FsJournalDir {
              the other node; if that copy is gone too, use `leveretctl journal adopt`",
             self.data_path().display()
         );
-        let state = CopyState::Marked(CopyMark::Damaged, Some(sequence));
+        let state = CopyState::Damaged(Some(sequence));
         self.write_state(&StateRecord { state, ..record })?;
         Ok(true)
     }
@@ -40,7 +40,7 @@ impl FsJournalDir {
     /// Checks a copy of a pair that is about to be opened. Its state file may have been lost since
     /// the driver read it. Blocks.
     pub(super) fn check_complete(&self, disk: &dyn Disk) -> io::Result<bool> {
-        if self.read_state()?.0.state == CopyState::Empty {
+        if self.read_state()?.0.state == CopyState::None {
             return Ok(self.find_loss(disk, true)?.is_none());
         }
         Ok(!self.mark_if_incomplete(disk)?)

@@ -272,8 +272,8 @@ impl ReplicatedJournal {
     }
 
     /// Sets how long a request may remain unacknowledged.
-    pub(crate) fn set_replica_timeout(self: &Arc<Self>, timeout: Millis) {
-        self.with_sender(|sender, _| sender.set_replica_timeout(timeout));
+    pub(crate) fn set_backup_timeout(self: &Arc<Self>, timeout: Millis) {
+        self.with_sender(|sender, _| sender.set_backup_timeout(timeout));
     }
 
     /// Checks the replication timeouts.

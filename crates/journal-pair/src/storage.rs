@@ -41,7 +41,7 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
 
     /// Saves the copy with its last known state, unless it is empty, to make way for a new copy.
     /// The state file must already have invalidated the copy.
-    fn archive(&self, state: &StateRecord) -> io::Result<()>;
+    fn save_copy(&self, state: &StateRecord) -> io::Result<()>;
 
     /// Removes the oldest saved copies in excess of `max_copies`. `None` keeps all.
     fn prune(&self, max_copies: Option<u64>) -> io::Result<()>;

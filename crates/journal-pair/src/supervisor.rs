@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::{Cluster, channel};
-use journal_activation::copy_state::{CopyMark, CopyState, LocalState};
+use journal_activation::copy_state::{CopyState, LocalState};
 use journal_activation::file::{JournalUid, StateFileError};
 use metadata::objects::journal::Journal as JournalEntry;
 use metadata::state::State;
@@ -166,13 +166,13 @@ pub(crate) fn local_state(
     let is_state_lost = match contents.state_file_error {
         // The data of another journal must not be replaced.
         Some(error) => !matches!(error, StateFileError::WrongJournal(_)),
-        None => record.state == CopyState::Empty && !contents.vacant,
+        None => record.state == CopyState::None && !contents.is_empty,
     };
     if entry.paired && is_state_lost {
         // A copy of unknown age is never served, and is saved and replaced once the other copy is.
-        record.state = CopyState::Marked(CopyMark::Damaged, None);
+        record.state = CopyState::Damaged(None);
     }
-    LocalState { record, is_empty: contents.vacant, is_initial_member }
+    LocalState { record, is_empty: contents.is_empty, is_initial_member }
 }
 
 /// Stops drivers, and waits until their journals are closed.

@@ -3,7 +3,9 @@
 
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::ClusterHealth;
-use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus, register_view};
+use admin_api::view::copy::{
+    JournalCopy, JournalState, NodeCopies, StateFileStatus, register_view,
+};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::LocalState;
 use journal_activation::register::{Register, RegisterView};
@@ -31,8 +33,8 @@ pub struct JournalMember {
     pub name: String,
     /// `None` if the node did not report a copy.
     pub copy: Option<JournalCopy>,
-    /// The classification of the copy against the register, if both are known. A copy with a
-    /// damaged state file is always blocked.
+    /// The classification of the copy against the register, if both are known. A copy with an
+    /// unreadable state file is always blocked.
     pub class: Option<CopyClass>,
 }
 
@@ -84,7 +86,9 @@ impl<'s> JournalInfo<'s> {
             .collect();
         for member in &mut members {
             member.class = match (&view, member.local_state()) {
-                _ if member.is_damaged() => Some(CopyClass::Blocked(BlockReason::Unreadable)),
+                _ if member.is_state_file_unreadable() => {
+                    Some(CopyClass::Blocked(BlockReason::Unreadable))
+                }
                 (Some(view), Some(local)) => Some(classify(&local, view)),
                 _ => None,
             };
@@ -94,7 +98,7 @@ impl<'s> JournalInfo<'s> {
         Self { journal, view, members, is_lost }
     }
 
-    /// The local state of each member, in order, for assessing the dangers of a forced change.
+    /// The local state of each member, in order, for assessing the risks of a forced change.
     pub fn local_states(&self) -> Vec<Option<LocalState>> {
         self.members.iter().map(JournalMember::local_state).collect()
     }
@@ -110,7 +114,7 @@ impl<'s> JournalInfo<'s> {
                 JournalHealth::Healthy
             }
             Some(_) => JournalHealth::Degraded,
-            None if self.members.iter().any(|member| self.can_activate(member)) => {
+            None if self.members.iter().any(|member| self.may_activate(member)) => {
                 JournalHealth::Starting
             }
             None => JournalHealth::Down,
@@ -118,23 +122,23 @@ impl<'s> JournalInfo<'s> {
     }
 
     /// Whether `member` may activate the journal once it holds the lock.
-    pub fn can_activate(&self, member: &JournalMember) -> bool {
+    pub fn may_activate(&self, member: &JournalMember) -> bool {
         match (&self.view, &member.class) {
             (None, _) => member.copy.is_some(),
-            (Some(_), class) => class.is_some_and(CopyClass::may_serve),
+            (Some(_), class) => class.is_some_and(CopyClass::may_activate),
         }
     }
 
     /// Whether `node` has a copy eligible for activation, and no other node could take over.
     pub fn depends_on(&self, node: NodeId, health: &ClusterHealth) -> bool {
-        self.members.iter().any(|member| member.node == node && self.can_activate(member))
+        self.members.iter().any(|member| member.node == node && self.may_activate(member))
             && !self.can_serve_without(node, health)
     }
 
     /// Whether a node other than `node` has a copy eligible for activation and a working disk.
     pub fn can_serve_without(&self, node: NodeId, health: &ClusterHealth) -> bool {
         let mut others = self.members.iter().filter(|member| member.node != node);
-        others.any(|member| self.can_activate(member) && health.is_node_ready(member.node))
+        others.any(|member| self.may_activate(member) && health.is_node_ready(member.node))
     }
 
     /// Explains why `member` is not serving the journal. Returns `None` if it is.
@@ -150,20 +154,22 @@ impl<'s> JournalInfo<'s> {
             None => None,
             Some(CopyClass::Stale) => Some(format!(
                 "its copy is stale: it has sequence {}, but {} is required",
-                copy.standing,
+                copy.state_file_summary,
                 self.required_sequence()
             )),
             Some(CopyClass::Blank) => Some("it has no copy yet".to_owned()),
-            Some(CopyClass::Syncing) if copy.file == StateFileStatus::Incomplete => Some(
+            Some(CopyClass::Incomplete) if copy.state_file == StateFileStatus::Damaged => Some(
                 "its copy has lost data: segments are missing, truncated or corrupt".to_owned(),
             ),
-            Some(CopyClass::Syncing) => Some("its copy is not complete".to_owned()),
+            Some(CopyClass::Incomplete) => Some("its copy is not complete".to_owned()),
             Some(CopyClass::Blocked(reason)) => Some(reason.to_string()),
-            Some(CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync) => None,
+            Some(CopyClass::InSync | CopyClass::InSyncOwnClaim | CopyClass::InSyncPeerClaim) => {
+                None
+            }
         };
         class.or_else(|| match &copy.reason {
             Some(reason) => Some(format!("{}: {reason}", copy.state)),
-            None => Some(copy.state.clone()),
+            None => Some(copy.state.to_string()),
         })
     }
 
@@ -196,7 +202,10 @@ impl<'s> JournalInfo<'s> {
                 names(&|member| !member.is_serving())
             ),
             JournalHealth::Starting => {
-                format!("no active node; {} may start", names(&|member| self.can_activate(member)))
+                format!(
+                    "no active node; {} may activate",
+                    names(&|member| self.may_activate(member))
+                )
             }
             JournalHealth::Down if self.is_lost => format!(
                 "no active node, and the only copy is lost: unless `leveret reincarnate` left a \
@@ -207,11 +216,13 @@ impl<'s> JournalInfo<'s> {
             JournalHealth::Down => {
                 let unreachable = names(&|member| member.copy.is_none());
                 if unreachable.is_empty() {
-                    "no active node, and no copy may start: an operator must choose the copy to \
+                    "no active node, and no copy may activate: an operator must choose the copy to \
                      keep (leveretctl activation list)"
                         .to_owned()
                 } else {
-                    format!("no active node, and no reachable copy may start: start {unreachable}")
+                    format!(
+                        "no active node, and no reachable copy may activate: start {unreachable}"
+                    )
                 }
             }
         }
@@ -237,10 +248,10 @@ impl JournalMember {
     }
 
     fn is_replicated(&self) -> bool {
-        self.copy.as_ref().is_some_and(|copy| copy.state == "active, replicated")
+        self.copy.as_ref().is_some_and(|copy| copy.state == JournalState::ActiveReplicated)
     }
 
-    fn is_damaged(&self) -> bool {
-        self.copy.as_ref().is_some_and(|copy| copy.file == StateFileStatus::Damaged)
+    fn is_state_file_unreadable(&self) -> bool {
+        self.copy.as_ref().is_some_and(|copy| copy.state_file == StateFileStatus::Unreadable)
     }
 }

@@ -103,9 +103,9 @@ fn with_content(deployment: Deployment, root: &Path, callback: impl FnOnce(&mut 
     let mut cluster = prepare(builder, deployment, root);
     start(&mut cluster);
     let (journal, state) = if deployment == Deployment::Pair {
-        (json!({ "node": "n0", "backup": "n1" }), "active, replicated")
+        (json!({ "node": "n0", "backup": "n1" }), "active_replicated")
     } else {
-        (json!({ "node": "n0" }), "single")
+        (json!({ "node": "n0" }), "unpaired")
     };
     assert_eq!(cluster.api(0).put("journals/j", &journal).status, 201);
     await_state(&cluster, 0, &[state]);

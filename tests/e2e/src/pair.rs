@@ -43,7 +43,7 @@ pub fn journal_info(cluster: &Cluster, node: usize) -> Option<Value> {
     (response.status == 200).then(|| response.json())
 }
 
-/// Returns the state of a node's copy, such as `active, replicated`.
+/// Returns the state of a node's copy, such as `active_replicated`.
 pub fn journal_state(cluster: &Cluster, node: usize) -> Option<String> {
     Some(journal_info(cluster, node)?["here"]["state"].as_str()?.to_owned())
 }
@@ -76,7 +76,8 @@ pub fn await_state(cluster: &Cluster, node: usize, expected: &[&str]) {
 /// # Panics
 /// Panics on timeout.
 pub fn await_active(cluster: &Cluster, node: usize) {
-    let active = ["active, alone", "active, copying", "active, handing in", "active, replicated"];
+    let active =
+        ["active_unreplicated", "active_syncing", "active_finishing_sync", "active_replicated"];
     await_state(cluster, node, &active);
 }
 
@@ -85,5 +86,5 @@ pub fn await_active(cluster: &Cluster, node: usize) {
 /// # Panics
 /// Panics on timeout.
 pub fn await_in_sync(cluster: &Cluster, active: usize) {
-    await_state(cluster, active, &["active, replicated"]);
+    await_state(cluster, active, &["active_replicated"]);
 }

@@ -25,9 +25,9 @@ pub fn start_single(builder: ClusterBuilder) -> Cluster {
 /// consumed only by [`Workload::finish`].
 pub fn start_load(cluster: &Cluster, backlog: usize) -> Vec<Workload> {
     let (journal, state) = if cluster.nodes[1].is_running() {
-        (json!({ "node": "n0", "backup": "n1" }), "active, replicated")
+        (json!({ "node": "n0", "backup": "n1" }), "active_replicated")
     } else {
-        (json!({ "node": "n0" }), "single")
+        (json!({ "node": "n0" }), "unpaired")
     };
     let response = cluster.api(0).put("journals/j", &journal);
     assert_eq!(response.status, 201, "{}", response.text());
@@ -86,7 +86,7 @@ pub fn check_health(cluster: &Cluster) -> Result<(), String> {
         for queue in QUORUM_QUEUES {
             check_voters(cluster, node, queue)?;
         }
-        is_paired |= journal_state(cluster, node).as_deref() == Some("active, replicated");
+        is_paired |= journal_state(cluster, node).as_deref() == Some("active_replicated");
     }
     is_paired.then_some(()).ok_or_else(|| "journal j has no in-sync backup".to_owned())
 }

@@ -260,14 +260,14 @@ fn an_incomplete_active_copy_is_replaced_from_the_backup() {
     cluster.spawn(2);
     for _ in 0..2 {
         cluster.start(0);
-        await_state(&cluster, 0, &["seeking"]);
+        await_state(&cluster, 0, &["discovering"]);
         let served = cluster.api(0).get("health/checks/journals-are-served");
         assert!(served.text().contains("its copy has lost data"), "{}", served.text());
         cluster.kill(0);
     }
     cluster.spawn(0);
     cluster.start(1);
-    await_state(&cluster, 0, &["in sync", "active, replicated"]);
+    await_state(&cluster, 0, &["in_sync", "active_replicated"]);
     cluster.await_depth(0, "q", 10);
 }
 
@@ -277,7 +277,7 @@ fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
     fill(&cluster, 0, "q", 10);
     fs::remove_file(named_journal_dir(&cluster, 1).join("00000001.seg")).unwrap();
     cluster.kill(0);
-    await_state(&cluster, 1, &["seeking"]);
+    await_state(&cluster, 1, &["discovering"]);
     cluster.start(0);
     await_in_sync(&cluster, 0);
     cluster.await_depth(1, "q", 10);

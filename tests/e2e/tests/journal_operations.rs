@@ -60,13 +60,13 @@ fn drained_node_switches_over_and_can_be_forgotten() {
     load.await_more_confirms(500);
     let report = load.finish(SYNC_TIMEOUT);
     report.assert_valid();
-    assert_eq!(journal_counter(&cluster, 0, "hand_overs"), 1);
+    assert_eq!(journal_counter(&cluster, 0, "switchovers"), 1);
     // A node without journals can be drained too.
     let witness = leveretctl(&cluster.api(2), &["drain", "leveret@n2"]);
     assert!(witness.stdout.contains("journals moved\t0\n"), "{witness:?}");
     // n1 has a complete copy, so n0 can be forgotten.
     assert!(cluster.node(0).stop().success());
-    await_state(&cluster, 1, &["active, alone"]);
+    await_state(&cluster, 1, &["active_unreplicated"]);
     cluster.await_down(1, 0);
     let forgotten = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(forgotten.code, 0, "{forgotten:?}");
@@ -82,13 +82,13 @@ fn drained_node_switches_over_and_can_be_forgotten() {
 fn a_node_with_the_only_newest_copy_is_not_forgotten() {
     let mut cluster = start_pair(ClusterBuilder::new());
     cluster.kill(1);
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     publish(&cluster, 0, "n0 alone");
     let critical = leveretctl(&cluster.api(0), &["check_if_node_is_quorum_critical"]);
     assert_eq!(critical.code, 69, "{critical:?}");
     cluster.kill(0);
     cluster.start(1);
-    await_state(&cluster, 1, &["seeking"]);
+    await_state(&cluster, 1, &["discovering"]);
     let refused = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(refused.code, 65, "{refused:?}");
     assert!(refused.error.contains("'j'"), "{}", refused.error);
@@ -112,14 +112,14 @@ fn journal_fails_back_to_preferred_node_once() {
     load.await_more_confirms(300);
     cluster.start(0);
     await_in_sync(&cluster, 0);
-    await_state(&cluster, 1, &["in sync"]);
+    await_state(&cluster, 1, &["in_sync"]);
     load.await_more_confirms(300);
     assert_eq!(
         (activation_sequences(&cluster, 0), activation_sequences(&cluster, 1)),
         ((3, 3), (3, 3))
     );
     assert_eq!(
-        (journal_counter(&cluster, 1, "failbacks"), journal_counter(&cluster, 1, "hand_overs")),
+        (journal_counter(&cluster, 1, "failbacks"), journal_counter(&cluster, 1, "switchovers")),
         (1, 1)
     );
     assert_eq!(crate::statistics::metric(&cluster, 1, "leveret_journal_failbacks_total", ""), 1);
@@ -130,8 +130,8 @@ fn journal_fails_back_to_preferred_node_once() {
         load.confirmed() > target
     });
     load.finish(SYNC_TIMEOUT).assert_valid();
-    assert_eq!(journal_counter(&cluster, 0, "hand_overs"), 0);
-    assert_eq!(journal_state(&cluster, 0).as_deref(), Some("active, replicated"));
+    assert_eq!(journal_counter(&cluster, 0, "switchovers"), 0);
+    assert_eq!(journal_state(&cluster, 0).as_deref(), Some("active_replicated"));
 }
 
 /// Deletes everything in the node's data directory except its named journals.
@@ -163,7 +163,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     drop(client);
     // Leave the backup one activation sequence behind before the metadata is lost.
     assert!(cluster.node(1).stop().success());
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     publish(&cluster, 0, "n0 alone");
     for node in [0, 2] {
         assert!(cluster.node(node).stop().success());
@@ -185,7 +185,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     let adopted = leveretctl(&cluster.api(1), &["journal", "adopt", "j"]);
     assert_eq!(adopted.code, 0, "{adopted:?}");
     assert!(adopted.stdout.contains("node\tleveret@n0\n"), "{}", adopted.stdout);
-    await_state(&cluster, 0, &["single"]);
+    await_state(&cluster, 0, &["unpaired"]);
     await_served(&cluster, 0, "leveret@n0");
     assert_next_message(&cluster, 0, "routed by name");
     assert_next_message(&cluster, 0, "n0 alone");
@@ -199,7 +199,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     // Pair the journal again. The backup's old copy has to be discarded first.
     let paired = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(paired.code, 0, "{paired:?}");
-    await_state(&cluster, 1, &["held"]);
+    await_state(&cluster, 1, &["blocked"]);
     let discard = ["journal", "discard_copy", "j", "--node", "n1"];
     let discarded = leveretctl(&cluster.api(0), &discard);
     assert_eq!(discarded.code, 0, "{discarded:?}");
@@ -213,7 +213,7 @@ fn saved_copy_can_be_restored_as_last_resort() {
     let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "old");
     cluster.kill(1);
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     publish(&cluster, 0, "new");
     cluster.start(1);
     await_in_sync(&cluster, 0);
@@ -224,7 +224,7 @@ fn saved_copy_can_be_restored_as_last_resort() {
     fs::write(journal_dir.join("activation"), b"nonsense").unwrap();
     cluster.spawn(1);
     cluster.await_formed();
-    await_state(&cluster, 1, &["seeking"]);
+    await_state(&cluster, 1, &["discovering"]);
     let inspected = leveretctl(
         &cluster.api(1),
         &["journal", "inspect", journal_dir.to_str().unwrap(), "--even-if-in-use"],
@@ -245,7 +245,7 @@ fn saved_copy_can_be_restored_as_last_resort() {
     assert_next_message(&cluster, 1, "old");
     // n0 returns with a divergent history. Its copy is blocked until the operator discards it.
     cluster.start(0);
-    await_state(&cluster, 0, &["held"]);
+    await_state(&cluster, 0, &["blocked"]);
     let discarded = leveretctl(&cluster.api(0), &["journal", "discard_copy", "j"]);
     assert_eq!(discarded.code, 0, "{discarded:?}");
     await_in_sync(&cluster, 1);
@@ -260,13 +260,13 @@ fn wiped_node_rejoins_as_backup() {
     for wiped in [1, 0] {
         let other = 1 - wiped;
         cluster.kill(wiped);
-        await_state(&cluster, other, &["active, alone"]);
+        await_state(&cluster, other, &["active_unreplicated"]);
         publish(&cluster, other, &format!("without n{wiped}"));
         cluster.node(wiped).wipe();
         let current = activation_sequences(&cluster, other);
         cluster.start(wiped);
         await_in_sync(&cluster, other);
-        await_state(&cluster, wiped, &["in sync"]);
+        await_state(&cluster, wiped, &["in_sync"]);
         // The initial sync also transfers the activation sequence.
         assert_eq!(
             (activation_sequences(&cluster, other), activation_sequences(&cluster, wiped)),
@@ -294,7 +294,7 @@ fn wiped_node_rejoins_as_backup() {
     }
     cluster.await_formed();
     for node in [0, 1] {
-        await_state(&cluster, node, &["seeking"]);
+        await_state(&cluster, node, &["discovering"]);
     }
     // A crashed node holds the lock until its lease expires, even if it was wiped.
     until("the lock is free", || cluster.api(1).get_json("activation/j")["lock"].is_null());
@@ -325,12 +325,12 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
     for node in [1, 0] {
         let other = 1 - node;
         assert!(cluster.node(node).stop().success());
-        await_state(&cluster, other, &["active, alone"]);
+        await_state(&cluster, other, &["active_unreplicated"]);
         let directory = cluster.node(node).directory.display().to_string();
         let printed = run_leveret(&["reincarnate", &directory]);
         assert!(printed.contains("The copy of journal 'j' is quarantined"), "{printed}");
         cluster.start(node);
-        await_state(&cluster, node, &["held"]);
+        await_state(&cluster, node, &["blocked"]);
         let name = format!("n{node}");
         let discarded =
             leveretctl(&cluster.api(other), &["journal", "discard_copy", "j", "--node", &name]);
@@ -353,7 +353,7 @@ fn survivor_of_majority_loss_can_adopt_its_journals() {
     let mut cluster = start_pair(ClusterBuilder::new().set("cluster.name", "shop"));
     publish(&cluster, 0, "with both");
     assert!(cluster.node(1).stop().success());
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     publish(&cluster, 0, "n0 alone");
     for node in [0, 2] {
         assert!(cluster.node(node).stop().success());
@@ -363,11 +363,11 @@ fn survivor_of_majority_loss_can_adopt_its_journals() {
     recover.extend(arguments.iter().map(String::as_str));
     let printed = run_leveret(&recover);
     assert!(
-        printed.contains("Journal 'j' with 1 queues is held until an operator runs"),
+        printed.contains("Journal 'j' with 1 queues is blocked until an operator runs"),
         "{printed}"
     );
     cluster.start(0);
-    await_state(&cluster, 0, &["held"]);
+    await_state(&cluster, 0, &["blocked"]);
     let adopt = ["journal", "adopt", "j", "--node", "n0"];
     let adopted = leveretctl(&cluster.api(0), &adopt);
     assert_eq!(adopted.code, 0, "{adopted:?}");
@@ -404,7 +404,7 @@ fn max_saved_copies_is_reloadable() {
     publish(&cluster, 0, "first");
     cluster.kill(1);
     cluster.node(1).write_config("journal.max_saved_copies = 1\n");
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     cluster.start(1);
     await_in_sync(&cluster, 0);
     let journals = cluster.node(1).directory.join("journals");
@@ -422,7 +422,7 @@ fn max_saved_copies_is_reloadable() {
     assert_eq!(saved(), 1, "saved copies are pruned only after the next initial sync");
     let remove = leveretctl(&cluster.api(0), &["journal", "remove_backup", "j"]);
     assert_eq!(remove.code, 0, "{remove:?}");
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     publish(&cluster, 0, "second");
     let set = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(set.code, 0, "{set:?}");

@@ -66,7 +66,7 @@ fn damage_message(cluster: &Cluster, node: usize, number: usize) {
 }
 
 fn await_alone(cluster: &Cluster, node: usize) {
-    await_state(cluster, node, &["active, alone"]);
+    await_state(cluster, node, &["active_unreplicated"]);
     let name = format!("leveret@n{node}");
     until("the queue has moved", || {
         journal_info(cluster, node).is_some_and(|journal| journal["active"] == name)
@@ -174,7 +174,7 @@ fn scrub_repairs_both_copies() {
     damage_message(&cluster, 1, 1);
     until("the backup has a new copy", || {
         journal_info(&cluster, 1)
-            .is_some_and(|journal| journal["here"]["counts"]["copies"].as_u64() > Some(1))
+            .is_some_and(|journal| journal["here"]["counts"]["initial_syncs"].as_u64() > Some(1))
     });
     await_in_sync(&cluster, 0);
     stop(&mut cluster, 0);
@@ -196,7 +196,7 @@ fn copies_damaged_in_different_messages_after_a_crash_are_merged() {
     cluster.start(1);
     // A copy that does not notice its damage when it is opened becomes active first.
     let is_replicated =
-        |node: &usize| journal_state(&cluster, *node).as_deref() == Some("active, replicated");
+        |node: &usize| journal_state(&cluster, *node).as_deref() == Some("active_replicated");
     let active =
         until_some_within(SYNC_TIMEOUT, "the pair is in sync", || (0..2).find(is_replicated));
     stop(&mut cluster, active);
@@ -217,13 +217,13 @@ fn adoption_takes_lost_messages_from_a_stale_copy() {
     // A request through node 1 succeeds only once the two nodes are connected.
     let forced = json!({"node": "n0", "force": true, "confirm": "j"});
     until("the copy is adopted", || cluster.api(1).post("journals/j/adopt", &forced).status == 200);
-    await_state(&cluster, 0, &["active, alone", "active, replicated"]);
+    await_state(&cluster, 0, &["active_unreplicated", "active_replicated"]);
     consume(&cluster, 0, 1..5);
 }
 
 #[test]
 fn messages_of_the_maximum_size_are_repaired_and_resynchronised() {
-    let setup = ClusterBuilder::new().set("journal.replica_timeout", "30s");
+    let setup = ClusterBuilder::new().set("journal.backup_timeout", "30s");
     let mut cluster = start_pair(setup);
     let large = |number| label(number).repeat(1 << 20);
     let mut client = cluster.channel(0);

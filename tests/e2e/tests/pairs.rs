@@ -48,7 +48,7 @@ fn backup_takes_over_when_active_node_crashes_under_load() {
     let gap = report.longest_gap_in(started_at, ended_at);
     eprintln!("longest gap when the active node was killed: {gap:?}");
     assert!(gap < Duration::from_secs(10), "{gap:?}");
-    assert_eq!(journal_state(&cluster, 1).as_deref(), Some("active, alone"));
+    assert_eq!(journal_state(&cluster, 1).as_deref(), Some("active_unreplicated"));
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn crashed_backup_resyncs_after_restart() {
     cluster.kill(1);
     load.await_more_confirms(500);
     let ended_at = Instant::now();
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     // The activation sequence is incremented, so the backup's stale copy cannot become active.
     let incremented = activation_sequences(&cluster, 0);
     assert!(incremented.0 == incremented.1 && incremented.0 > coordinated, "{incremented:?}");
@@ -116,12 +116,12 @@ fn artemis_3340_a_stale_primary_that_starts_first_waits_for_the_newer_copy() {
     // Start the stale node first.
     cluster.spawn(0);
     cluster.await_formed();
-    await_state(&cluster, 0, &["seeking"]);
+    await_state(&cluster, 0, &["discovering"]);
     assert_eq!(activation_sequences(&cluster, 0), (2, 1));
     cluster.start(1);
     await_active(&cluster, 1);
     await_in_sync(&cluster, 1);
-    await_state(&cluster, 0, &["in sync"]);
+    await_state(&cluster, 0, &["in_sync"]);
     assert_eq!(activation_sequences(&cluster, 0), (3, 3));
     let mut client = cluster.channel(0);
     assert_eq!(client.await_get(1, "q").text(), "with both");
@@ -165,14 +165,17 @@ fn artemis_3430_backup_repairs_unpersisted_claim() {
     assert_eq!(activation_sequences(&cluster, 1), (3, 3));
     run_and_print(&cluster, 1, &list);
     let counts = &journal_info(&cluster, 1).unwrap()["here"]["counts"];
-    assert_eq!((&counts["auto_repairs"], &counts["self_repairs"]), (&1.into(), &0.into()));
-    assert_eq!(metric(&cluster, 1, "leveret_journal_auto_repairs_total", ""), 1);
+    assert_eq!(
+        (&counts["peer_claim_repairs"], &counts["own_claim_repairs"]),
+        (&1.into(), &0.into())
+    );
+    assert_eq!(metric(&cluster, 1, "leveret_journal_peer_claim_repairs_total", ""), 1);
     publish(&mut cluster, 1, "with n1 alone");
     // n0 restarts with sequence 1.
     std::fs::remove_dir(&blocker).unwrap();
     cluster.start(0);
     await_in_sync(&cluster, 1);
-    await_state(&cluster, 0, &["in sync"]);
+    await_state(&cluster, 0, &["in_sync"]);
     run_and_print(&cluster, 0, &list);
     assert_eq!(
         (activation_sequences(&cluster, 0), activation_sequences(&cluster, 1)),
@@ -221,12 +224,13 @@ fn pair_recovers_from_replication_link_partition() {
     load.await_more_confirms(500);
     let ended_at = Instant::now();
     // If n1 leads the metadata group, n0 also loses its lease, and either node may become active.
-    let is_unreplicated = |node| journal_state(&cluster, node).as_deref() == Some("active, alone");
+    let is_unreplicated =
+        |node| journal_state(&cluster, node).as_deref() == Some("active_unreplicated");
     until("one node is active without a backup", || is_unreplicated(0) || is_unreplicated(1));
     cluster.cut(0, 1, false);
     cluster.cut(1, 0, false);
     let is_replicated =
-        |node| journal_state(&cluster, node).as_deref() == Some("active, replicated");
+        |node| journal_state(&cluster, node).as_deref() == Some("active_replicated");
     until("replication has resumed", || is_replicated(0) || is_replicated(1));
     let report = load.finish(DRAIN_TIMEOUT);
     verify(&report);
@@ -245,7 +249,7 @@ fn frozen_backup_delays_confirms_until_timeout() {
     load.await_more_confirms(500);
     let started_at = Instant::now();
     cluster.pause(1);
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     load.await_more_confirms(500);
     let ended_at = Instant::now();
     cluster.resume(1);
@@ -276,7 +280,7 @@ fn backup_can_be_added_and_removed_under_load() {
     let mut cluster = ClusterBuilder::new().set_on(2, "node.role", "witness").start();
     let created = cluster.api(0).put("journals/j", &json!({ "node": "n0" }));
     assert_eq!(created.status, 201, "{}", created.text());
-    await_state(&cluster, 0, &["single"]);
+    await_state(&cluster, 0, &["unpaired"]);
     declare_pair_queue(&mut cluster, 0);
     let load = workload_spec(&cluster, &[0], &[0]).start();
     load.await_more_confirms(500);
@@ -287,7 +291,7 @@ fn backup_can_be_added_and_removed_under_load() {
     load.await_more_confirms(500);
     let removed = cluster.api(0).delete("journals/j/backup");
     assert_eq!(removed.status, 204, "{}", removed.text());
-    await_state(&cluster, 0, &["active, alone"]);
+    await_state(&cluster, 0, &["active_unreplicated"]);
     assert_eq!(activation_sequences(&cluster, 0), (2, 2));
     load.await_more_confirms(500);
     let report = load.finish(DRAIN_TIMEOUT);
@@ -317,11 +321,11 @@ fn operator_can_force_activation_of_stale_copy() {
     cluster.kill(1);
     cluster.spawn(0);
     cluster.await_formed();
-    await_state(&cluster, 0, &["seeking"]);
+    await_state(&cluster, 0, &["discovering"]);
     // The health check explains why the journal is not served.
     let check = leveretctl(&cluster.api(0), &["check_if_journals_are_served"]);
     assert_eq!(check.code, 69, "{check:?}");
-    assert!(check.error.contains("may start: start leveret@n1"), "{}", check.error);
+    assert!(check.error.contains("may activate: start leveret@n1"), "{}", check.error);
     let stale = "leveret@n0: its copy is stale: it has sequence 1, but 2 is required";
     assert!(check.error.contains(stale), "{}", check.error);
     let list = leveretctl(&cluster.api(0), &["activation", "list"]);
@@ -349,8 +353,8 @@ fn operator_can_force_activation_of_stale_copy() {
     assert_eq!(client.await_get(1, "q").text(), "with both");
     // The copy on n1 has a divergent history, even though its sequence is the same.
     cluster.start(1);
-    await_state(&cluster, 1, &["held"]);
-    assert_eq!(metric(&cluster, 1, "leveret_journal_is_held", ""), 1);
+    await_state(&cluster, 1, &["blocked"]);
+    assert_eq!(metric(&cluster, 1, "leveret_journal_blocked", ""), 1);
     let reason = journal_info(&cluster, 1).unwrap()["here"]["reason"].clone();
     assert_eq!(reason, "the copy is newer than the coordinated sequence");
     // The blocked copy is not in use, so its sequence can be set. Its history stays the same.
@@ -361,7 +365,7 @@ fn operator_can_force_activation_of_stale_copy() {
     // The copy now counts as a stale copy of the previous incarnation and is replaced by an initial
     // sync.
     await_in_sync(&cluster, 0);
-    await_state(&cluster, 1, &["in sync"]);
+    await_state(&cluster, 1, &["in_sync"]);
     assert_eq!(activation_sequences(&cluster, 1), (2, 2));
     // While the journal is active, neither the active copy's sequence nor the coordinated sequence
     // can be set.

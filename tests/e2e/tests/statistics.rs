@@ -311,7 +311,7 @@ fn io_of_named_journals_is_counted_on_both_nodes() {
 #[test]
 fn a_frozen_backup_shows_as_replication_lag() {
     let setup = ClusterBuilder::new()
-        .set("journal.replica_timeout", "30s")
+        .set("journal.backup_timeout", "30s")
         .set("cluster.silence_timeout", "30s");
     let mut cluster = pair::start_pair(setup.set("journal.lease", "30s"));
     let mut client = cluster.channel(0);
@@ -319,7 +319,7 @@ fn a_frozen_backup_shows_as_replication_lag() {
     cluster.pause(1);
     client.publish_to_queue(1, "q", "x").unwrap();
     client.round_trip(1).unwrap();
-    for name in ["confirms_held", "replica_lag_bytes", "replica_lag_seconds"] {
+    for name in ["unconfirmed_operations", "backup_lag_bytes", "backup_lag_seconds"] {
         until(name, || metric(&cluster, 0, &format!("leveret_journal_{name}"), "") > 0);
     }
 }

@@ -1,6 +1,8 @@
 //! Status of the copies of named journals on a node.
 
-use journal_activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
+use std::fmt;
+
+use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use metadata::state::State;
@@ -24,32 +26,82 @@ pub fn register_view(state: &State, uid: &str) -> RegisterView {
 pub struct JournalCopy {
     /// The journal's UID.
     pub uid: String,
-    /// The driver's state, such as `active, replicated`.
-    pub state: String,
+    pub state: JournalState,
     /// The reason that the node is waiting, if any.
     pub reason: Option<String>,
     /// The local activation sequence, if the copy is valid.
     pub sequence: Option<u64>,
     /// A human-readable summary of the state file.
-    pub standing: String,
+    pub state_file_summary: String,
     /// Operations waiting to be confirmed; 0 unless the node is active.
-    pub held: u64,
+    pub unconfirmed_operations: u64,
     /// Bytes not yet acknowledged by the backup; 0 unless the node is active.
-    pub unanswered_bytes: usize,
+    pub backup_lag_bytes: usize,
     /// Age of the oldest unacknowledged request, in milliseconds.
-    pub unanswered_ms: u64,
-    pub file: StateFileStatus,
+    pub backup_lag_ms: u64,
+    pub state_file: StateFileStatus,
     /// The register incarnation that the local sequence belongs to, as 16 hexadecimal digits.
     pub incarnation: Option<String>,
     /// Whether the copy contains no data.
-    pub vacant: bool,
+    pub empty: bool,
     /// Whether this node may perform the journal's first activation.
-    pub founder: bool,
+    pub initial_member: bool,
     /// Lease time in milliseconds, if this node holds the lock.
     pub lease_ms: Option<u64>,
     pub counts: CopyCounters,
     /// Saved copies, oldest first.
     pub saved: Vec<SavedCopy>,
+}
+
+/// What a node is doing with a named journal. The HTTP API, the CLI and the metrics show the name
+/// of the variant in snake case.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JournalState {
+    #[default]
+    Stopped,
+    /// Comparing the copy with the coordinated sequence.
+    Starting,
+    /// No majority is reachable, or another node holds the lock.
+    Waiting,
+    /// Loading the queues.
+    Loading,
+    /// Serving a journal that has never had a backup.
+    Unpaired,
+    /// Serving a journal that is getting its first backup.
+    Pairing,
+    /// Incrementing the activation sequence in order to become active.
+    Activating,
+    /// Serving without a backup.
+    ActiveUnreplicated,
+    /// Serving, and sending the initial sync.
+    ActiveSyncing,
+    /// Serving. Confirms wait for the backup to acknowledge the end of the initial sync.
+    ActiveFinishingSync,
+    /// Serving with a backup that is in sync.
+    ActiveReplicated,
+    /// Incrementing the activation sequence after the loss of the backup. Confirms wait.
+    Incrementing,
+    /// Closing the queues.
+    Closing,
+    /// Waiting for the backup to become active after a switchover.
+    AwaitingSuccessor,
+    /// Searching for the active node.
+    Discovering,
+    /// Receiving the initial sync.
+    Syncing,
+    /// The backup, ready to take over.
+    InSync,
+    /// The copy is neither served nor overwritten.
+    Blocked,
+    /// A disk write failed, and the node is stopping.
+    Failed,
+}
+
+impl fmt::Display for JournalState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// A copy that was kept on disk when another copy replaced it.
@@ -60,7 +112,7 @@ pub struct SavedCopy {
     /// The activation sequence, if the copy was valid.
     pub sequence: Option<u64>,
     /// A human-readable summary of the state file.
-    pub standing: String,
+    pub state_file_summary: String,
     /// The register incarnation that the sequence belongs to.
     pub incarnation: Option<String>,
     /// Size on disk.
@@ -75,7 +127,7 @@ pub struct AbandonedJournalInfo {
     /// The activation sequence, if the copy is valid.
     pub sequence: Option<u64>,
     /// A human-readable summary of the state file.
-    pub standing: String,
+    pub state_file_summary: String,
     /// The number of declared queues; `None` if the declarations cannot be read.
     pub queues: Option<usize>,
     /// The error from reading the declarations, if any.
@@ -99,14 +151,13 @@ pub enum StateFileStatus {
     /// The copy is complete.
     Valid,
     /// An initial sync is overwriting the copy.
-    Copying,
+    Syncing,
     /// Segments of the copy are missing or truncated.
-    Incomplete,
-    /// The copy is marked: it may not activate, for a reason not listed here.
-    #[serde(rename = "set_aside")]
+    Damaged,
+    /// The data directory was restored or copied, so the sequence cannot be trusted.
     Quarantined,
     /// The state file cannot be read.
-    Damaged,
+    Unreadable,
 }
 
 /// Event counters of a journal on one node, since the node started.
@@ -114,21 +165,21 @@ pub enum StateFileStatus {
 pub struct CopyCounters {
     pub activations: u64,
     /// Repairs of this node's own uncommitted claim before an activation.
-    pub self_repairs: u64,
+    pub own_claim_repairs: u64,
     /// Repairs of another node's uncommitted claim before an activation.
-    pub auto_repairs: u64,
+    pub peer_claim_repairs: u64,
     /// Sequence increments caused by the loss of the backup.
-    pub detachments: u64,
+    pub backups_lost: u64,
     /// Takeover attempts, after losing the active node while in sync or after a switchover.
     pub takeovers: u64,
     /// Switchovers to the backup.
-    pub hand_overs: u64,
-    /// Automatic switchovers to the primary. Included in `hand_overs`.
+    pub switchovers: u64,
+    /// Automatic switchovers to the primary. Included in `switchovers`.
     pub failbacks: u64,
     /// Deactivations caused by lease expiry.
     pub leases_lost: u64,
     /// Completed initial syncs.
-    pub copies: u64,
+    pub initial_syncs: u64,
 }
 
 /// The journal copies on one node.
@@ -162,28 +213,31 @@ pub enum CopyAmendment {
 impl JournalCopy {
     /// Whether the node serves the journal.
     pub fn is_serving(&self) -> bool {
-        self.state.starts_with("active") || self.state == "single" || self.state == "pairing"
+        matches!(
+            self.state,
+            JournalState::Unpaired
+                | JournalState::Pairing
+                | JournalState::ActiveUnreplicated
+                | JournalState::ActiveSyncing
+                | JournalState::ActiveFinishingSync
+                | JournalState::ActiveReplicated
+        )
     }
 
     /// The copy's state for the activation protocol; `None` if the state file is unreadable.
     pub fn local_state(&self) -> Option<LocalState> {
         let sequence = self.sequence.and_then(ActivationSequence::new);
-        let copy_state = match (self.file, sequence) {
-            (StateFileStatus::None, _) => CopyState::Empty,
+        let copy_state = match (self.state_file, sequence) {
+            (StateFileStatus::None, _) => CopyState::None,
             (StateFileStatus::Valid, Some(sequence)) => CopyState::Valid(sequence),
-            (StateFileStatus::Copying, _) => CopyState::Syncing,
-            (StateFileStatus::Incomplete, sequence) => {
-                CopyState::Marked(CopyMark::Damaged, sequence)
-            }
-            // The reason that the copy was marked does not matter here.
-            (StateFileStatus::Quarantined, sequence) => {
-                CopyState::Marked(CopyMark::Operator, sequence)
-            }
-            (StateFileStatus::Valid, None) | (StateFileStatus::Damaged, _) => return None,
+            (StateFileStatus::Syncing, _) => CopyState::Syncing,
+            (StateFileStatus::Damaged, sequence) => CopyState::Damaged(sequence),
+            (StateFileStatus::Quarantined, sequence) => CopyState::Quarantined(sequence),
+            (StateFileStatus::Valid, None) | (StateFileStatus::Unreadable, _) => return None,
         };
         let parse_incarnation = |text: &String| u64::from_str_radix(text, 16).ok().map(Incarnation);
         let incarnation = self.incarnation.as_ref().and_then(parse_incarnation);
         let record = StateRecord { state: copy_state, incarnation };
-        Some(LocalState { record, is_empty: self.vacant, is_initial_member: self.founder })
+        Some(LocalState { record, is_empty: self.empty, is_initial_member: self.initial_member })
     }
 }

@@ -12,8 +12,8 @@ use crate::node::Node;
 /// Returns the status of this node's journal copies.
 pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {
     let now = lease_clock::now();
-    let reports = node.subsystems.pairs.reports().into_iter();
-    reports.map(|(uid, report)| report.to_view(uid, now)).collect()
+    let reports = node.subsystems.pairs.reports().into_values();
+    reports.map(|report| report.into_view(now)).collect()
 }
 
 /// Returns [`copies`] labelled with this node's name.

@@ -37,7 +37,7 @@ pub(super) const RELOADABLE: &[&str] = &[
     "disk.free_limit",
     "journal.allow_failback",
     "journal.max_saved_copies",
-    "journal.replica_timeout",
+    "journal.backup_timeout",
     "limits.channels",
     "limits.channels_per_connection",
     "limits.connections",
@@ -610,7 +610,7 @@ pub const KEYS: &[Key] = &[
          same on both nodes.",
     ),
     key(
-        "journal.replica_timeout",
+        "journal.backup_timeout",
         millis(100, 60_000),
         "\"3s\"",
         "How long the active node of a journal pair waits for a response from the passive node\n\

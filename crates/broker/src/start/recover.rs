@@ -342,7 +342,7 @@ impl RecoveryPlan {
         for journal in state.journals().filter(|journal| journal.is_on(local.id)) {
             let queues = state.queues_in_journal(&journal.name).count();
             let outcome = if journal.paired {
-                "is held until an operator runs `leveretctl journal adopt`, which loses any data \
+                "is blocked until an operator runs `leveretctl journal adopt`, which loses any data \
                  that only the other copy has"
             } else {
                 "is kept unchanged"

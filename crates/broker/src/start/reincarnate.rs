@@ -73,7 +73,7 @@ pub(crate) fn reincarnate(
     // Copies of named journals may be stale without their activation sequence showing it.
     let io_error = |error: io::Error| StartError(format!("{dir_name}: {error}"));
     for journal_dir in abandoned::list_dirs(directory).map_err(io_error)? {
-        journal_dir.mark_reincarnated().map_err(io_error)?;
+        journal_dir.quarantine().map_err(io_error)?;
         print(&format!(
             "The copy of journal '{}' is quarantined until an operator adopts or discards it.",
             journal_dir.name

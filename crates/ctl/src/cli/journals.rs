@@ -138,10 +138,10 @@ pub enum ActivationCommand {
         /// Classify each copy against this coordinated sequence (negative for a claim).
         #[arg(long, allow_negative_numbers = true, requires = "directory")]
         coordinated: Option<i64>,
-        /// Treat the node as the journals' primary, which may activate a journal that has
-        /// never been active.
-        #[arg(long, requires = "directory")]
-        founder: bool,
+        /// Treat the node as the one on which the journals were created, which may activate a
+        /// journal that has never been active.
+        #[arg(long = "initial_member", alias = "initial-member", requires = "directory")]
+        initial_member: bool,
     },
     /// Sets an activation sequence, offline or in the cluster. Changes that may lose data require
     /// `--force` and `--confirm`.

@@ -7,7 +7,7 @@ use ctl::exit::Exit;
 use journal::atomic_file;
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
-use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
@@ -84,25 +84,25 @@ fn list_classifies_copies() {
     let data = DataDir::new()
         .with_copy("a-b", valid(5))
         .with_copy("c", CopyState::Syncing)
-        .with_copy("d", CopyState::Marked(CopyMark::Reincarnated, ActivationSequence::new(7)));
+        .with_copy("d", CopyState::Quarantined(ActivationSequence::new(7)));
     fs::create_dir_all(data.journal_dir("empty")).unwrap();
     fs::create_dir_all(data.path().join("journals/other")).unwrap();
     let before = data.files();
     assert_eq!(
         data.list(&[]),
         "a-b\tUID\t5\tvalid\t00000000000000ab\t\t\n\
-         c\tUID\t\tbeing copied\t00000000000000ab\t\t\n\
-         d\tUID\t\tquarantined at 7 (the data directory was restored or copied)\t00000000000000ab\t\t\n\
+         c\tUID\t\tsyncing\t00000000000000ab\t\t\n\
+         d\tUID\t\tquarantined at 7\t00000000000000ab\t\t\n\
          empty\tUID\t\tnone\t\t\t\n"
     );
     // A claim is negative.
     for (coordinated, class) in [
-        ("5", "in sync"),
-        ("-5", "in sync, a claim of its own is open"),
-        ("-6", "in sync, a claim of another node is open"),
+        ("5", "in_sync"),
+        ("-5", "in_sync_own_claim"),
+        ("-6", "in_sync_peer_claim"),
         ("6", "stale"),
         ("-7", "stale"),
-        ("4", "held: the copy is newer than the coordinated sequence"),
+        ("4", "blocked: the copy is newer than the coordinated sequence"),
     ] {
         let out = data.list(&["--coordinated", coordinated, "--journal", "a-b"]);
         assert_eq!(out, format!("a-b\tUID\t5\tvalid\t00000000000000ab\t\t{class}\n"));
@@ -126,16 +126,16 @@ fn corrupt_state_file_is_not_treated_as_missing() {
     fs::write(&path, bytes).unwrap();
     assert_eq!(
         data.list(&["--coordinated", "5"]),
-        "j\tUID\t\tdamaged: the checksum of the state file is wrong\t\t\t\
-         held: the state file is damaged\n"
+        "j\tUID\t\tunreadable: the checksum of the state file is wrong\t\t\t\
+         blocked: the state file is unreadable\n"
     );
     let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "5"]);
     assert_eq!(exit, Exit::Data);
-    assert!(err.contains("from a damaged state file to 5"), "{err}");
+    assert!(err.contains("from an unreadable state file to 5"), "{err}");
     let (exit, out, _) =
         data.run("set", &["--journal", "j", "--to", "5", "--force", "--confirm", "j"]);
     assert_eq!(exit, Exit::Success);
-    assert_eq!(out, "journal 'j' local sequence from a damaged state file to 5\n");
+    assert_eq!(out, "journal 'j' local sequence from an unreadable state file to 5\n");
     assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"));
 }
 
@@ -177,9 +177,7 @@ fn only_increasing_the_sequence_requires_confirmation() {
 /// Making a syncing or marked copy valid requires `--force`.
 #[test]
 fn incomplete_copies_need_force() {
-    for state in
-        [CopyState::Syncing, CopyState::Marked(CopyMark::Operator, ActivationSequence::new(9))]
-    {
+    for state in [CopyState::Syncing, CopyState::Quarantined(ActivationSequence::new(9))] {
         let data = DataDir::new().with_copy("j", state);
         let (exit, ..) = data.run("set", &["--journal", "j", "--to", "1"]);
         assert_eq!(exit, Exit::Data);

@@ -370,15 +370,15 @@ fn inspect_and_verify_report_records() {
 #[test]
 fn activation_sequences_of_the_cluster_are_listed_and_set() {
     let listing = r#"[{"journal":"orders","coordinated_sequence":-6,"lock":{"node":"leveret@a"},
-        "copies":[{"node":"leveret@a","local_sequence":6,"class":"in sync","may_start":true,
-        "state":"detaching","waits_for":"detaching"},{"node":"leveret@b","local_sequence":null,
-        "class":null,"may_start":false,"state":null,"waits_for":"the node does not answer"}]}]"#;
+        "copies":[{"node":"leveret@a","local_sequence":6,"class":"in_sync","may_activate":true,
+        "state":"incrementing","wait_reason":"incrementing"},{"node":"leveret@b","local_sequence":null,
+        "class":null,"may_activate":false,"state":null,"wait_reason":"the node does not answer"}]}]"#;
     let (exit, out, _, requests) = run_ctl(&["-s", "activation", "list"], &[(200, listing)]);
     assert_eq!(
         (exit, out.as_str()),
         (
             Exit::Success,
-            "orders\t-6\tleveret@a\tleveret@a\t6\tin sync\ttrue\tdetaching\tdetaching\n\
+            "orders\t-6\tleveret@a\tleveret@a\t6\tin_sync\ttrue\tincrementing\tincrementing\n\
              orders\t-6\tleveret@a\tleveret@b\t\t\tfalse\t\tthe node does not answer\n"
         )
     );
@@ -391,9 +391,9 @@ fn activation_sequences_of_the_cluster_are_listed_and_set() {
     );
 
     let body = r#"{"confirm":"","dry_run":false,"force":false,"node":"","to":5}"#;
-    let local = r#"{"node":"leveret@a","from":"6","to":5,"dangers":[],"done":true}"#;
-    let coordinated = r#"{"from":-7,"to":5,"dangers":["what"],"done":true,
-        "copies":[{"node":"leveret@a","before":"stale","after":"in sync"}]}"#;
+    let local = r#"{"node":"leveret@a","from":"6","to":5,"risks":[],"done":true}"#;
+    let coordinated = r#"{"from":-7,"to":5,"risks":["what"],"done":true,
+        "copies":[{"node":"leveret@a","before":"stale","after":"in_sync"}]}"#;
     let args = ["activation", "set", "--journal", "orders", "--to", "5"];
     let (exit, out, _, requests) = run_ctl(&args, &[(200, local), (200, coordinated)]);
     assert_eq!(exit, Exit::Success);
@@ -401,7 +401,7 @@ fn activation_sequences_of_the_cluster_are_listed_and_set() {
         out,
         "journal 'orders' local sequence on leveret@a from 6 to 5\n\
          journal 'orders' coordinated sequence from -7 to 5\n- what\n\
-         copy on leveret@a: stale, then in sync\n"
+         copy on leveret@a: stale, then in_sync\n"
     );
     let expected_request = |kind: &str| format!("PUT /api/activation/orders/{kind} {body}");
     assert_eq!(requests, [expected_request("local"), expected_request("coordinated")]);
@@ -469,7 +469,7 @@ fn inspect_prints_activation_sequence_and_saved_copies() {
     assert_eq!(report["activation"]["saved"][1]["name"], "3-10");
     std::fs::write(dir.join("activation"), "nonsense").expect("a file");
     let (_, out, ..) = run_ctl(&["journal", "inspect", path], &[]);
-    assert!(out.starts_with("activation sequence\tnone\nstate file\tdamaged: "), "{out}");
+    assert!(out.starts_with("activation sequence\tnone\nstate file\tunreadable: "), "{out}");
 }
 
 #[test]
@@ -478,7 +478,7 @@ fn journal_recovery_commands_send_confirmation() {
         format!("{{\"confirm\":\"orders\",\"dry_run\":false,\"force\":true,{extra}}}")
     };
     let confirmation = ["--force", "--confirm", "orders"];
-    let adopted = r#"{"node":"leveret@a","from":"none","to":6,"dangers":["what"],"done":true}"#;
+    let adopted = r#"{"node":"leveret@a","from":"none","to":6,"risks":["what"],"done":true}"#;
     let args = [&["-s", "journal", "adopt", "orders", "--node", "a"], &confirmation[..]].concat();
     let (exit, out, _, requests) = run_ctl(&args, &[(200, adopted)]);
     assert_eq!(
@@ -487,7 +487,7 @@ fn journal_recovery_commands_send_confirmation() {
     );
     let expected = body("\"node\":\"a\",\"uid\":\"\"");
     assert_eq!(requests, [format!("POST /api/journals/orders/adopt {expected}")]);
-    let restored = r#"{"node":"leveret@b","copy":"3-1","to":3,"dangers":[],"done":false}"#;
+    let restored = r#"{"node":"leveret@b","copy":"3-1","to":3,"risks":[],"done":false}"#;
     let args = [&["-s", "journal", "restore-copy", "orders", "3"], &confirmation[..]].concat();
     let (exit, out, _, requests) = run_ctl(&args, &[(200, restored)]);
     assert_eq!(exit, Exit::Success);
@@ -499,7 +499,7 @@ fn journal_recovery_commands_send_confirmation() {
     assert_eq!((exit, err.contains("in use")), (Exit::Busy, true));
     let expected = body("\"node\":\"b\"");
     assert_eq!(requests, [format!("POST /api/journals/orders/discard-copy {expected}")]);
-    let abandoned = r#"[{"name":"orders","uid":"07","node":"leveret@a","sequence":6,"standing":"6",
+    let abandoned = r#"[{"name":"orders","uid":"07","node":"leveret@a","sequence":6,"state_file_summary":"6",
         "queues":2,"reason":null}]"#;
     let (exit, out, _, requests) =
         run_ctl(&["-s", "journal", "list_abandoned"], &[(200, abandoned)]);

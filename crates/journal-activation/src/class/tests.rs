@@ -12,7 +12,7 @@ fn class(
     is_empty: bool,
     is_initial_member: bool,
 ) -> CopyClass {
-    let incarnation = (state != CopyState::Empty).then_some(INCARNATION);
+    let incarnation = (state != CopyState::None).then_some(INCARNATION);
     let local =
         LocalState { record: StateRecord { state, incarnation }, is_empty, is_initial_member };
     let register = register.map(|number| Register::from_signed(number).unwrap());
@@ -39,9 +39,9 @@ fn valid_copy_is_classified_by_sequence() {
     check(5, 5, CopyClass::InSync);
     check(5, 4, CopyClass::Stale);
     check(5, 0, CopyClass::Stale);
-    check(-5, 4, CopyClass::MaybeInSync);
-    check(-5, 5, CopyClass::SelfRepair);
-    check(-1, 1, CopyClass::SelfRepair);
+    check(-5, 4, CopyClass::InSyncPeerClaim);
+    check(-5, 5, CopyClass::InSyncOwnClaim);
+    check(-1, 1, CopyClass::InSyncOwnClaim);
     check(-5, 3, CopyClass::Stale);
     check(5, 6, CopyClass::Blocked(BlockReason::LocalAhead));
     check(0, 1, CopyClass::Blocked(BlockReason::LocalAhead));
@@ -51,11 +51,11 @@ fn valid_copy_is_classified_by_sequence() {
 /// Lost metadata must not be mistaken for a new journal.
 #[test]
 fn missing_or_foreign_register_blocks_copy() {
-    for state in [CopyState::Empty, CopyState::Syncing, valid(0), valid(5)] {
+    for state in [CopyState::None, CopyState::Syncing, valid(0), valid(5)] {
         for (is_empty, is_initial_member) in
             [(true, true), (false, true), (true, false), (false, false)]
         {
-            let expected = CopyClass::Blocked(BlockReason::QuorumDataLost);
+            let expected = CopyClass::Blocked(BlockReason::RegisterLost);
             assert_eq!(class(None, state, is_empty, is_initial_member), expected);
         }
     }
@@ -64,24 +64,24 @@ fn missing_or_foreign_register_blocks_copy() {
     let local = LocalState { record, is_empty: false, is_initial_member: true };
     let register = Register::from_signed(5);
     let view = RegisterView { register, incarnation: INCARNATION, adopted: None, holder: None };
-    assert_eq!(classify(&local, &view), CopyClass::Blocked(BlockReason::QuorumDataLost));
+    assert_eq!(classify(&local, &view), CopyClass::Blocked(BlockReason::RegisterLost));
     // An incomplete copy is replaceable in any incarnation.
     let local = LocalState { record: StateRecord { state: CopyState::Syncing, ..record }, ..local };
-    assert_eq!(classify(&local, &view), CopyClass::Syncing);
+    assert_eq!(classify(&local, &view), CopyClass::Incomplete);
 }
 
 #[test]
 fn only_initial_member_activates_new_journal() {
-    for (state, register) in [(CopyState::Empty, 0), (valid(0), 0), (valid(0), -1)] {
-        let expected = if register == 0 { CopyClass::InSync } else { CopyClass::MaybeInSync };
+    for (state, register) in [(CopyState::None, 0), (valid(0), 0), (valid(0), -1)] {
+        let expected = if register == 0 { CopyClass::InSync } else { CopyClass::InSyncPeerClaim };
         assert_eq!(class(Some(register), state, true, true), expected);
         assert_eq!(class(Some(register), state, true, false), CopyClass::Blank);
     }
-    assert_eq!(class(Some(-1), CopyState::Empty, true, true), CopyClass::Blank);
-    assert_eq!(class(Some(1), CopyState::Empty, true, true), CopyClass::Blank);
+    assert_eq!(class(Some(-1), CopyState::None, true, true), CopyClass::Blank);
+    assert_eq!(class(Some(1), CopyState::None, true, true), CopyClass::Blank);
     // A journal that had data before it got a register (see ADR 0031).
     assert_eq!(class(Some(0), valid(0), false, true), CopyClass::InSync);
-    assert_eq!(class(Some(-1), valid(0), false, true), CopyClass::MaybeInSync);
+    assert_eq!(class(Some(-1), valid(0), false, true), CopyClass::InSyncPeerClaim);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn data_without_state_file_needs_adoption() {
     for register in [0, -1, 1, -5, 5] {
         for is_initial_member in [false, true] {
             let expected = CopyClass::Blocked(BlockReason::NeedsAdoption);
-            assert_eq!(class(Some(register), CopyState::Empty, false, is_initial_member), expected);
+            assert_eq!(class(Some(register), CopyState::None, false, is_initial_member), expected);
         }
     }
     assert_eq!(
@@ -101,25 +101,25 @@ fn data_without_state_file_needs_adoption() {
 #[test]
 fn incomplete_copy_is_never_a_candidate() {
     for register in [0, -1, 1, -5, 5] {
-        assert_eq!(class(Some(register), CopyState::Syncing, false, true), CopyClass::Syncing);
+        assert_eq!(class(Some(register), CopyState::Syncing, false, true), CopyClass::Incomplete);
     }
 }
 
 #[test]
 fn damaged_copy_is_replaced() {
-    let damaged = CopyState::Marked(CopyMark::Damaged, ActivationSequence::new(5));
+    let damaged = CopyState::Damaged(ActivationSequence::new(5));
     for register in [0, 5, -5, -6, 6] {
-        assert_eq!(class(Some(register), damaged, true, true), CopyClass::Syncing);
+        assert_eq!(class(Some(register), damaged, true, true), CopyClass::Incomplete);
     }
-    assert_eq!(class(None, damaged, false, true), CopyClass::Blocked(BlockReason::QuorumDataLost));
+    assert_eq!(class(None, damaged, false, true), CopyClass::Blocked(BlockReason::RegisterLost));
 }
 
 #[test]
-fn mark_takes_precedence() {
-    let marked = CopyState::Marked(CopyMark::Operator, ActivationSequence::new(5));
+fn quarantine_takes_precedence() {
+    let quarantined = CopyState::Quarantined(ActivationSequence::new(5));
     for register in [None, Some(5), Some(-6)] {
-        let expected = CopyClass::Blocked(BlockReason::Marked(CopyMark::Operator));
-        assert_eq!(class(register, marked, false, true), expected);
+        let expected = CopyClass::Blocked(BlockReason::Quarantined);
+        assert_eq!(class(register, quarantined, false, true), expected);
     }
 }
 
@@ -140,7 +140,7 @@ fn forced_value_starts_new_incarnation() {
         )
     };
     assert_eq!(class(5, 5, previous), CopyClass::InSync);
-    assert_eq!(class(-6, 5, previous), CopyClass::MaybeInSync);
+    assert_eq!(class(-6, 5, previous), CopyClass::InSyncPeerClaim);
     assert_eq!(class(5, 4, previous), CopyClass::Stale);
     for register in [5, -6, 6, -7, 7, 9] {
         assert_eq!(
@@ -150,7 +150,7 @@ fn forced_value_starts_new_incarnation() {
         );
         assert_eq!(
             class(register, 5, Incarnation(5)),
-            CopyClass::Blocked(BlockReason::QuorumDataLost)
+            CopyClass::Blocked(BlockReason::RegisterLost)
         );
     }
     assert_eq!(class(6, 6, INCARNATION), CopyClass::InSync);
@@ -166,8 +166,8 @@ fn class_matches_distance_from_register() {
             let distance = register.abs() - local.cast_signed();
             match class {
                 CopyClass::InSync => assert!(register >= 0 && distance == 0),
-                CopyClass::SelfRepair => assert!(register < 0 && distance == 0),
-                CopyClass::MaybeInSync => assert!(register < 0 && distance == 1),
+                CopyClass::InSyncOwnClaim => assert!(register < 0 && distance == 0),
+                CopyClass::InSyncPeerClaim => assert!(register < 0 && distance == 1),
                 CopyClass::Stale => assert!(distance > i64::from(register < 0)),
                 CopyClass::Blocked(BlockReason::LocalAhead) => assert!(distance < 0),
                 other => panic!("{register} {local}: {other:?}"),

@@ -13,8 +13,8 @@ impl BlockReason {
     /// Whether the condition may clear without operator intervention.
     pub(super) fn is_transient(self) -> bool {
         match self {
-            Self::LocalAhead | Self::QuorumDataLost | Self::NeedsAdoption | Self::DiskFull => true,
-            Self::Marked(_) | Self::Unreadable | Self::Unloadable | Self::ProtocolViolation => {
+            Self::LocalAhead | Self::RegisterLost | Self::NeedsAdoption | Self::DiskFull => true,
+            Self::Quarantined | Self::Unreadable | Self::Unloadable | Self::ProtocolViolation => {
                 false
             }
         }
@@ -59,8 +59,8 @@ impl ActivationMachine {
     fn decide_role(&mut self, view: &RegisterView, linearizable: bool, out: &mut Vec<Output>) {
         let class = classify(&self.local, view);
         match class {
-            CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync => {
-                if self.local.record.state == CopyState::Empty {
+            CopyClass::InSync | CopyClass::InSyncOwnClaim | CopyClass::InSyncPeerClaim => {
+                if self.local.record.state == CopyState::None {
                     self.incarnation = Some(view.incarnation);
                     self.phase = Phase::Bootstrapping;
                     self.write_state(CopyState::Valid(ActivationSequence::ZERO), out);
@@ -69,13 +69,11 @@ impl ActivationMachine {
                 }
             }
             // A stale node becomes passive at once; it must not wait for the lock.
-            CopyClass::Stale | CopyClass::Blank | CopyClass::Syncing => {
+            CopyClass::Stale | CopyClass::Blank | CopyClass::Incomplete => {
                 out.push(Output::Report(Diagnostic::NotCandidate(class, view.register)));
                 self.discover_active(out);
             }
-            CopyClass::Blocked(reason)
-                if linearizable || matches!(reason, BlockReason::Marked(_)) =>
-            {
+            CopyClass::Blocked(reason) if linearizable || reason == BlockReason::Quarantined => {
                 self.block(reason, view.register, out);
             }
             // The value may be stale.
@@ -123,7 +121,7 @@ impl ActivationMachine {
         let class = classify(&self.local, view);
         match (class, view.register) {
             (
-                CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync,
+                CopyClass::InSync | CopyClass::InSyncOwnClaim | CopyClass::InSyncPeerClaim,
                 Some(register),
             ) => {
                 out.push(Output::Report(Diagnostic::Candidate(class, register)));

@@ -28,8 +28,8 @@ impl ActivationMachine {
     pub(super) fn begin_increment(&mut self, token: FencingToken, out: &mut Vec<Output>) {
         let view = self.locked_view.take().expect("the register was read under the lock");
         let step = match classify(&self.local, &view) {
-            CopyClass::SelfRepair => IncrementStep::RepairRegister,
-            CopyClass::MaybeInSync => IncrementStep::RepairFile,
+            CopyClass::InSyncOwnClaim => IncrementStep::RepairRegister,
+            CopyClass::InSyncPeerClaim => IncrementStep::RepairFile,
             _ => IncrementStep::Claim,
         };
         self.start_increment_step(token, step, IncrementReason::Activation, out);
@@ -114,8 +114,8 @@ impl ActivationMachine {
     ) {
         let cause = match reason {
             IncrementReason::Activation => IncrementCause::Activation,
-            IncrementReason::ReplicaLost | IncrementReason::SyncUnacknowledged => {
-                IncrementCause::ReplicaLost
+            IncrementReason::BackupLost | IncrementReason::SyncUnacknowledged => {
+                IncrementCause::BackupLost
             }
             IncrementReason::Pairing => IncrementCause::Pairing,
         };

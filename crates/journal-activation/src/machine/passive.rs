@@ -33,11 +33,11 @@ impl ActivationMachine {
     pub(super) fn verify_discardable(&mut self, view: &RegisterView, out: &mut Vec<Output>) {
         let class = classify(&self.local, view);
         match class {
-            CopyClass::Stale | CopyClass::Blank | CopyClass::Syncing => {
+            CopyClass::Stale | CopyClass::Blank | CopyClass::Incomplete => {
                 self.incarnation = Some(view.incarnation);
                 self.invalidate_copy(out);
             }
-            CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync => {
+            CopyClass::InSync | CopyClass::InSyncOwnClaim | CopyClass::InSyncPeerClaim => {
                 out.push(Output::Disconnect);
                 self.acquire(out);
             }
@@ -57,7 +57,7 @@ impl ActivationMachine {
     pub(super) fn on_passive_written(&mut self, passive: PassivePhase, out: &mut Vec<Output>) {
         match passive {
             PassivePhase::Invalidating { active_lost: false } => {
-                self.phase = Phase::Passive(PassivePhase::Copying);
+                self.phase = Phase::Passive(PassivePhase::Syncing);
                 out.push(Output::ReceiveCopy);
             }
             PassivePhase::Persisting { active_lost: false } => self.enter_in_sync(out),
@@ -68,7 +68,7 @@ impl ActivationMachine {
             }
             PassivePhase::Discovering
             | PassivePhase::Verifying
-            | PassivePhase::Copying
+            | PassivePhase::Syncing
             | PassivePhase::InSync => {
                 unreachable!("this phase does not write the state file")
             }
@@ -90,7 +90,7 @@ impl ActivationMachine {
 
     /// Persists the active node's sequence, which must be at least 1. The copy is already durable.
     pub(super) fn on_sync_done(&mut self, sequence: ActivationSequence, out: &mut Vec<Output>) {
-        if self.phase != Phase::Passive(PassivePhase::Copying) {
+        if self.phase != Phase::Passive(PassivePhase::Syncing) {
             return;
         }
         if sequence == ActivationSequence::ZERO {
@@ -108,13 +108,13 @@ impl ActivationMachine {
         }
     }
 
-    /// Starts over from the register read. Only a replica that was in sync can then take over.
+    /// Starts over from the register read. Only a backup that was in sync can then take over.
     pub(super) fn on_active_lost(&mut self, out: &mut Vec<Output>) {
         let Phase::Passive(passive) = self.phase else { return };
         match passive {
             // Not connected to an active node yet.
             PassivePhase::Discovering => {}
-            PassivePhase::Verifying | PassivePhase::Copying => {
+            PassivePhase::Verifying | PassivePhase::Syncing => {
                 out.push(Output::Disconnect);
                 self.read_register(out);
             }

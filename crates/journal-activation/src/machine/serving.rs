@@ -1,4 +1,4 @@
-//! Active phases: attaching and losing a replica, stepping down and closing.
+//! Active phases: attaching and losing a backup, stepping down and closing.
 
 use crate::diagnostic::Diagnostic;
 use crate::event::Timer;
@@ -9,7 +9,7 @@ use crate::output::Output;
 use crate::register::FencingToken;
 
 impl ActivationMachine {
-    /// Accepts at most one replica at a time. `is_primary` means that the registering node is the
+    /// Accepts at most one backup at a time. `is_primary` means that the registering node is the
     /// primary, and therefore the target of a failback.
     pub(super) fn on_registration(&mut self, is_primary: bool, out: &mut Vec<Output>) {
         match self.phase {
@@ -21,20 +21,20 @@ impl ActivationMachine {
         }
     }
 
-    /// From here on the replica may be a candidate, even if its acknowledgement never arrives.
+    /// From here on the backup may be a candidate, even if its acknowledgement never arrives.
     pub(super) fn on_copy_sent(&mut self, out: &mut Vec<Output>) {
         if let Phase::Active { token, mode: ActiveMode::Syncing { is_primary } } = self.phase {
-            self.phase = Phase::Active { token, mode: ActiveMode::MaybeInSync { is_primary } };
+            self.phase = Phase::Active { token, mode: ActiveMode::FinishingSync { is_primary } };
             out.push(Output::SendSyncDone(self.sequence()));
         }
     }
 
-    pub(super) fn on_replica_in_sync(&mut self, out: &mut Vec<Output>) {
-        let Phase::Active { token, mode: ActiveMode::MaybeInSync { is_primary } } = self.phase
+    pub(super) fn on_backup_in_sync(&mut self, out: &mut Vec<Output>) {
+        let Phase::Active { token, mode: ActiveMode::FinishingSync { is_primary } } = self.phase
         else {
             return;
         };
-        out.push(Output::Report(Diagnostic::ReplicaInSync(self.sequence())));
+        out.push(Output::Report(Diagnostic::BackupInSync(self.sequence())));
         let failback = is_primary && self.settings.allow_failback;
         if failback {
             out.push(Output::SetTimer(Timer::Announcement));
@@ -44,31 +44,31 @@ impl ActivationMachine {
         self.phase = Phase::Active { token, mode: ActiveMode::Replicated { failback } };
     }
 
-    /// Increments the sequence unless the replica cannot have been in sync. No increment is needed
+    /// Increments the sequence unless the backup cannot have been in sync. No increment is needed
     /// while closing, because nothing more is confirmed.
-    pub(super) fn on_replica_lost(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn on_backup_lost(&mut self, out: &mut Vec<Output>) {
         let Phase::Active { token, mode } = self.phase else { return };
         let reason = match mode {
             ActiveMode::Unreplicated => return,
             ActiveMode::Syncing { .. } => None,
-            ActiveMode::MaybeInSync { .. } => Some(IncrementReason::SyncUnacknowledged),
-            ActiveMode::Replicated { .. } => Some(IncrementReason::ReplicaLost),
+            ActiveMode::FinishingSync { .. } => Some(IncrementReason::SyncUnacknowledged),
+            ActiveMode::Replicated { .. } => Some(IncrementReason::BackupLost),
         };
-        out.push(Output::DropReplica);
+        out.push(Output::DropBackup);
         match reason {
             None => self.phase = Phase::Active { token, mode: ActiveMode::Unreplicated },
             Some(reason) => {
-                out.push(Output::Report(Diagnostic::ReplicaLost(self.sequence())));
+                out.push(Output::Report(Diagnostic::BackupLost(self.sequence())));
                 self.start_increment_step(token, IncrementStep::Claim, reason, out);
             }
         }
     }
 
-    /// Stops serving, so that the in-sync replica can take over.
+    /// Stops serving, so that the in-sync backup can take over.
     ///
     /// No switchover message is sent: closing needs the disk, so the lease may expire long before
     /// the journal is closed. If the disk recovers sooner, this node releases the lock and waits
-    /// for the replica, because an immediate retry would always acquire the lock first.
+    /// for the backup, because an immediate retry would always acquire the lock first.
     pub(super) fn on_disk_stalled(&mut self, out: &mut Vec<Output>) {
         if let Phase::Active { token, mode: ActiveMode::Replicated { .. } } = self.phase {
             out.push(Output::Report(Diagnostic::DiskStalled));
@@ -102,10 +102,10 @@ impl ActivationMachine {
         after_close: AfterClose,
         out: &mut Vec<Output>,
     ) {
-        let has_replica =
+        let has_backup =
             matches!(self.phase, Phase::Active { mode, .. } if mode != ActiveMode::Unreplicated);
-        if has_replica && !matches!(after_close, AfterClose::SwitchOver { .. }) {
-            out.push(Output::DropReplica);
+        if has_backup && !matches!(after_close, AfterClose::SwitchOver { .. }) {
+            out.push(Output::DropBackup);
         }
         self.phase = Phase::Closing { token, after_close };
         out.push(Output::Close);

@@ -42,7 +42,7 @@ fn waiting_phases_stop_immediately() {
         Phase::Backoff,
         Phase::Acquiring,
         Phase::AwaitingSuccessor { sequence: sequence(5) },
-        Phase::Blocked(BlockReason::QuorumDataLost),
+        Phase::Blocked(BlockReason::RegisterLost),
     ] {
         let mut machine = machine_in(phase);
         assert_eq!(step(&mut machine, Event::Stop), []);
@@ -59,7 +59,7 @@ fn waiting_phases_stop_immediately() {
 
 #[test]
 fn stop_waits_for_pending_write() {
-    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Syncing));
     step(&mut machine, Event::SyncDone { sequence: sequence(6) });
     assert_eq!(step(&mut machine, Event::Stop), [Output::Disconnect]);
     assert_ne!(machine.phase, Phase::Stopped);
@@ -124,7 +124,7 @@ fn copy_is_marked_syncing_before_overwrite() {
 }
 
 #[test]
-fn second_replica_is_declined() {
+fn second_backup_is_declined() {
     let mut machine = active(ActiveMode::Unreplicated);
     let registration = Event::Registration { is_primary: false };
     assert_eq!(step(&mut machine, registration), [Output::Accept]);
@@ -132,27 +132,27 @@ fn second_replica_is_declined() {
     assert_eq!(step(&mut machine_in(Phase::Loading(TOKEN)), registration), [Output::Decline]);
 }
 
-/// The replica may already consider itself in sync, so dropping it requires an increment.
+/// The backup may already consider itself in sync, so dropping it requires an increment.
 #[test]
 fn unacknowledged_sync_holds_confirms() {
     let mut machine = active(ActiveMode::Syncing { is_primary: false });
     assert_eq!(machine.gate(), ConfirmGate::LocalOnly);
     let outputs = step(&mut machine, Event::CopySent);
     assert_eq!(outputs, [Output::SetGate(ConfirmGate::Hold), Output::SendSyncDone(sequence(5))]);
-    let outputs = step(&mut machine, Event::ReplicaLost);
+    let outputs = step(&mut machine, Event::BackupLost);
     let (from, to) = (Register::Committed(sequence(5)), Register::Claimed(sequence(6)));
     assert_eq!(
         outputs,
-        [Output::DropReplica, Output::Swap { from, to, incarnation: Incarnation(1), token: TOKEN }]
+        [Output::DropBackup, Output::Swap { from, to, incarnation: Incarnation(1), token: TOKEN }]
     );
     assert_eq!(machine.gate(), ConfirmGate::Hold);
 }
 
-/// Until the commit, only operations that the replica acknowledged may be confirmed.
+/// Until the commit, only operations that the backup acknowledged may be confirmed.
 #[test]
-fn confirms_wait_for_commit_after_replica_loss() {
+fn confirms_wait_for_commit_after_backup_loss() {
     let mut machine = active(ActiveMode::Replicated { failback: false });
-    step(&mut machine, Event::ReplicaLost);
+    step(&mut machine, Event::BackupLost);
     assert_eq!(machine.gate(), ConfirmGate::Replicated);
     step(&mut machine, Event::Swapped { to: Register::Claimed(sequence(6)) });
     let written =
@@ -173,7 +173,7 @@ fn gate_closes_before_other_outputs() {
         [Output::SetGate(ConfirmGate::Closed), Output::SendStopping, Output::Close]
     );
     // No increment while stopping.
-    assert_eq!(step(&mut machine, Event::ReplicaLost), []);
+    assert_eq!(step(&mut machine, Event::BackupLost), []);
     let outputs = step(&mut machine, Event::Closed);
     assert_eq!(outputs, [Output::SendSwitchover, Output::Release(TOKEN)]);
     assert_eq!(machine.phase, Phase::Stopped);
@@ -194,7 +194,7 @@ fn lease_expiry_restarts_activation() {
 
 /// The timer triggers the takeover even if the connection stays open.
 #[test]
-fn replica_takes_over_after_stop_timeout() {
+fn backup_takes_over_after_stop_timeout() {
     let mut machine = machine_in(Phase::Passive(PassivePhase::InSync));
     assert_eq!(step(&mut machine, Event::ActiveStopping), [Output::SetTimer(Timer::Takeover)]);
     let outputs = step(&mut machine, Event::Timer(Timer::Takeover));
@@ -206,9 +206,9 @@ fn replica_takes_over_after_stop_timeout() {
 }
 
 #[test]
-fn syncing_replica_does_not_take_over() {
+fn syncing_backup_does_not_take_over() {
     let record = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
-    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Syncing));
     machine.local.record = record;
     step(&mut machine, Event::ActiveLost);
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::DiscoverActive]);
@@ -216,7 +216,7 @@ fn syncing_replica_does_not_take_over() {
 
 #[test]
 fn sync_done_at_sequence_zero_is_rejected() {
-    let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Syncing));
     assert_eq!(
         step(&mut machine, Event::SyncDone { sequence: ActivationSequence::ZERO }),
         [Output::Disconnect]
@@ -226,9 +226,9 @@ fn sync_done_at_sequence_zero_is_rejected() {
 
 #[test]
 fn failback_requires_setting_and_announcement() {
-    let primary_backup = ActiveMode::MaybeInSync { is_primary: true };
+    let primary_backup = ActiveMode::FinishingSync { is_primary: true };
     let mut machine = active(primary_backup);
-    let outputs = step(&mut machine, Event::ReplicaInSync);
+    let outputs = step(&mut machine, Event::BackupInSync);
     assert_eq!(
         outputs,
         [Output::SetGate(ConfirmGate::Replicated), Output::SetTimer(Timer::Announcement)]
@@ -259,30 +259,24 @@ fn failback_requires_setting_and_announcement() {
 
     let mut refused = active(primary_backup);
     refused.settings.allow_failback = false;
-    assert_eq!(
-        step(&mut refused, Event::ReplicaInSync),
-        [Output::SetGate(ConfirmGate::Replicated)]
-    );
+    assert_eq!(step(&mut refused, Event::BackupInSync), [Output::SetGate(ConfirmGate::Replicated)]);
     assert_eq!(step(&mut refused, Event::BackupAnnounced), []);
 
     // Disabling cancels a pending failback. Re-enabling applies only to the next sync.
     let mut machine = active(primary_backup);
-    step(&mut machine, Event::ReplicaInSync);
+    step(&mut machine, Event::BackupInSync);
     machine.set_allow_failback(false);
     machine.set_allow_failback(true);
     assert_eq!(step(&mut machine, Event::BackupAnnounced), []);
     let mut machine = active(primary_backup);
     machine.set_allow_failback(false);
-    assert_eq!(
-        step(&mut machine, Event::ReplicaInSync),
-        [Output::SetGate(ConfirmGate::Replicated)]
-    );
+    assert_eq!(step(&mut machine, Event::BackupInSync), [Output::SetGate(ConfirmGate::Replicated)]);
 }
 
 /// The lock is released so that another node can repair the claim.
 #[test]
 fn failed_write_stops_node() {
-    let reason = IncrementReason::ReplicaLost;
+    let reason = IncrementReason::BackupLost;
     let mut machine =
         machine_in(Phase::Incrementing { token: TOKEN, step: IncrementStep::WriteFile, reason });
     let outputs = step(&mut machine, Event::WriteFailed);
@@ -430,15 +424,15 @@ fn diagnostics_include_coordinated_sequence() {
         diagnostic.to_string(),
         "this copy is stale (sequence 6 committed), so it is not served"
     );
-    let diagnostic = Diagnostic::Blocked(BlockReason::QuorumDataLost, None);
+    let diagnostic = Diagnostic::Blocked(BlockReason::RegisterLost, None);
     assert!(diagnostic.to_string().contains("coordinated sequence was lost"), "{diagnostic}");
 }
 
 #[test]
-fn disk_stall_yields_to_in_sync_replica() {
+fn disk_stall_yields_to_in_sync_backup() {
     let mut machine = active(ActiveMode::Replicated { failback: false });
     let outputs = step(&mut machine, Event::DiskStalled);
-    assert_eq!(outputs, [Output::SetGate(ConfirmGate::Closed), Output::DropReplica, Output::Close]);
+    assert_eq!(outputs, [Output::SetGate(ConfirmGate::Closed), Output::DropBackup, Output::Close]);
     // If the disk recovers, the node waits for the successor instead of requesting the lock.
     let outputs = step(&mut machine, Event::Closed);
     let timers = [Output::SetTimer(Timer::Successor), Output::SetTimer(Timer::Retry)];

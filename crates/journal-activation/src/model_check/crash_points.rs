@@ -36,7 +36,7 @@ fn gate(world: &World, index: usize) -> ConfirmGate {
     world.nodes[index].machine.map_or(ConfirmGate::Closed, |machine| machine.gate())
 }
 
-/// A has lost its replica B and reached `step` of the increment.
+/// A has lost its backup B and reached `step` of the increment.
 fn incrementing(step: IncrementStep) -> World {
     let world = apply_steps(
         confirm_replicated(pair(), A, B),
@@ -222,9 +222,9 @@ fn missing_register_prevents_activation() {
 }
 
 #[test]
-fn replica_crash_during_initial_sync() {
+fn backup_crash_during_initial_sync() {
     let world = apply_steps(start_sync(make_passive(unreplicated(), B), A, B), &[Step::Crash(B)]);
-    assert_eq!(class_on_disk(&world, B), CopyClass::Syncing);
+    assert_eq!(class_on_disk(&world, B), CopyClass::Incomplete);
     let world = apply_steps(world, &[Step::BreakActiveEnd(A)]);
     assert_eq!(
         (register(&world), gate(&world, A)),
@@ -239,7 +239,7 @@ fn replica_crash_during_initial_sync() {
 fn active_crash_during_initial_sync() {
     let world = apply_steps(
         start_sync(make_passive(unreplicated(), B), A, B),
-        &[Step::Crash(A), Step::BreakReplicaEnd(B)],
+        &[Step::Crash(A), Step::BreakBackupEnd(B)],
     );
     assert_outcomes(&world, &[(A, 2)]);
 }
@@ -253,7 +253,7 @@ fn sync_done_sent() -> World {
 }
 
 #[test]
-fn replica_crash_before_writing_sequence() {
+fn backup_crash_before_writing_sequence() {
     let world = apply_steps(sync_done_sent(), &[Step::Crash(B), Step::Operation(A)]);
     assert_eq!(gate(&world, A), ConfirmGate::Hold);
     let world = apply_steps(world, &[Step::BreakActiveEnd(A)]);
@@ -268,28 +268,28 @@ fn persisted() -> World {
 }
 
 #[test]
-fn lost_sync_ack_makes_replica_stale() {
-    let world = detach(apply_steps(persisted(), &[Step::BreakReplicaEnd(B)]), A);
+fn lost_sync_ack_makes_backup_stale() {
+    let world = detach(apply_steps(persisted(), &[Step::BreakBackupEnd(B)]), A);
     assert_eq!(register(&world), 2);
     assert_eq!(class_on_disk(&world, B), CopyClass::Stale);
 }
 
 #[test]
 fn active_crash_after_lost_sync_ack() {
-    let before = apply_steps(persisted(), &[Step::Crash(A), Step::BreakReplicaEnd(B)]);
+    let before = apply_steps(persisted(), &[Step::Crash(A), Step::BreakBackupEnd(B)]);
     assert_outcomes(&before, &[(A, 2), (B, 2)]);
     let crash_during_increment = [Step::BreakActiveEnd(A), Step::Swap(A), Step::Crash(A)];
     let world = apply_steps(persisted(), &crash_during_increment);
     assert_eq!(register(&world), -2);
-    assert_outcomes(&apply_steps(world, &[Step::BreakReplicaEnd(B)]), &[(A, 3), (B, 3)]);
+    assert_outcomes(&apply_steps(world, &[Step::BreakBackupEnd(B)]), &[(A, 3), (B, 3)]);
 }
 
 #[test]
-fn replica_finishing_sync_late_is_stale() {
+fn backup_finishing_sync_late_is_stale() {
     let world = confirm_unreplicated(detach(sync_done_sent(), A), A);
     let world = run_until(world, B, |node| node.phase() == Phase::Passive(PassivePhase::InSync));
     assert_eq!((register(&world), class_on_disk(&world, B)), (2, CopyClass::Stale));
-    assert_outcomes(&apply_steps(world, &[Step::Crash(A), Step::BreakReplicaEnd(B)]), &[(A, 3)]);
+    assert_outcomes(&apply_steps(world, &[Step::Crash(A), Step::BreakBackupEnd(B)]), &[(A, 3)]);
 }
 
 /// The journal UID and the sequence share one file, so there is no intermediate state.
@@ -303,7 +303,7 @@ fn state_write_is_atomic() {
 }
 
 #[test]
-fn replica_power_loss_after_writing_sequence() {
+fn backup_power_loss_after_writing_sequence() {
     let mut world = apply_steps(persisted(), &[Step::Crash(A)]);
     (world.nodes[B].unsynced, world.nodes[B].machine) = (0, None);
     assert_eq!(world.nodes[B].durable & world.confirmed, world.confirmed);
@@ -322,7 +322,7 @@ fn either_node_activates_after_power_loss() {
 #[test]
 fn active_stop_during_initial_sync() {
     let world = stop(start_sync(make_passive(unreplicated(), B), A, B), A);
-    assert_outcomes(&apply_steps(world, &[Step::BreakReplicaEnd(B)]), &[(A, 2)]);
+    assert_outcomes(&apply_steps(world, &[Step::BreakBackupEnd(B)]), &[(A, 2)]);
 }
 
 #[test]
@@ -343,17 +343,17 @@ fn clean_stop_switches_over() {
 #[test]
 fn active_crash_while_stopping() {
     let world = apply_steps(confirm_replicated(pair(), A, B), &[Step::Stop(A), Step::Crash(A)]);
-    assert_outcomes(&apply_steps(world, &[Step::BreakReplicaEnd(B)]), &[(A, 2), (B, 2)]);
+    assert_outcomes(&apply_steps(world, &[Step::BreakBackupEnd(B)]), &[(A, 2), (B, 2)]);
 }
 
 #[test]
-fn active_crash_right_after_replica_stop() {
+fn active_crash_right_after_backup_stop() {
     let world = apply_steps(stop(confirm_replicated(pair(), A, B), B), &[Step::Crash(A)]);
     assert_outcomes(&world, &[(A, 2), (B, 2)]);
 }
 
 #[test]
-fn restarted_stale_replica_stays_passive() {
+fn restarted_stale_backup_stays_passive() {
     let world = stop(detach(stop(confirm_replicated(pair(), A, B), B), A), A);
     let world = make_passive(world, B);
     assert_outcomes(&world, &[(A, 3)]);
@@ -392,7 +392,7 @@ fn active_crash_while_stepping_down() {
     };
     assert_eq!((world.nodes[A].phase(), gate(&world, A)), (closing, ConfirmGate::Closed));
     // The lock becomes free when its lease expires.
-    let world = apply_steps(world, &[Step::Crash(A), Step::BreakReplicaEnd(B)]);
+    let world = apply_steps(world, &[Step::Crash(A), Step::BreakBackupEnd(B)]);
     assert_outcomes(&world, &[(A, 2), (B, 2)]);
 }
 
@@ -498,6 +498,6 @@ fn quorum_loss_between_claim_and_commit() {
         let mut world = apply_steps(world, &[Step::ExpireLock]);
         // Drop the in-flight request.
         world.delayed = None;
-        assert_outcomes(&apply_steps(world, &[Step::BreakReplicaEnd(B)]), &[(A, 3), (B, 3)]);
+        assert_outcomes(&apply_steps(world, &[Step::BreakBackupEnd(B)]), &[(A, 3), (B, 3)]);
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn run_until(mut world: World, index: usize, goal: impl Fn(&Node) -> 
             Step::SyncDone(index),
             Step::ExpireLock,
             Step::Timer(index),
-            Step::BreakReplicaEnd(index),
+            Step::BreakBackupEnd(index),
         ];
         let mut enabled = Vec::new();
         world.enabled_steps(&MAX_BOUNDS, DriverModel::Correct, &mut enabled);
@@ -89,21 +89,21 @@ pub(super) fn stop(world: World, index: usize) -> World {
     run_until(apply_steps(world, &[Step::Stop(index)]), index, |node| node.machine.is_none())
 }
 
-/// Registers `replica` with `active` and runs it until it is receiving the initial sync.
-pub(super) fn start_sync(world: World, active: usize, replica: usize) -> World {
-    let world = apply_steps(world, &[Step::Register(active, replica)]);
-    run_until(world, replica, |node| node.phase() == Phase::Passive(PassivePhase::Copying))
+/// Registers `backup` with `active` and runs it until it is receiving the initial sync.
+pub(super) fn start_sync(world: World, active: usize, backup: usize) -> World {
+    let world = apply_steps(world, &[Step::Register(active, backup)]);
+    run_until(world, backup, |node| node.phase() == Phase::Passive(PassivePhase::Syncing))
 }
 
 /// Completes an initial sync, including its acknowledgement.
-pub(super) fn attach(world: World, active: usize, replica: usize) -> World {
-    let world = apply_steps(start_sync(world, active, replica), &[Step::CopySent(active)]);
+pub(super) fn attach(world: World, active: usize, backup: usize) -> World {
+    let world = apply_steps(start_sync(world, active, backup), &[Step::CopySent(active)]);
     let world =
-        run_until(world, replica, |node| node.phase() == Phase::Passive(PassivePhase::InSync));
+        run_until(world, backup, |node| node.phase() == Phase::Passive(PassivePhase::InSync));
     apply_steps(world, &[Step::InSync(active)])
 }
 
-/// Drops the replica and runs `active` until it serves unreplicated.
+/// Drops the backup and runs `active` until it serves unreplicated.
 pub(super) fn detach(world: World, active: usize) -> World {
     let world = apply_steps(world, &[Step::BreakActiveEnd(active)]);
     run_until(world, active, |node| {
@@ -111,7 +111,7 @@ pub(super) fn detach(world: World, active: usize) -> World {
     })
 }
 
-/// Node 0 serves a new journal at sequence 1 without a replica.
+/// Node 0 serves a new journal at sequence 1 without a backup.
 pub(super) fn unreplicated() -> World {
     activate(World::new(), 0)
 }
@@ -121,19 +121,19 @@ pub(super) fn pair() -> World {
     attach(make_passive(unreplicated(), 1), 0, 1)
 }
 
-/// Writes and confirms one client operation without a replica.
+/// Writes and confirms one client operation without a backup.
 pub(super) fn confirm_unreplicated(world: World, index: usize) -> World {
     apply_steps(world, &[Step::Operation(index), Step::Sync(index), Step::Confirm(index)])
 }
 
 /// Writes, replicates and confirms one client operation.
-pub(super) fn confirm_replicated(world: World, active: usize, replica: usize) -> World {
+pub(super) fn confirm_replicated(world: World, active: usize, backup: usize) -> World {
     let steps = [
         Step::Operation(active),
         Step::Sync(active),
-        Step::Receive(replica),
-        Step::Sync(replica),
-        Step::Ack(replica),
+        Step::Receive(backup),
+        Step::Sync(backup),
+        Step::Ack(backup),
         Step::Confirm(active),
     ];
     apply_steps(world, &steps)

@@ -27,15 +27,12 @@ fn force(world: &World, sequence: u64) -> World {
 #[test]
 fn lost_register_blocks_until_forced() {
     let world = confirm_unreplicated(detach(confirm_replicated(pair(), 0, 1), 0), 0);
-    let world = apply_steps(stop(world, 0), &[Step::BreakReplicaEnd(1), Step::Crash(1)]);
+    let world = apply_steps(stop(world, 0), &[Step::BreakBackupEnd(1), Step::Crash(1)]);
     for recreated in [false, true] {
         let lost = apply_steps(world.clone(), &[Step::LoseRegister(recreated)]);
         assert_eq!(outcomes(&lost).len(), 0);
         for index in [0, 1] {
-            assert_eq!(
-                class_on_disk(&lost, index),
-                CopyClass::Blocked(BlockReason::QuorumDataLost)
-            );
+            assert_eq!(class_on_disk(&lost, index), CopyClass::Blocked(BlockReason::RegisterLost));
         }
         let recovered = force(&lost, 2);
         assert_eq!(outcomes(&recovered).into_iter().collect::<Vec<_>>(), [(0, 3)]);
@@ -78,7 +75,7 @@ fn copy_from_other_cluster_is_blocked() {
             let mut world = stopped(0, &[sequence]);
             world.register = register.and_then(Register::from_signed);
             world.incarnation.0 += 1;
-            let lost = CopyClass::Blocked(BlockReason::QuorumDataLost);
+            let lost = CopyClass::Blocked(BlockReason::RegisterLost);
             assert_eq!(class_on_disk(&world, 0), lost, "{sequence} against {register:?}");
             assert_eq!(outcomes(&world).len(), 0);
         }

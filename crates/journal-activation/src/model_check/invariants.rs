@@ -57,7 +57,7 @@ fn at_most_one_node_confirms(world: &World, driver: DriverModel) -> bool {
     world.nodes.iter().filter(|node| node.can_confirm(driver)).count() <= 1
 }
 
-/// A node confirms without a replica only under a committed sequence that no other copy has.
+/// A node confirms without a backup only under a committed sequence that no other copy has.
 fn sequence_is_exclusive(world: &World, driver: DriverModel) -> bool {
     world.nodes.iter().enumerate().all(|(index, node)| {
         let unreplicated = node.can_confirm(driver)
@@ -80,9 +80,9 @@ fn sequence_is_exclusive(world: &World, driver: DriverModel) -> bool {
 fn confirmed_is_durable(world: &World) -> bool {
     (0..world.nodes.len()).all(|index| {
         let node = &world.nodes[index];
-        !class_on_disk(world, index).may_serve()
+        !class_on_disk(world, index).may_activate()
             || world.confirmed & !node.durable == 0
-            || node.file.state == CopyState::Empty
+            || node.file.state == CopyState::None
     })
 }
 
@@ -105,7 +105,7 @@ fn register_is_monotonic(before: &World, after: &World) -> bool {
 fn served_copies_are_in_sync(world: &World, driver: DriverModel) -> bool {
     (0..world.nodes.len()).all(|index| {
         let node = &world.nodes[index];
-        !node.can_confirm(driver) || class_on_disk(world, index).may_serve()
+        !node.can_confirm(driver) || class_on_disk(world, index).may_activate()
     })
 }
 

@@ -87,7 +87,7 @@ fn detects_non_exclusive_sequence() {
 fn detects_lost_confirmed_operations() {
     let expected = Invariant::Durability;
     Mutation::driver(
-        "replica acknowledges before fsync",
+        "backup acknowledges before fsync",
         DriverModel::UnsyncedAcks,
         pair(),
         expected,
@@ -149,7 +149,7 @@ fn paused_candidate_keeps_sequence_exclusive() {
 }
 
 #[test]
-fn replica_loss_keeps_confirmed_operations() {
+fn backup_loss_keeps_confirmed_operations() {
     assert_holds(Invariant::Durability, &pair(), SMALL_BOUNDS);
 }
 

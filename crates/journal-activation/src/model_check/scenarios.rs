@@ -35,8 +35,8 @@ fn node_that_stopped_first_stays_passive() {
 /// busy, node 0 increments the activation sequence and crashes, and node 1 sees the new value and
 /// becomes passive.
 #[test]
-fn partitioned_replica_becomes_stale() {
-    let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::BreakReplicaEnd(1)]);
+fn partitioned_backup_becomes_stale() {
+    let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::BreakBackupEnd(1)]);
     let world = run_until(world, 1, |node| node.phase() == Phase::Backoff);
     let world =
         run_until(apply_steps(world, &[Step::Timer(1)]), 1, |node| node.phase() == Phase::Backoff);
@@ -47,14 +47,14 @@ fn partitioned_replica_becomes_stale() {
 
 /// A claim that is never committed must not block both nodes.
 #[test]
-fn replica_repairs_abandoned_claim() {
+fn backup_repairs_abandoned_claim() {
     let world = apply_steps(
         confirm_replicated(pair(), 0, 1),
         &[Step::BreakActiveEnd(0), Step::Swap(0), Step::Crash(0)],
     );
     assert_eq!(register(&world), -2);
     let world =
-        confirm_unreplicated(activate(apply_steps(world, &[Step::BreakReplicaEnd(1)]), 1), 1);
+        confirm_unreplicated(activate(apply_steps(world, &[Step::BreakBackupEnd(1)]), 1), 1);
     assert_eq!(register(&world), 3);
     let world = make_passive(world, 0);
     assert_eq!(class_on_disk(&world, 0), CopyClass::Stale);
@@ -76,7 +76,7 @@ fn claimant_is_stale_after_repair() {
         let world = apply_steps(world, &[Step::Crash(0)]);
         assert_eq!((register(&world), sequence(&world.nodes[0])), (-2, Some(local)));
         let world =
-            confirm_unreplicated(activate(apply_steps(world, &[Step::BreakReplicaEnd(1)]), 1), 1);
+            confirm_unreplicated(activate(apply_steps(world, &[Step::BreakBackupEnd(1)]), 1), 1);
         assert_eq!(register(&world), 3);
         let world = stop(world, 1);
         assert_eq!(class_on_disk(&world, 0), CopyClass::Stale);
@@ -88,7 +88,7 @@ fn claimant_is_stale_after_repair() {
 fn only_last_active_node_reactivates() {
     let detached = confirm_unreplicated(detach(confirm_replicated(pair(), 0, 1), 0), 0);
     let value = register(&detached);
-    let world = apply_steps(detached, &[Step::BreakReplicaEnd(1), Step::Crash(0)]);
+    let world = apply_steps(detached, &[Step::BreakBackupEnd(1), Step::Crash(0)]);
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, value + 1)]);
     for (register, local, expected) in [(-6, 5, 7), (-6, 6, 7)] {
         let world = stopped(register, local, 1);
@@ -201,7 +201,7 @@ fn pair_recovers_from_quorum_outage() {
         &[Step::ExpireLease(0), Step::NotifyLeaseExpiry(0)],
     );
     let world =
-        apply_steps(world, &[Step::BreakReplicaEnd(1), Step::Unavailable(1), Step::ExpireLock]);
+        apply_steps(world, &[Step::BreakBackupEnd(1), Step::Unavailable(1), Step::ExpireLock]);
     assert_eq!(world.nodes[1].phase(), Phase::AwaitingQuorum);
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, 2), (1, 2)]);
 }
@@ -211,20 +211,20 @@ fn incomplete_copy_is_not_activated_after_outage() {
     let world = crate::model_check::fixtures::start_sync(make_passive(unreplicated(), 1), 0, 1);
     let world = apply_steps(
         world,
-        &[Step::ExpireLease(0), Step::NotifyLeaseExpiry(0), Step::BreakReplicaEnd(1)],
+        &[Step::ExpireLease(0), Step::NotifyLeaseExpiry(0), Step::BreakBackupEnd(1)],
     );
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, 2)]);
 }
 
 /// After a pause longer than its lease, the node fails to increment the activation sequence,
-/// confirms nothing and rejoins as a replica.
+/// confirms nothing and rejoins as a backup.
 #[test]
 fn paused_node_is_fenced_and_rejoins() {
     let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::Operation(0), Step::Sync(0)]);
     let world =
-        apply_steps(world, &[Step::ExpireLease(0), Step::BreakReplicaEnd(1), Step::ExpireLock]);
+        apply_steps(world, &[Step::ExpireLease(0), Step::BreakBackupEnd(1), Step::ExpireLock]);
     let world = confirm_unreplicated(activate(world, 1), 1);
-    // Node 0 resumes, detects the replica loss and attempts an increment.
+    // Node 0 resumes, detects the backup loss and attempts an increment.
     let world =
         apply_steps(world, &[Step::BreakActiveEnd(0), Step::Swap(0), Step::DeliverResponse(0)]);
     assert_eq!(world.nodes[0].machine.map(|machine| machine.gate()), Some(ConfirmGate::Closed));

@@ -23,7 +23,7 @@ pub(super) enum Step {
     PowerLoss(usize),
     Stop(usize),
     StepDown(usize),
-    /// The active node's disk hangs while the replica's disk works.
+    /// The active node's disk hangs while the backup's disk works.
     StallDisk(usize),
     FailWrite(usize),
     /// The state file is replaced but not synced.
@@ -53,12 +53,12 @@ pub(super) enum Step {
     Register(usize, usize),
     /// The active node finishes sending the initial sync.
     CopySent(usize),
-    /// The initial sync becomes durable on the replica.
+    /// The initial sync becomes durable on the backup.
     SyncDone(usize),
-    /// The active node receives the replica's in-sync acknowledgement.
+    /// The active node receives the backup's in-sync acknowledgement.
     InSync(usize),
     BreakActiveEnd(usize),
-    BreakReplicaEnd(usize),
+    BreakBackupEnd(usize),
     /// The active node writes a client operation.
     Operation(usize),
     Sync(usize),
@@ -193,11 +193,11 @@ impl World {
             Phase::Passive(PassivePhase::Discovering) => {
                 out.push(Step::Timer(index));
                 for active in (0..bounds.nodes).filter(|active| *active != index) {
-                    let accepts_replica = matches!(
+                    let accepts_backup = matches!(
                         self.nodes[active].phase(),
                         Phase::Active { mode: ActiveMode::Unreplicated, .. }
                     );
-                    if accepts_replica
+                    if accepts_backup
                         && self.active_link(active).is_none()
                         && self.links[index].is_none()
                     {
@@ -222,26 +222,26 @@ impl World {
 
     fn replication_steps(&self, index: usize, driver: DriverModel, out: &mut Vec<Step>) {
         let node = &self.nodes[index];
-        if let Some((replica, link)) = self.active_link(index) {
+        if let Some((backup, link)) = self.active_link(index) {
             out.push(Step::BreakActiveEnd(index));
-            let copying = self.nodes[replica].phase() == Phase::Passive(PassivePhase::Copying);
+            let copying = self.nodes[backup].phase() == Phase::Passive(PassivePhase::Syncing);
             let syncing =
                 matches!(node.phase(), Phase::Active { mode: ActiveMode::Syncing { .. }, .. });
-            if link.replica_end && copying && syncing {
+            if link.backup_end && copying && syncing {
                 out.push(Step::CopySent(index));
             }
             if link.in_sync
                 && matches!(
                     node.phase(),
-                    Phase::Active { mode: ActiveMode::MaybeInSync { .. }, .. }
+                    Phase::Active { mode: ActiveMode::FinishingSync { .. }, .. }
                 )
             {
                 out.push(Step::InSync(index));
             }
         }
-        let Some(link) = self.links[index].filter(|link| link.replica_end) else { return };
-        out.push(Step::BreakReplicaEnd(index));
-        if link.sync_done.is_some() && node.phase() == Phase::Passive(PassivePhase::Copying) {
+        let Some(link) = self.links[index].filter(|link| link.backup_end) else { return };
+        out.push(Step::BreakBackupEnd(index));
+        if link.sync_done.is_some() && node.phase() == Phase::Passive(PassivePhase::Syncing) {
             out.push(Step::SyncDone(index));
         }
         let active = &self.nodes[usize::from(link.active)];
@@ -256,7 +256,7 @@ impl World {
                 if driver == DriverModel::UnsyncedAcks { node.written() } else { node.durable };
             let replicated =
                 matches!(active.phase(), Phase::Active { mode: ActiveMode::Replicated { .. }, .. });
-            if stored & active.unconfirmed != 0 && !active.replica_acked && replicated {
+            if stored & active.unconfirmed != 0 && !active.backup_acked && replicated {
                 out.push(Step::Ack(index));
             }
         }
@@ -272,7 +272,7 @@ impl World {
         node.can_confirm(driver)
             && match machine.gate() {
                 ConfirmGate::Closed | ConfirmGate::Hold => false,
-                ConfirmGate::Replicated => stored_locally && node.replica_acked,
+                ConfirmGate::Replicated => stored_locally && node.backup_acked,
                 ConfirmGate::LocalOnly => stored_locally,
             }
     }
@@ -396,16 +396,16 @@ impl World {
                 self.deliver(index, Event::Timer(timer));
             }
             Step::SuccessorTimeout(index) => self.deliver(index, Event::Timer(Timer::Successor)),
-            Step::Register(active, replica) => {
-                self.links[replica] = Some(Link {
+            Step::Register(active, backup) => {
+                self.links[backup] = Some(Link {
                     active: u8::try_from(active).unwrap(),
                     active_end: true,
-                    replica_end: true,
+                    backup_end: true,
                     sync_done: None,
                     in_sync: false,
                 });
                 self.deliver(active, Event::Registration { is_primary: false });
-                self.deliver(replica, Event::Accepted);
+                self.deliver(backup, Event::Accepted);
             }
             Step::CopySent(index) => self.deliver(index, Event::CopySent),
             Step::SyncDone(index) => {
@@ -421,23 +421,23 @@ impl World {
                 self.deliver(index, Event::SyncDone { sequence });
             }
             Step::InSync(index) => {
-                let (replica, _) = self.active_link(index).expect("the link exists");
-                self.links[replica].as_mut().expect("the link exists").in_sync = false;
-                self.deliver(index, Event::ReplicaInSync);
+                let (backup, _) = self.active_link(index).expect("the link exists");
+                self.links[backup].as_mut().expect("the link exists").in_sync = false;
+                self.deliver(index, Event::BackupInSync);
             }
             Step::BreakActiveEnd(index) => {
                 self.break_active_end(index);
-                self.deliver(index, Event::ReplicaLost);
+                self.deliver(index, Event::BackupLost);
             }
-            Step::BreakReplicaEnd(index) => {
-                self.break_replica_end(index);
+            Step::BreakBackupEnd(index) => {
+                self.break_backup_end(index);
                 self.deliver(index, Event::ActiveLost);
             }
             Step::Operation(index) => {
                 let operation = 1 << self.operations;
                 self.operations += 1;
                 let node = &mut self.nodes[index];
-                (node.unconfirmed, node.replica_acked) = (operation, false);
+                (node.unconfirmed, node.backup_acked) = (operation, false);
                 node.unsynced |= operation;
                 node.machine.as_mut().expect("the node is running").mark_non_empty();
             }
@@ -451,11 +451,11 @@ impl World {
             }
             Step::Ack(index) => {
                 let link = self.links[index].expect("the link exists");
-                self.nodes[usize::from(link.active)].replica_acked = true;
+                self.nodes[usize::from(link.active)].backup_acked = true;
             }
             Step::Confirm(index) => {
                 self.confirmed |= std::mem::take(&mut self.nodes[index].unconfirmed);
-                self.nodes[index].replica_acked = false;
+                self.nodes[index].backup_acked = false;
             }
             Step::LoseRegister(recreate) => {
                 self.register_losses += 1;
@@ -483,8 +483,8 @@ impl World {
     fn is_redundant(&self, index: usize) -> bool {
         (0..self.nodes.len()).any(|other| {
             other != index
-                && class_on_disk(self, other).may_serve()
-                && self.nodes[other].file.state != CopyState::Empty
+                && class_on_disk(self, other).may_activate()
+                && self.nodes[other].file.state != CopyState::None
                 && self.confirmed & !self.nodes[other].durable == 0
         })
     }
@@ -501,8 +501,8 @@ impl World {
             (CopyState::Valid(sequence), Some(Register::Claimed(claimed))) => {
                 sequence.next() < claimed
             }
-            (CopyState::Empty | CopyState::Syncing, Some(_)) => true,
-            (CopyState::Marked(..), _) | (_, None) => false,
+            (CopyState::None | CopyState::Syncing, Some(_)) => true,
+            (CopyState::Damaged(_) | CopyState::Quarantined(_), _) | (_, None) => false,
         };
         let is_blank =
             local.is_empty && local.record.state == CopyState::Valid(ActivationSequence::ZERO);
@@ -587,14 +587,14 @@ impl World {
             }
             Output::Write(record) => node.pending_write = Some(record),
             Output::Close => {
-                (node.unconfirmed, node.replica_acked) = (0, false);
+                (node.unconfirmed, node.backup_acked) = (0, false);
                 self.supersede(index);
             }
             Output::ReceiveCopy => (node.durable, node.unsynced) = (0, 0),
             Output::SendSyncDone(sequence) => {
                 let operations = node.written();
-                if let Some((replica, _)) = self.active_link(index) {
-                    self.links[replica].as_mut().expect("the link exists").sync_done =
+                if let Some((backup, _)) = self.active_link(index) {
+                    self.links[backup].as_mut().expect("the link exists").sync_done =
                         Some((sequence, operations));
                 }
             }
@@ -603,8 +603,8 @@ impl World {
                     link.in_sync = true;
                 }
             }
-            Output::DropReplica | Output::SendSwitchover => self.break_active_end(index),
-            Output::Disconnect => self.break_replica_end(index),
+            Output::DropBackup | Output::SendSwitchover => self.break_active_end(index),
+            Output::Disconnect => self.break_backup_end(index),
             Output::CreateRegister => unreachable!("the model has only paired journals"),
             // These outputs do not change the model's state. Responses and timers are separate
             // steps.
@@ -633,7 +633,7 @@ impl World {
     fn kill_process(&mut self, index: usize) {
         self.supersede(index);
         self.break_active_end(index);
-        self.break_replica_end(index);
+        self.break_backup_end(index);
         if let Some(link) = &mut self.links[index] {
             (link.sync_done, link.in_sync) = (None, false);
         }
@@ -651,16 +651,16 @@ impl World {
     fn break_active_end(&mut self, active: usize) {
         for link in &mut self.links {
             if let Some(current) = link.filter(|link| usize::from(link.active) == active) {
-                *link = current.replica_end.then_some(Link { active_end: false, ..current });
+                *link = current.backup_end.then_some(Link { active_end: false, ..current });
             }
         }
     }
 
-    fn break_replica_end(&mut self, replica: usize) {
-        if let Some(link) = &mut self.links[replica] {
-            (link.replica_end, link.sync_done, link.in_sync) = (false, None, false);
+    fn break_backup_end(&mut self, backup: usize) {
+        if let Some(link) = &mut self.links[backup] {
+            (link.backup_end, link.sync_done, link.in_sync) = (false, None, false);
             if !link.active_end {
-                self.links[replica] = None;
+                self.links[backup] = None;
             }
         }
     }

@@ -53,9 +53,9 @@ pub(super) enum DriverModel {
     NoLeaseCheck,
     /// The lock is reassigned before the holder's lease expires.
     EarlyExpiry,
-    /// The replica acknowledges operations before they are durable.
+    /// The backup acknowledges operations before they are durable.
     UnsyncedAcks,
-    /// The replica persists its sequence before the copy is durable.
+    /// The backup persists its sequence before the copy is durable.
     UnsyncedCopy,
     /// A state file write completes before it is durable.
     UnsyncedFile,
@@ -76,7 +76,7 @@ pub(super) struct World {
     pub(super) lock: Option<(u8, FencingToken)>,
     /// An in-flight swap that its sender has abandoned.
     pub(super) delayed: Option<Swap>,
-    /// Indexed by replica.
+    /// Indexed by backup.
     pub(super) links: [Option<Link>; MAX_NODES],
     /// Operations confirmed to clients.
     pub(super) confirmed: OperationSet,
@@ -109,8 +109,8 @@ pub(super) struct Node {
     pub(super) lease_valid: bool,
     /// The operation awaiting its confirm, if any.
     pub(super) unconfirmed: OperationSet,
-    /// Whether the replica has acknowledged `unconfirmed`.
-    pub(super) replica_acked: bool,
+    /// Whether the backup has acknowledged `unconfirmed`.
+    pub(super) backup_acked: bool,
     /// A linearizable read showed that the copy may be overwritten, and it has not changed since.
     pub(super) verified_obsolete: bool,
 }
@@ -132,17 +132,17 @@ pub(super) struct Swap {
     pub(super) token: FencingToken,
 }
 
-/// A connection from an active node to its replica.
+/// A connection from an active node to its backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Link {
     pub(super) active: u8,
     /// Whether the active node considers the link open.
     pub(super) active_end: bool,
-    /// Whether the replica considers the link open.
-    pub(super) replica_end: bool,
+    /// Whether the backup considers the link open.
+    pub(super) backup_end: bool,
     /// An in-flight sync completion, with the sequence and the operations sent before it.
     pub(super) sync_done: Option<(ActivationSequence, OperationSet)>,
-    /// Whether the replica's in-sync acknowledgement is in flight.
+    /// Whether the backup's in-sync acknowledgement is in flight.
     pub(super) in_sync: bool,
 }
 
@@ -158,7 +158,7 @@ impl Node {
         pending_write: None,
         lease_valid: false,
         unconfirmed: 0,
-        replica_acked: false,
+        backup_acked: false,
         verified_obsolete: false,
     };
 
@@ -244,11 +244,11 @@ impl World {
         }
     }
 
-    /// The replica index and link for which `active` is the open active end.
+    /// The backup index and link for which `active` is the open active end.
     pub(super) fn active_link(&self, active: usize) -> Option<(usize, Link)> {
-        self.links.iter().enumerate().find_map(|(replica, link)| {
+        self.links.iter().enumerate().find_map(|(backup, link)| {
             let link = link.filter(|link| link.active_end && usize::from(link.active) == active)?;
-            Some((replica, link))
+            Some((backup, link))
         })
     }
 

@@ -30,8 +30,8 @@ use crate::sequence::ActivationSequence;
 /// Timeouts and flow control limits of a replication stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// How long a request may remain unacknowledged (`journal.replica_timeout`, default 3 s).
-    pub replica_timeout: Millis,
+    /// How long a request may remain unacknowledged (`journal.backup_timeout`, default 3 s).
+    pub backup_timeout: Millis,
     /// Limit on unacknowledged bytes of initial sync chunks (default 4 MiB).
     pub sync_window: usize,
     /// `SyncDone` is sent once at most this many bytes are unacknowledged (default 256 KiB).
@@ -46,7 +46,7 @@ pub struct Limits {
 
 impl Limits {
     pub const DEFAULT: Self = Self {
-        replica_timeout: Millis(3000),
+        backup_timeout: Millis(3000),
         sync_window: 4 << 20,
         sync_done_threshold: 256 << 10,
         sync_done_timeout: Millis(500),
@@ -78,7 +78,7 @@ pub enum Effect {
 pub enum LossReason {
     /// The connection ended.
     Closed,
-    /// A request was not acknowledged within `replica_timeout`.
+    /// A request was not acknowledged within `backup_timeout`.
     Timeout,
     /// The backup sent an unexpected or out-of-order message.
     ProtocolViolation,
@@ -90,7 +90,7 @@ impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
-            Self::Timeout => f.write_str("no acknowledgement within journal.replica_timeout"),
+            Self::Timeout => f.write_str("no acknowledgement within journal.backup_timeout"),
             Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
             Self::Unreadable => f.write_str("the initial sync failed to read local data"),
         }
@@ -268,14 +268,14 @@ impl Sender {
     }
 
     /// Changes the timeout, including for requests in flight.
-    pub fn set_replica_timeout(&mut self, timeout: Millis) {
-        self.limits.replica_timeout = timeout;
+    pub fn set_backup_timeout(&mut self, timeout: Millis) {
+        self.limits.backup_timeout = timeout;
     }
 
     /// Returns when the backup times out unless it acknowledges a request.
     pub fn deadline(&self) -> Option<Millis> {
         let oldest = self.unacked.front().filter(|_| self.phase != Phase::Lost)?;
-        Some(Millis(oldest.sent_at.0.saturating_add(self.limits.replica_timeout.0)))
+        Some(Millis(oldest.sent_at.0.saturating_add(self.limits.backup_timeout.0)))
     }
 
     /// Returns when the oldest unacknowledged request was sent.

@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use admin_api::view::copy::CopyAmendment;
+use admin_api::view::copy::{CopyAmendment, JournalState};
 use bytes::Bytes;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::dir::DirContents;
+use crate::driver::report::describe_phase;
 use crate::driver::{Driver, Input, join, settings};
 use crate::storage::JournalDir;
 use crate::supervisor;
@@ -33,7 +34,7 @@ pub enum AmendError {
     #[error("the journal is closing on this node")]
     Closing,
     #[error("the copy is in use ({0})")]
-    InUse(&'static str),
+    InUse(JournalState),
     #[error("the activation sequence is out of range")]
     InvalidSequence,
     #[error(
@@ -60,7 +61,7 @@ impl Driver {
                 | Phase::Passive(PassivePhase::Discovering)
         );
         if !is_idle || !self.stop_waiters.is_empty() {
-            let state = self.last_report.as_ref().map_or("stopping", |report| report.state);
+            let (state, _) = describe_phase(self.machine.phase());
             return command::send_reply(reply_tx, Err(AmendError::InUse(state)));
         }
         self.restart_after(Some((amendment, reply_tx)));

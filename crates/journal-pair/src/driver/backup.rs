@@ -127,7 +127,7 @@ impl Driver {
         let previous = self.previous_record;
         let (saved_tx, io_progress) = (self.sender.clone(), self.io_progress.clone());
         self.reset_task = Some(self.spawn_open(Input::CopyReset, move || {
-            dir.archive(&previous).map_err(|error| OpenFailure::io(&error, error.to_string()))?;
+            dir.save_copy(&previous).map_err(|error| OpenFailure::io(&error, error.to_string()))?;
             if let Ok(saved) = dir.saved_copies() {
                 drop(saved_tx.send(Input::SavedCopies(saved)));
             }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
+use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file;
 use journal_activation::machine::Phase;
 use model::id::NodeId;
@@ -36,7 +36,7 @@ impl Driver {
     /// Returns the state that the copy had before it was damaged, if an automatic merge is due.
     fn state_before_damage(&self) -> Option<StateRecord> {
         let record = self.machine.local().record;
-        let CopyState::Marked(CopyMark::Damaged, Some(sequence)) = record.state else {
+        let CopyState::Damaged(Some(sequence)) = record.state else {
             return None;
         };
         let is_due = self.is_discovering() && self.merge.next_offer_at <= lease_clock::now();
@@ -116,8 +116,7 @@ impl Driver {
 
     /// Opens a merge if the local copy is damaged and the other node is connected.
     pub(super) fn open_merge_for_adoption(&mut self) -> Option<MergeSession> {
-        let is_damaged =
-            matches!(self.machine.local().record.state, CopyState::Marked(CopyMark::Damaged, _));
+        let is_damaged = matches!(self.machine.local().record.state, CopyState::Damaged(_));
         let peer = self.peer().filter(|_| is_damaged)?;
         if !self.cx.transport.is_up(peer) {
             tracing::warn!(

@@ -67,12 +67,12 @@ impl Driver {
             Output::SendSyncDone(sequence) => {
                 self.with_replicated(|replicated| replicated.send_sync_done(sequence));
             }
-            Output::DropReplica => self.with_replicated(|replicated| replicated.detach()),
+            Output::DropBackup => self.with_replicated(|replicated| replicated.detach()),
             Output::SendStopping => self.with_replicated(ReplicatedJournal::send_stopping),
             Output::SendSwitchover => {
                 // The successor is notified when the lock is released.
                 self.successor_to_notify = self.successor.take();
-                self.counts.hand_overs += u64::from(self.successor_to_notify.is_some());
+                self.counts.switchovers += u64::from(self.successor_to_notify.is_some());
             }
             Output::DiscoverActive => self.discover_active(follow_ups),
             Output::ReceiveCopy => self.reset_copy(),

@@ -45,7 +45,7 @@ impl PairTransport for Stub {
 /// An operation on the journal directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    Archive,
+    SaveCopy,
     Open,
     Close,
     Inspect,
@@ -81,7 +81,7 @@ impl JournalDir for SteppedDir {
         Ok(DirContents {
             record: StateRecord::NONE,
             state_file_error: None,
-            vacant: true,
+            is_empty: true,
             saved: Vec::new(),
         })
     }
@@ -94,8 +94,8 @@ impl JournalDir for SteppedDir {
         self.write_file()
     }
 
-    fn archive(&self, _: &StateRecord) -> io::Result<()> {
-        self.step(Step::Archive);
+    fn save_copy(&self, _: &StateRecord) -> io::Result<()> {
+        self.step(Step::SaveCopy);
         Ok(())
     }
 
@@ -153,8 +153,8 @@ impl JournalDir for SteppedDir {
 }
 
 fn saved_copies(count: usize) -> Vec<SavedCopy> {
-    let (name, standing) = (String::new(), String::new());
-    vec![SavedCopy { name, sequence: None, standing, incarnation: None, bytes: 1 }; count]
+    let (name, state_file_summary) = (String::new(), String::new());
+    vec![SavedCopy { name, sequence: None, state_file_summary, incarnation: None, bytes: 1 }; count]
 }
 
 /// A journal that reports [`Step::Close`] and blocks until resumed.
@@ -304,7 +304,7 @@ impl Fixture {
 
     /// Lets a reset that has been started run to its end.
     async fn finish_reset(&mut self) {
-        for step in [Step::Archive, Step::Open] {
+        for step in [Step::SaveCopy, Step::Open] {
             self.expect(step);
             self.resume();
         }
@@ -338,7 +338,7 @@ async fn copy_resets_are_serialized() {
     let mut fixture = Fixture::new(stale_state());
     fixture.register(1);
     fixture.driver.reset_copy();
-    fixture.expect(Step::Archive);
+    fixture.expect(Step::SaveCopy);
     fixture.driver.end_backup_session();
     fixture.register(2);
     fixture.driver.reset_copy();
@@ -348,7 +348,7 @@ async fn copy_resets_are_serialized() {
     fixture.resume();
     fixture.expect(Step::Close);
     fixture.resume();
-    fixture.expect(Step::Archive);
+    fixture.expect(Step::SaveCopy);
     fixture.resume();
     fixture.expect(Step::Open);
     fixture.resume();
@@ -362,7 +362,7 @@ async fn amendment_waits_for_copy_reset() {
     let mut fixture = Fixture::new(stale_state());
     fixture.register(1);
     fixture.driver.reset_copy();
-    fixture.expect(Step::Archive);
+    fixture.expect(Step::SaveCopy);
     fixture.driver.end_backup_session();
     fixture.driver.machine.step(Event::Unreadable, &mut Vec::new());
     let (reply_tx, mut reply_rx) = oneshot::channel();
@@ -394,7 +394,7 @@ fn syncing_fixture() -> Fixture {
     let marked = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
     let read = Event::Read(view());
     fixture.step_machine(&[Event::Start, read, Event::Accepted, read, Event::Written(marked)]);
-    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Syncing));
     fixture.register(1);
     fixture.driver.reset_copy();
     fixture
@@ -414,7 +414,7 @@ async fn full_disk_postpones_initial_sync() {
         fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
     );
     let report = fixture.driver.last_report.as_ref().unwrap();
-    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
+    assert_eq!(report.copy.reason.as_deref(), Some("not enough disk space for a copy"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -443,7 +443,7 @@ async fn disk_filling_during_sync_delays_retry() {
         fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
     );
     let report = fixture.driver.last_report.as_ref().unwrap();
-    assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
+    assert_eq!(report.copy.reason.as_deref(), Some("not enough disk space for a copy"));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
 }
 
@@ -546,7 +546,7 @@ async fn state_write_is_retried_on_full_disk() {
         fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
     fixture.driver.tick();
     fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
-    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Syncing));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
     fixture.finish_reset().await;
 }

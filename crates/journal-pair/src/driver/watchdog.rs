@@ -41,10 +41,10 @@ impl Driver {
             self.watchdog = DiskWatchdog { progress, since: now, is_hung: false };
             return;
         }
-        let replica_timeout = self.limits.replica_timeout;
+        let backup_timeout = self.limits.backup_timeout;
         let timeout = match phase {
-            Phase::Loading(_) => LOAD_STALL_TIMEOUT.max(replica_timeout),
-            _ => replica_timeout,
+            Phase::Loading(_) => LOAD_STALL_TIMEOUT.max(backup_timeout),
+            _ => backup_timeout,
         };
         if progress.is_none() || self.watchdog.is_hung || now.0 < self.watchdog.since.0 + timeout.0
         {

@@ -83,13 +83,13 @@ fn to_json<N: AdminApi>(cx: &RequestContext<N>, state: &State, info: &JournalInf
             "node": member.name,
             "running": copy.is_some(),
             "local_sequence": copy.and_then(|copy| copy.sequence),
-            "standing": copy.map(|copy| &copy.standing),
+            "state_file_summary": copy.map(|copy| &copy.state_file_summary),
             "incarnation": copy.and_then(|copy| copy.incarnation.as_ref()),
-            "class": member.class.map(|class| class.to_string()),
+            "class": member.class.map(CopyClass::as_str),
             "serves": member.is_serving(),
-            "may_start": info.can_activate(member),
-            "state": copy.map(|copy| &copy.state),
-            "waits_for": info.wait_reason(member),
+            "may_activate": info.may_activate(member),
+            "state": copy.map(|copy| copy.state),
+            "wait_reason": info.wait_reason(member),
             "details": copy,
         })
     });
@@ -149,27 +149,26 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         incarnation: Incarnation(rand::random()),
     };
     let from = view.register.map(Register::signed);
-    let dangers = force.risks(&view, &info.local_states());
-    let dangers: Vec<String> =
-        dangers.iter().map(|danger| describe_danger(&info, danger)).collect();
+    let risks = force.risks(&view, &info.local_states());
+    let risks: Vec<String> = risks.iter().map(|risk| describe_risk(&info, risk)).collect();
     let register = from.map_or("absent".to_owned(), |from| from.to_string());
     let action =
         format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
-    confirmation.check(&action, &dangers)?;
+    confirmation.check(&action, &risks)?;
     if !confirmation.dry_run {
         force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, from, to = %force.to, by = cx.username(), ?dangers,
+            journal = %name, from, to = %force.to, by = cx.username(), ?risks,
             "the coordinated sequence was set by an operator"
         );
     }
     let copies = info.members.iter().map(|member| {
         let after = member.local_state().map(|local| force.classify(&local));
-        let class = |class: Option<CopyClass>| class.map(|class| class.to_string());
+        let class = |class: Option<CopyClass>| class.map(CopyClass::as_str);
         json!({ "node": member.name, "before": class(member.class), "after": class(after) })
     });
     Ok(ApiResponse::Json(json!({
-        "from": from, "to": force.to.get(), "dangers": dangers,
+        "from": from, "to": force.to.get(), "risks": risks,
         "copies": copies.collect::<Vec<_>>(), "done": !confirmation.dry_run,
     })))
 }
@@ -177,7 +176,7 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Overwrites the journal's register.
 ///
 /// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
-/// which the dangers were assessed.
+/// which the risks were assessed.
 pub(super) async fn force_register<N: AdminApi>(
     cx: &RequestContext<N>,
     uid: &Name,
@@ -254,9 +253,9 @@ fn incarnation_to_adopt(
     }
 }
 
-pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> String {
+pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String {
     let name = |index: usize| info.members.get(index).map_or("?", |member| &*member.name);
-    match *danger {
+    match *risk {
         ForceRisk::Rollback { confirmed } => format!(
             "messages may have been confirmed under sequence {confirmed}: they will be lost \
              unless a copy with the new sequence contains them"
@@ -265,7 +264,7 @@ pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> Str
             format!("the copy on {} will no longer be eligible for activation", name(index))
         }
         ForceRisk::Newer(index, sequence) => format!(
-            "the copy on {} has sequence {sequence}: it will be held, and messages stored only \
+            "the copy on {} has sequence {sequence}: it will be blocked, and messages stored only \
              there will be lost",
             name(index)
         ),
@@ -289,9 +288,9 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let info = fetch_info(&cx, &state, name).await?;
     let (member, copy) = reachable_copy(&info, &target_node_name(&cx)?)?;
     let copy_state = copy.local_state().map(|local| local.record.state);
-    let mut dangers = Vec::new();
+    let mut risks = Vec::new();
     if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
-        dangers.push(
+        risks.push(
             "a higher sequence may allow this copy to activate and overwrite the other copies; \
              confirmed messages that it lacks would be lost"
                 .to_owned(),
@@ -299,10 +298,10 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let action = format!(
         "set the sequence of the copy of journal '{name}' on {} from {} to {to}",
-        member.name, copy.standing
+        member.name, copy.state_file_summary
     );
-    confirmation.check(&action, &dangers)?;
-    let mut from = copy.standing.clone();
+    confirmation.check(&action, &risks)?;
+    let mut from = copy.state_file_summary.clone();
     if !confirmation.dry_run {
         let amendment = CopyAmendment::SetSequence { to: to.get(), forced: confirmation.confirmed };
         from = amend_copy(&cx, member, &info.journal.uid, amendment).await?;
@@ -312,7 +311,7 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         );
     }
     Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": from, "to": to.get(), "dangers": dangers,
+        "node": member.name, "from": from, "to": to.get(), "risks": risks,
         "done": !confirmation.dry_run,
     })))
 }

@@ -238,7 +238,7 @@ async fn journals_at_risk<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId])
     let journals = cx.state.journals().filter(has_copy_on_nodes).filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
         let mut others = info.members.iter().filter(|member| !nodes.contains(&member.node));
-        !others.any(|member| info.can_activate(member))
+        !others.any(|member| info.may_activate(member))
     });
     journals.map(|journal| format!("'{}'", journal.name)).collect()
 }

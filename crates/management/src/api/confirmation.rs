@@ -5,7 +5,7 @@ use crate::http::error::{ApiError, ApiResult};
 
 /// The `force`, `confirm` and `dry_run` fields of a request.
 pub(super) struct Confirmation {
-    /// The operator accepted the dangers by setting `force` and naming the journal in `confirm`.
+    /// The operator accepted the risks by setting `force` and naming the journal in `confirm`.
     pub(super) confirmed: bool,
     /// Report the effects without changing anything.
     pub(super) dry_run: bool,
@@ -23,9 +23,9 @@ impl Confirmation {
     /// Checks that `action` may proceed.
     ///
     /// # Errors
-    /// Returns 412 with the list of `dangers` if the operator has not accepted them.
-    pub(super) fn check(&self, action: &str, dangers: &[String]) -> ApiResult<()> {
-        if self.confirmed || self.dry_run || dangers.is_empty() {
+    /// Returns 412 with the list of `risks` if the operator has not accepted them.
+    pub(super) fn check(&self, action: &str, risks: &[String]) -> ApiResult<()> {
+        if self.confirmed || self.dry_run || risks.is_empty() {
             return Ok(());
         }
         Err(ApiError::precondition_failed(format!(
@@ -33,7 +33,7 @@ impl Confirmation {
              {}\n\
              To accept these risks, repeat the request with force and the journal's name as \
              confirmation.",
-            dangers.iter().map(|danger| format!("- {danger}")).collect::<Vec<_>>().join("\n")
+            risks.iter().map(|risk| format!("- {risk}")).collect::<Vec<_>>().join("\n")
         )))
     }
 }

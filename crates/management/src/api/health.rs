@@ -274,7 +274,7 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
         if is_healthy {
             continue;
         }
-        let may_start = info.members.iter().filter(|member| info.can_activate(member));
+        let may_activate = info.members.iter().filter(|member| info.may_activate(member));
         let wait_reason = |member: &JournalMember| {
             Some(json!({"node": member.name, "reason": info.wait_reason(member)?}))
         };
@@ -282,7 +282,7 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
             "name": &*journal.name,
             "summary": info.summary(),
             "active": info.active_member().map(|member| &member.name),
-            "may_start": may_start.map(|member| &member.name).collect::<Vec<_>>(),
+            "may_activate": may_activate.map(|member| &member.name).collect::<Vec<_>>(),
             "waiting": info.members.iter().filter_map(wait_reason).collect::<Vec<_>>(),
         }));
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use admin_api::AdminApi;
 use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
-use journal_activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
+use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
-use super::activation::{self, describe_danger};
+use super::activation::{self, describe_risk};
 use super::confirmation::Confirmation;
 use super::context::RequestContext;
 use super::router::Route;
@@ -214,9 +214,8 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let member = unlocked_copy(&state, &info, &node)?;
     let record = member.local_state().map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
-    // copy that is marked or has no sequence shares no known history and gets a new
-    // incarnation. The state file is written first, so a retry after an interruption finds the same
-    // values.
+    // copy that is not valid shares no known history and gets a new incarnation. The state file is
+    // written first, so a retry after an interruption finds the same values.
     let recorded = match record {
         Some(StateRecord { state: CopyState::Valid(sequence), incarnation }) => {
             incarnation.map(|incarnation| (sequence, incarnation))
@@ -229,46 +228,45 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     });
     let force =
         ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(rand::random()) };
-    let mut dangers = dangers_of_promoting(&info, member, &view, &force);
-    let copy_state = member.copy.as_ref().map_or("", |copy| copy.standing.as_str());
+    let mut risks = risks_of_promoting(&info, member, &view, &force);
+    let copy_state = member.copy.as_ref().map_or("", |copy| copy.state_file_summary.as_str());
     if recorded.is_none() {
-        dangers.push(format!(
+        risks.push(format!(
             "the copy on {} may be incomplete (state file: {copy_state})",
             member.name
         ));
     }
-    let is_damaged =
-        record.is_none_or(|record| matches!(record.state, CopyState::Marked(CopyMark::Damaged, _)));
+    let is_damaged = record.is_none_or(|record| matches!(record.state, CopyState::Damaged(_)));
     if is_damaged
         && let Some(other) =
             info.members.iter().find(|other| other.node != member.node && other.copy.is_none())
     {
-        dangers.push(format!(
+        risks.push(format!(
             "the copy on {} is unreachable and cannot be merged: messages that are intact only \
              there will be lost; start that node first to keep them",
             other.name
         ));
     }
     let action = format!("adopt the copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &dangers)?;
+    confirmation.check(&action, &risks)?;
     if !confirmation.dry_run {
         let amendment =
             CopyAmendment::Adopt { sequence: to.get(), incarnation: adopted_incarnation.0 };
         amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, node = member.name, sequence = %to, by = cx.username(), ?dangers,
+            journal = %name, node = member.name, sequence = %to, by = cx.username(), ?risks,
             "a copy was adopted by an operator"
         );
     }
     Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": copy_state, "to": to.get(), "dangers": dangers,
+        "node": member.name, "from": copy_state, "to": to.get(), "risks": risks,
         "done": !confirmation.dry_run,
     })))
 }
 
-/// Describes the dangers of `force` once the copy of `member` has the forced sequence.
-fn dangers_of_promoting(
+/// Describes the risks of `force` once the copy of `member` has the forced sequence.
+fn risks_of_promoting(
     info: &JournalInfo<'_>,
     member: &JournalMember,
     view: &RegisterView,
@@ -280,7 +278,7 @@ fn dangers_of_promoting(
     let copies = info.members.iter().zip(info.local_states());
     let states: Vec<_> =
         copies.map(|(other, old)| if other.node == member.node { promoted } else { old }).collect();
-    force.risks(view, &states).iter().map(|danger| describe_danger(info, danger)).collect()
+    force.risks(view, &states).iter().map(|risk| describe_risk(info, risk)).collect()
 }
 
 /// Recreates the metadata of an abandoned journal from the declarations stored with its copy.
@@ -315,43 +313,43 @@ async fn adopt_abandoned<N: AdminApi>(
         .max_by_key(|(_, copy)| copy.sequence);
     let Some((node_name, chosen)) = chosen else { return Err(ApiError::not_found()) };
     let id = resolve_node(cx, node_name)?;
-    let mut dangers = Vec::new();
+    let mut risks = Vec::new();
     for (other, copy) in &copies {
         if copy.sequence > chosen.sequence {
             let sequence = copy.sequence.unwrap_or_default();
-            dangers.push(format!(
+            risks.push(format!(
                 "the copy on {other} has sequence {sequence}: messages stored only there will be \
                  lost"
             ));
         }
     }
     if chosen.sequence.is_none() {
-        dangers.push(format!(
+        risks.push(format!(
             "the copy on {node_name} may be incomplete (state file: {})",
-            chosen.standing
+            chosen.state_file_summary
         ));
     }
     for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
-        dangers.push(format!("{} is unreachable and may have a newer copy", other.name));
+        risks.push(format!("{} is unreachable and may have a newer copy", other.name));
     }
     let declarations = cx.node.abandoned_declarations(id, &chosen.uid).await?;
     if *declarations.uid != *chosen.uid || *declarations.name != *name {
         let reason = "the declarations stored with the copy belong to another journal";
         return Err(ApiError::bad_request(reason));
     }
-    confirmation.check(&format!("adopt abandoned journal '{name}' from {node_name}"), &dangers)?;
+    confirmation.check(&format!("adopt abandoned journal '{name}' from {node_name}"), &risks)?;
     if !confirmation.dry_run {
         for command in declarations.restore_commands(state, id.0) {
             cx.submit(command).await?;
         }
         tracing::warn!(
-            journal = %name, node = node_name, by = cx.username(), ?dangers,
+            journal = %name, node = node_name, by = cx.username(), ?risks,
             "an abandoned journal was adopted by an operator"
         );
     }
     Ok(ApiResponse::Json(json!({
         "node": node_name, "uid": chosen.uid, "sequence": chosen.sequence, "queues": declarations.queues.len(),
-        "bindings": declarations.bindings.len(), "dangers": dangers, "done": !confirmation.dry_run,
+        "bindings": declarations.bindings.len(), "risks": risks, "done": !confirmation.dry_run,
     })))
 }
 
@@ -405,8 +403,8 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     };
     let force =
         ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(rand::random()) };
-    let mut dangers = dangers_of_promoting(&info, member, &view, &force);
-    dangers.push(match saved_copy {
+    let mut risks = risks_of_promoting(&info, member, &view, &force);
+    risks.push(match saved_copy {
         Some(saved_copy) => format!(
             "all messages confirmed after copy {} ({} bytes) was saved will be lost",
             saved_copy.name, saved_copy.bytes
@@ -414,9 +412,9 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         None => format!("all messages confirmed after sequence {to} will be lost"),
     });
     let action = format!("restore a saved copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &dangers)?;
+    confirmation.check(&action, &risks)?;
     let copy = saved_copy.map(|saved_copy| &saved_copy.name);
-    let mut from = member.copy.as_ref().map(|copy| copy.standing.clone());
+    let mut from = member.copy.as_ref().map(|copy| copy.state_file_summary.clone());
     if !confirmation.dry_run {
         if let Some(saved_copy) = saved_copy {
             let amendment = CopyAmendment::Restore { name: saved_copy.name.clone() };
@@ -424,12 +422,12 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         }
         activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, node = member.name, copy, by = cx.username(), ?dangers,
+            journal = %name, node = member.name, copy, by = cx.username(), ?risks,
             "a saved copy was restored by an operator"
         );
     }
     Ok(ApiResponse::Json(json!({
-        "node": member.name, "copy": copy, "from": from, "to": to.get(), "dangers": dangers,
+        "node": member.name, "copy": copy, "from": from, "to": to.get(), "risks": risks,
         "done": !confirmation.dry_run,
     })))
 }
@@ -448,27 +446,27 @@ async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let info = fetch_info(&cx, &state, name).await?;
     let node = target_node_name(&cx)?;
     let (member, copy) = reachable_copy(&info, &node)?;
-    let mut dangers = Vec::new();
-    if info.can_activate(member) {
-        dangers.push(format!("the copy on {} is eligible for activation", member.name));
+    let mut risks = Vec::new();
+    if info.may_activate(member) {
+        risks.push(format!("the copy on {} is eligible for activation", member.name));
     } else if info.active_member().is_none() {
-        dangers.push(format!(
+        risks.push(format!(
             "the journal has no active node: the copy on {} may be the only remaining copy",
             member.name
         ));
     }
-    let action = format!("archive the copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &dangers)?;
-    let mut from = copy.standing.clone();
+    let action = format!("discard the copy of journal '{name}' on {}", member.name);
+    confirmation.check(&action, &risks)?;
+    let mut from = copy.state_file_summary.clone();
     if !confirmation.dry_run {
         from = amend_copy(&cx, member, &info.journal.uid, CopyAmendment::Discard).await?;
         tracing::warn!(
             journal = %name, node = member.name, %from, by = cx.username(),
-            "a copy was archived by an operator"
+            "a copy was discarded by an operator"
         );
     }
     Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": from, "to": "none", "dangers": dangers, "done": !confirmation.dry_run,
+        "node": member.name, "from": from, "to": "none", "risks": risks, "done": !confirmation.dry_run,
     })))
 }
 

@@ -1,6 +1,6 @@
 //! Metrics for this node's copies of named journals.
 
-use admin_api::view::copy::{CopyCounters, JournalCopy, register_view};
+use admin_api::view::copy::{CopyCounters, JournalCopy, JournalState, register_view};
 use journal_activation::register::Register;
 use metadata::state::State;
 
@@ -38,47 +38,53 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
     });
     gauges("active", "Whether this node serves the journal", &|copy| flag(copy.is_serving()));
     gauges("in_sync", "Whether the two copies of the journal are in sync", &|copy| {
-        flag(copy.state == "active, replicated" || copy.state == "in sync")
+        flag(matches!(copy.state, JournalState::ActiveReplicated | JournalState::InSync))
     });
-    gauges("is_held", "Whether this node's copy waits for an operator", &|copy| {
-        flag(copy.state == "held")
+    gauges("blocked", "Whether this node's copy waits for an operator", &|copy| {
+        flag(copy.state == JournalState::Blocked)
     });
-    gauges("confirms_held", "Operations waiting to be confirmed", &|copy| Some(to_f64(copy.held)));
-    gauges("replica_lag_bytes", "Bytes not yet acknowledged by the backup", &|copy| {
-        Some(to_f64(copy.unanswered_bytes as u64))
+    gauges("unconfirmed_operations", "Operations waiting to be confirmed", &|copy| {
+        Some(to_f64(copy.unconfirmed_operations))
+    });
+    gauges("backup_lag_bytes", "Bytes not yet acknowledged by the backup", &|copy| {
+        Some(to_f64(copy.backup_lag_bytes as u64))
     });
     gauges(
-        "replica_lag_seconds",
+        "backup_lag_seconds",
         "Age of the oldest request not yet acknowledged by the backup",
-        &|copy| Some(to_f64(copy.unanswered_ms) / 1000.0),
+        &|copy| Some(to_f64(copy.backup_lag_ms) / 1000.0),
     );
     gauges("lease_seconds", "Lease time of the journal lock held by this node", &|copy| {
         Some(to_f64(copy.lease_ms?) / 1000.0)
     });
+    let states: Vec<_> =
+        series.iter().map(|(journal, copy)| (*journal, copy.state.to_string())).collect();
     families.gauges(
         "leveret_journal_state",
         "State of the journal on this node",
-        series.iter().map(|(journal, copy)| {
-            (vec![("journal", *journal), ("state", copy.state.as_str())], 1.0)
-        }),
+        states
+            .iter()
+            .map(|(journal, state)| (vec![("journal", *journal), ("state", state.as_str())], 1.0)),
     );
     let counters: [(&str, &str, CounterAccessor); 9] = [
         ("activations", "Activations of the journal on this node", |counts| counts.activations),
         (
-            "detachments",
+            "backups_lost",
             "Activation sequence increments caused by the loss of the backup",
-            |counts| counts.detachments,
+            |counts| counts.backups_lost,
         ),
         ("takeovers", "Attempts to take over from the active node", |counts| counts.takeovers),
-        ("hand_overs", "Switchovers from this node to its backup", |counts| counts.hand_overs),
+        ("switchovers", "Switchovers from this node to its backup", |counts| counts.switchovers),
         ("failbacks", "Automatic switchovers to the primary", |counts| counts.failbacks),
         ("leases_lost", "Deactivations caused by lease expiry", |counts| counts.leases_lost),
-        ("copies", "Completed initial syncs from the active node", |counts| counts.copies),
-        ("self_repairs", "Repairs of this node's own uncommitted claims", |counts| {
-            counts.self_repairs
+        ("initial_syncs", "Completed initial syncs from the active node", |counts| {
+            counts.initial_syncs
         }),
-        ("auto_repairs", "Repairs of the other node's uncommitted claims", |counts| {
-            counts.auto_repairs
+        ("own_claim_repairs", "Repairs of this node's own uncommitted claims", |counts| {
+            counts.own_claim_repairs
+        }),
+        ("peer_claim_repairs", "Repairs of the other node's uncommitted claims", |counts| {
+            counts.peer_claim_repairs
         }),
     ];
     for (name, help, value) in counters {

@@ -233,7 +233,7 @@ impl ProblemKind {
                 Critical,
                 Journal,
                 "No node serves",
-                "Start the nodes that are down. If no copy may start although all are reachable, \
+                "Start the nodes that are down. If no copy may activate although all are reachable, \
                  choose the copy to keep; see docs/journal-pairs.md.",
                 "check_if_journals_are_served",
             ),

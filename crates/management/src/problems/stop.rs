@@ -50,11 +50,11 @@ pub(crate) fn evaluate(
         let object = ProblemExample::named(&journal.name).with_detail(info.summary());
         // The node may be serving even if its report is missing or disagrees with the local
         // metadata, which can be out of date.
-        let may_serve = info.members.iter().any(|member| {
+        let may_activate = info.members.iter().any(|member| {
             member.node == node
-                && (member.copy.is_none() || member.is_serving() || info.can_activate(member))
+                && (member.copy.is_none() || member.is_serving() || info.may_activate(member))
         });
-        if may_serve && !info.can_serve_without(node, health) {
+        if may_activate && !info.can_serve_without(node, health) {
             let cause =
                 format!("{peer} is down, has no copy in sync, or cannot write to its disk.");
             findings.add(ProblemKind::StopInterruptsJournal, cause, object);

@@ -59,21 +59,21 @@ fn acquire_lock(api: &TestApi, uid: &str) -> u64 {
 fn journal_copy(uid: &str, state: &str, sequence: u64) -> JournalCopy {
     JournalCopy {
         uid: uid.to_owned(),
-        state: state.to_owned(),
+        state: serde_json::from_value(json!(state)).unwrap(),
         sequence: Some(sequence),
-        standing: sequence.to_string(),
-        file: StateFileStatus::Valid,
+        state_file_summary: sequence.to_string(),
+        state_file: StateFileStatus::Valid,
         incarnation: Some(format!("{:016x}", 7)),
         ..JournalCopy::default()
     }
 }
 
-/// Extracts `(node, class, may_start, waits_for)` for each copy.
+/// Extracts `(node, class, may_activate, wait_reason)` for each copy.
 fn summarize_copies(status: &Value) -> Vec<(String, String, bool, String)> {
     let text = |value: &Value| value.as_str().unwrap_or("-").to_owned();
     let copy = |copy: &Value| {
-        let may_start = copy["may_start"].as_bool().unwrap();
-        (text(&copy["node"]), text(&copy["class"]), may_start, text(&copy["waits_for"]))
+        let may_activate = copy["may_activate"].as_bool().unwrap();
+        (text(&copy["node"]), text(&copy["class"]), may_activate, text(&copy["wait_reason"]))
     };
     status["copies"].as_array().unwrap().iter().map(copy).collect()
 }
@@ -91,19 +91,18 @@ async fn status_classifies_copies_and_shows_open_claim_as_negative() {
         token,
     };
     api.node.apply(Command::Coordinate(claim)).unwrap();
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "detaching", 6)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "incrementing", 6)]);
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "waiting", 5)]);
     let status = api.get("activation").await.json[0].clone();
     assert_eq!(status["coordinated_sequence"], -6);
     assert_eq!(status["claim_open"], true);
     assert_eq!(status["incarnation"], "0000000000000007");
     assert_eq!(status["lock"], json!({"node": LOCAL_NAME, "token": token, "lease": 2000}));
-    let (own, other) =
-        ("in sync, a claim of its own is open", "in sync, a claim of another node is open");
+    let (own, other) = ("in_sync_own_claim", "in_sync_peer_claim");
     assert_eq!(
         summarize_copies(&status),
         [
-            (LOCAL_NAME.to_owned(), own.to_owned(), true, "detaching".to_owned()),
+            (LOCAL_NAME.to_owned(), own.to_owned(), true, "incrementing".to_owned()),
             (NODE_B.to_owned(), other.to_owned(), true, "waiting".to_owned()),
         ]
     );
@@ -119,11 +118,11 @@ async fn status_classifies_copies_and_shows_open_claim_as_negative() {
 async fn stale_status_needs_no_majority() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     api.node.lose_majority();
     let status = api.get("activation/orders?stale=true").await.json;
     assert_eq!(status["health"], "down");
-    assert_eq!(status["copies"][0]["details"]["file"], "valid");
+    assert_eq!(status["copies"][0]["details"]["state_file"], "valid");
     assert_eq!(api.get("activation?stale=true").await.json, json!([status]));
 }
 
@@ -137,14 +136,14 @@ async fn pair_problems_and_stop_check_follow_the_copies() {
         entries.find(|entry| entry["object"]["name"] == "orders").cloned().unwrap_or_default()
     };
     for (local, backup, problem, consequence) in [
-        (("active, replicated", 6), ("in sync", 6), None, Some("stop_ends_replication")),
+        (("active_replicated", 6), ("in_sync", 6), None, Some("stop_ends_replication")),
         (
-            ("active, alone", 6),
-            ("seeking", 5),
+            ("active_unreplicated", 6),
+            ("discovering", 5),
             Some("journal_out_of_sync"),
             Some("stop_interrupts_journal"),
         ),
-        (("seeking", 5), ("seeking", 5), Some("journal_not_served"), None),
+        (("discovering", 5), ("discovering", 5), Some("journal_not_served"), None),
     ] {
         api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, local.0, local.1)]);
         api.node.set_copies(NODE_B, vec![journal_copy(&uid, backup.0, backup.1)]);
@@ -160,7 +159,7 @@ async fn pair_problems_and_stop_check_follow_the_copies() {
 async fn lowering_coordinated_sequence_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     let path = "activation/orders/coordinated";
     let refused = api.put(path, json!({"to": 5})).await;
     assert_eq!((refused.status, &refused.json["error"]), (412, &json!("precondition_failed")));
@@ -181,7 +180,7 @@ async fn lowering_coordinated_sequence_requires_confirmation() {
     assert_eq!((dry_run.status, &dry_run.json["done"]), (200, &json!(false)));
     assert_eq!(
         dry_run.json["copies"][0],
-        json!({"node": LOCAL_NAME, "before": "stale", "after": "in sync"})
+        json!({"node": LOCAL_NAME, "before": "stale", "after": "in_sync"})
     );
     assert_eq!(dry_run.json["copies"][1], json!({"node": NODE_B, "before": null, "after": null}));
     assert_eq!(AdminApi::state(&*api.node).coordination_view(&uid).register.unwrap().value, 6);
@@ -197,7 +196,7 @@ async fn lowering_coordinated_sequence_requires_confirmation() {
     assert_eq!((register.value, register.adopted.unwrap().incarnation), (5, 7));
     assert!(register.incarnation != 7);
     let status = api.get("activation/orders").await.json;
-    assert_eq!(summarize_copies(&status)[0].1, "in sync");
+    assert_eq!(summarize_copies(&status)[0].1, "in_sync");
     // The register cannot be overridden while a node holds the lock.
     acquire_lock(&api, &uid);
     let locked = api.put(path, body).await;
@@ -211,37 +210,33 @@ async fn newest_copy_needs_no_force_after_register_loss() {
     api.node
         .apply(Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id: 9 }))
         .unwrap();
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "held", 6)]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "held", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "blocked", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "blocked", 5)]);
     let status = api.get("activation/orders").await.json;
     assert_eq!(status["coordinated_sequence"], Value::Null);
-    assert!(summarize_copies(&status).iter().all(|(_, class, may_start, _)| {
-        class == "held: the coordinated sequence was lost" && !may_start
+    assert!(summarize_copies(&status).iter().all(|(_, class, may_activate, reason)| {
+        class == "blocked" && reason == "the coordinated sequence was lost" && !may_activate
     }));
     // With divergent histories, the request must select a copy.
-    let other = JournalCopy { incarnation: Some("00".repeat(8)), ..journal_copy(&uid, "held", 6) };
+    let other =
+        JournalCopy { incarnation: Some("00".repeat(8)), ..journal_copy(&uid, "blocked", 6) };
     api.node.set_copies(NODE_B, vec![other]);
     let path = "activation/orders/coordinated";
     let ambiguous = api.put(path, json!({"to": 6, "dry_run": true})).await;
     assert_eq!(ambiguous.status, 400);
     assert!(ambiguous.text.contains("different histories"), "{}", ambiguous.text);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "held", 5)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "blocked", 5)]);
     let accepted = api.put(path, json!({"to": 6})).await;
-    assert_eq!(
-        (accepted.status, &accepted.json["dangers"]),
-        (200, &json!([])),
-        "{}",
-        accepted.text
-    );
+    assert_eq!((accepted.status, &accepted.json["risks"]), (200, &json!([])), "{}", accepted.text);
     let status = api.get("activation/orders").await.json;
     let classes: Vec<String> = summarize_copies(&status).into_iter().map(|copy| copy.1).collect();
-    assert_eq!(classes, ["in sync", "stale"]);
+    assert_eq!(classes, ["in_sync", "stale"]);
 }
 
 #[tokio::test]
 async fn increasing_local_sequence_requires_force() {
     let (api, uid) = setup_pair().await;
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     let path = "activation/orders/local";
     let down = api.put(path, json!({"to": 4})).await;
     assert_eq!((down.status, &down.json["from"]), (200, &json!("5")), "{}", down.text);
@@ -283,11 +278,11 @@ async fn health_checks_report_eligible_and_waiting_copies() {
     let (served, in_sync) =
         ("health/checks/journals-are-served", "health/checks/journals-are-in-sync");
     force_register(&api, &uid, 6, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active, replicated", 6)]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "in sync", 6)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_replicated", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "in_sync", 6)]);
     assert_eq!((api.get(served).await.status, api.get(in_sync).await.status), (200, 200));
     // The active node has no backup.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active, alone", 6)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 6)]);
     api.node.set_copies(NODE_B, vec![]);
     assert_eq!(api.get(served).await.status, 200);
     let failed = api.get(in_sync).await;
@@ -298,15 +293,15 @@ async fn health_checks_report_eligible_and_waiting_copies() {
         "served by leveret@test without replication; leveret@b is not in sync"
     );
     // The node with the newest copy is unreachable.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     let failed = api.get(served).await;
     assert_eq!(failed.status, 503);
     let journal = &failed.json["journals"][0];
     assert_eq!(
         journal["summary"],
-        "no active node, and no reachable copy may start: start leveret@b"
+        "no active node, and no reachable copy may activate: start leveret@b"
     );
-    assert_eq!(journal["may_start"], json!([]));
+    assert_eq!(journal["may_activate"], json!([]));
     assert_eq!(
         journal["waiting"],
         json!([
@@ -317,13 +312,13 @@ async fn health_checks_report_eligible_and_waiting_copies() {
     // That node returns.
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "starting", 6)]);
     let journal = api.get(served).await.json["journals"][0].clone();
-    assert_eq!(journal["summary"], "no active node; leveret@b may start");
-    assert_eq!(journal["may_start"], json!([NODE_B]));
+    assert_eq!(journal["summary"], "no active node; leveret@b may activate");
+    assert_eq!(journal["may_activate"], json!([NODE_B]));
     // No copy is eligible, so an operator must intervene.
     let syncing = JournalCopy {
-        file: StateFileStatus::Copying,
+        state_file: StateFileStatus::Syncing,
         sequence: None,
-        ..journal_copy(&uid, "seeking", 0)
+        ..journal_copy(&uid, "discovering", 0)
     };
     api.node.set_copies(NODE_B, vec![syncing]);
     let journal = api.get(served).await.json["journals"][0].clone();
@@ -337,15 +332,19 @@ async fn metrics_report_sequences_and_event_counts() {
     let (api, uid) = setup_pair().await;
     assert!(!api.scrape("/metrics").await.text.contains("leveret_journal_local"));
     force_register(&api, &uid, 6, 7);
-    let counts =
-        CopyCounters { activations: 3, auto_repairs: 1, hand_overs: 2, ..CopyCounters::default() };
+    let counts = CopyCounters {
+        activations: 3,
+        peer_claim_repairs: 1,
+        switchovers: 2,
+        ..CopyCounters::default()
+    };
     let active = JournalCopy {
-        held: 4,
-        unanswered_bytes: 900,
-        unanswered_ms: 250,
+        unconfirmed_operations: 4,
+        backup_lag_bytes: 900,
+        backup_lag_ms: 250,
         lease_ms: Some(1500),
         counts,
-        ..journal_copy(&uid, "active, replicated", 6)
+        ..journal_copy(&uid, "active_replicated", 6)
     };
     api.node.set_copies(LOCAL_NAME, vec![active]);
     let text = api.scrape("/metrics").await.text;
@@ -355,27 +354,27 @@ async fn metrics_report_sequences_and_event_counts() {
         ("claim_open", "0"),
         ("active", "1"),
         ("in_sync", "1"),
-        ("is_held", "0"),
-        ("confirms_held", "4"),
-        ("replica_lag_bytes", "900"),
-        ("replica_lag_seconds", "0.25"),
+        ("blocked", "0"),
+        ("unconfirmed_operations", "4"),
+        ("backup_lag_bytes", "900"),
+        ("backup_lag_seconds", "0.25"),
         ("lease_seconds", "1.5"),
         ("activations_total", "3"),
-        ("auto_repairs_total", "1"),
-        ("self_repairs_total", "0"),
-        ("hand_overs_total", "2"),
+        ("peer_claim_repairs_total", "1"),
+        ("own_claim_repairs_total", "0"),
+        ("switchovers_total", "2"),
         ("failbacks_total", "0"),
     ] {
         let line = format!("leveret_journal_{name}{{journal=\"orders\"}} {value}\n");
         assert!(text.contains(&line), "{line} is missing");
     }
     assert!(
-        text.contains("leveret_journal_state{journal=\"orders\",state=\"active, replicated\"} 1")
+        text.contains("leveret_journal_state{journal=\"orders\",state=\"active_replicated\"} 1")
     );
     let copying = JournalCopy {
         sequence: None,
-        file: StateFileStatus::Copying,
-        ..journal_copy(&uid, "copying", 0)
+        state_file: StateFileStatus::Syncing,
+        ..journal_copy(&uid, "syncing", 0)
     };
     api.node.set_copies(LOCAL_NAME, vec![copying]);
     let text = api.scrape("/metrics").await.text;
@@ -399,14 +398,14 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
     let without_state_file = JournalCopy {
-        file: StateFileStatus::None,
+        state_file: StateFileStatus::None,
         sequence: None,
         incarnation: None,
-        standing: "none".into(),
-        ..journal_copy(&uid, "held", 0)
+        state_file_summary: "none".into(),
+        ..journal_copy(&uid, "blocked", 0)
     };
     api.node.set_copies(LOCAL_NAME, vec![without_state_file]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "discovering", 5)]);
     let refused = api.post("journals/orders/adopt", json!({})).await;
     assert_eq!(refused.status, 412);
     for fragment in ["may be incomplete", "adopt the copy"] {
@@ -422,13 +421,16 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
         [(LOCAL_ID, CopyAmendment::Adopt { sequence: 6, incarnation: adopted_incarnation })]
     );
     let status = api.get("activation/orders").await.json;
-    assert_eq!(summarize_copies(&status)[1].1, "held: the coordinated sequence was lost");
+    assert_eq!(status["copies"][1]["class"], "blocked");
+    assert_eq!(status["copies"][1]["wait_reason"], "the coordinated sequence was lost");
     // A copy with a known sequence is compared with the other copies of its incarnation.
     force_register(&api, &uid, 6, 7);
-    let quarantined =
-        JournalCopy { file: StateFileStatus::Quarantined, ..journal_copy(&uid, "held", 5) };
+    let quarantined = JournalCopy {
+        state_file: StateFileStatus::Quarantined,
+        ..journal_copy(&uid, "blocked", 5)
+    };
     api.node.set_copies(LOCAL_NAME, vec![quarantined]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "held", 5)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "blocked", 5)]);
     let body = with_confirmation(&json!({"node": "b", "dry_run": true}));
     let dry_run = api.post("journals/orders/adopt", body).await;
     assert_eq!(
@@ -448,8 +450,8 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
 async fn override_is_refused_after_concurrent_register_change() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 5, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "discovering", 5)]);
     let (id, boot) = (uid.as_str().into(), 1);
     let acquire =
         CoordinationCommand::Acquire { id, node: NODE_B_ID.0, boot, attempt: 1, lease_ms: 2000 };
@@ -467,7 +469,7 @@ async fn override_is_refused_after_concurrent_register_change() {
     assert!(refused.text.contains("expected 5, found 6"), "{}", refused.text);
     let state = AdminApi::state(&*api.node);
     assert_eq!(state.coordination_view(&uid).register.unwrap().value, 6);
-    // A retry reports the new danger.
+    // A retry reports the new risk.
     let refused = api.put(path, json!({"to": 5})).await;
     assert!(refused.text.contains("confirmed under sequence 6"), "{}", refused.text);
 }
@@ -477,8 +479,8 @@ async fn override_is_refused_after_concurrent_register_change() {
 async fn interrupted_adoption_can_be_retried() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "seeking", 4)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "discovering", 4)]);
     let path = "journals/orders/adopt";
     for _ in 0..2 {
         api.node.fail_submit_after(0);
@@ -489,14 +491,14 @@ async fn interrupted_adoption_can_be_retried() {
             panic!()
         };
         let incarnation = Some(format!("{incarnation:016x}"));
-        let adopted = JournalCopy { incarnation, ..journal_copy(&uid, "held", sequence) };
+        let adopted = JournalCopy { incarnation, ..journal_copy(&uid, "blocked", sequence) };
         api.node.set_copies(LOCAL_NAME, vec![adopted]);
     }
     let accepted = api.post(path, with_confirmation(&json!({}))).await;
     assert_eq!((accepted.status, &accepted.json["to"]), (200, &json!(5)), "{}", accepted.text);
     let status = api.get("activation/orders").await.json;
     let classes: Vec<String> = summarize_copies(&status).into_iter().map(|copy| copy.1).collect();
-    assert_eq!(classes, ["in sync", "stale"]);
+    assert_eq!(classes, ["in_sync", "stale"]);
 }
 
 #[tokio::test]
@@ -506,15 +508,15 @@ async fn interrupted_restore_can_be_retried() {
     let saved = SavedCopy {
         name: "4-1".to_owned(),
         sequence: Some(4),
-        standing: "4".to_owned(),
+        state_file_summary: "4".to_owned(),
         incarnation: Some(format!("{:016x}", 7)),
         bytes: 4096,
     };
     let syncing = JournalCopy {
-        file: StateFileStatus::Copying,
+        state_file: StateFileStatus::Syncing,
         sequence: None,
         saved: vec![saved],
-        ..journal_copy(&uid, "seeking", 0)
+        ..journal_copy(&uid, "discovering", 0)
     };
     api.node.set_copies(LOCAL_NAME, vec![syncing]);
     let path = "journals/orders/restore-copy";
@@ -522,14 +524,14 @@ async fn interrupted_restore_can_be_retried() {
     api.node.fail_submit_after(0);
     assert_eq!(api.post(path, with_confirmation(&body)).await.status, 503);
     assert_eq!(api.node.amendments().len(), 1);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 4)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 4)]);
     let refused = api.post(path, body.clone()).await;
     assert_eq!(refused.status, 412, "{}", refused.text);
     let accepted = api.post(path, with_confirmation(&body)).await;
     assert_eq!((accepted.status, &accepted.json["to"]), (200, &json!(4)), "{}", accepted.text);
     assert_eq!(api.node.amendments().len(), 1);
     let status = api.get("activation/orders").await.json;
-    assert_eq!(summarize_copies(&status)[0].1, "in sync");
+    assert_eq!(summarize_copies(&status)[0].1, "in_sync");
 }
 
 #[tokio::test]
@@ -539,15 +541,15 @@ async fn restoring_saved_copy_requires_confirmation() {
     let saved = |name: &str, sequence| SavedCopy {
         name: name.to_owned(),
         sequence: Some(sequence),
-        standing: sequence.to_string(),
+        state_file_summary: sequence.to_string(),
         incarnation: Some(format!("{:016x}", 7)),
         bytes: 4096,
     };
     let syncing = JournalCopy {
-        file: StateFileStatus::Copying,
+        state_file: StateFileStatus::Syncing,
         sequence: None,
         saved: vec![saved("3-1", 3), saved("4-2", 4), saved("4-3", 4)],
-        ..journal_copy(&uid, "seeking", 0)
+        ..journal_copy(&uid, "discovering", 0)
     };
     api.node.set_copies(LOCAL_NAME, vec![syncing]);
     let path = "journals/orders/restore-copy";
@@ -574,12 +576,12 @@ async fn restoring_saved_copy_requires_confirmation() {
 async fn discarding_last_or_eligible_copy_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "held", 9)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "blocked", 9)]);
     let path = "journals/orders/discard-copy";
     let last_copy = api.post(path, json!({})).await;
     assert_eq!(last_copy.status, 412);
     assert!(last_copy.text.contains("the only remaining copy"), "{}", last_copy.text);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "active, alone", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "active_unreplicated", 6)]);
     assert_eq!(api.post(path, json!({})).await.status, 200);
     assert_eq!(api.node.amendments(), [(LOCAL_ID, CopyAmendment::Discard)]);
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "waiting", 6)]);
@@ -605,7 +607,7 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
         name: "orders".into(),
         uid: uid.to_owned(),
         sequence,
-        standing: "-".into(),
+        state_file_summary: "-".into(),
         queues: Some(1),
         reason: None,
     };
@@ -622,14 +624,14 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     assert_eq!((&listed[1]["node"], &listed[1]["sequence"]), (&json!(NODE_B), &json!(6)));
     assert_eq!(api.post("journals/other/adopt", json!({})).await.status, 404);
     let path = "journals/orders/adopt";
-    // The newer copy is chosen, and its unreachable node is reported as a danger.
+    // The newer copy is chosen, and its unreachable node is reported as a risk.
     let refused = api.post(path, json!({})).await;
     assert_eq!(refused.status, 412);
     assert!(refused.text.contains("leveret@b is unreachable"), "{}", refused.text);
     let older =
         api.post(path, with_confirmation(&json!({"node": LOCAL_NAME, "dry_run": true}))).await;
-    let dangers = older.json["dangers"].to_string();
-    assert!(dangers.contains("the copy on leveret@b has sequence 6"), "{dangers}");
+    let risks = older.json["risks"].to_string();
+    assert!(risks.contains("the copy on leveret@b has sequence 6"), "{risks}");
     // Adoption is atomic, so an interrupted request can be retried.
     api.node.fail_submit_after(0);
     assert_eq!(api.post(path, with_confirmation(&json!({}))).await.status, 503);
@@ -662,25 +664,25 @@ async fn node_with_only_in_sync_copy_is_critical_and_cannot_be_forgotten() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
     // The local copy is the newest, and the peer's copy is stale.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active, alone", 6)]);
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "discovering", 5)]);
     let critical = api.get("health/checks/node-is-quorum-critical").await;
     assert_eq!(critical.status, 503);
     assert_eq!(critical.json["journals"][0]["name"], "orders");
-    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "in sync", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "in_sync", 6)]);
     let healthy = api.get("health/checks/node-is-quorum-critical").await;
     assert!(!healthy.text.contains("orders"), "{}", healthy.text);
     api.node.stall_disk(NODE_B_ID);
     let stalled = api.get("health/checks/node-is-quorum-critical").await;
     assert_eq!(stalled.json["journals"][0]["name"], "orders");
     // The peer is unreachable and may have the newest copy.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     api.node.set_copies(NODE_B, vec![]);
     let forget = || api.delete_with_body("nodes/leveret@b", json!({}));
     let refused = forget().await;
     assert_eq!(refused.status, 412, "{}", refused.text);
     assert!(refused.text.contains("'orders'"), "{}", refused.text);
     // The remaining copy is up to date.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active, alone", 6)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 6)]);
     assert_eq!(forget().await.status, 200);
 }

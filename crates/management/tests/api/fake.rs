@@ -976,7 +976,7 @@ impl AdminApi for FakeNode {
     ) -> Result<String, Refusal> {
         let mut inner = self.inner.lock();
         let copy = inner.copies.iter().flat_map(|entry| &entry.copies).find(|copy| copy.uid == uid);
-        let previous = copy.map(|copy| copy.standing.clone()).unwrap_or_default();
+        let previous = copy.map(|copy| copy.state_file_summary.clone()).unwrap_or_default();
         inner.amendments.push((node, amendment));
         Ok(previous)
     }

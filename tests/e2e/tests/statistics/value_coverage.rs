@@ -355,7 +355,7 @@ fn exercise_outages(cluster: &mut Cluster, audit: &mut Audit) {
     client.declare_queue(1, "stranded", DURABLE, &arguments).unwrap();
     cluster.kill(0);
     publish(&mut client, "stranded", 1, 2);
-    pair::await_state(cluster, 1, &["active, alone"]);
+    pair::await_state(cluster, 1, &["active_unreplicated"]);
     audit.await_change(
         cluster,
         &["node.running", "check.journals-are-in-sync", "classic_queue.messages_dlx"],

@@ -11,7 +11,7 @@ use crate::replication::confirms::ConfirmTracker;
 use crate::replication::receiver::{self, Receiver};
 
 const SMALL_LIMITS: Limits = Limits {
-    replica_timeout: Millis(3000),
+    backup_timeout: Millis(3000),
     sync_window: 20,
     sync_done_threshold: 12,
     sync_done_timeout: Millis(500),
@@ -148,7 +148,7 @@ fn read_failure_ends_stream() {
     assert_eq!(out, []);
 }
 
-/// `journal.replica_timeout` applies to the oldest request, and the loss is reported once.
+/// `journal.backup_timeout` applies to the oldest request, and the loss is reported once.
 #[test]
 fn slow_backup_times_out() {
     let mut sender = sender_after_sync();
@@ -176,7 +176,7 @@ fn slow_backup_times_out() {
 fn timeout_change_applies_to_requests_in_flight() {
     let mut sender = sender_after_sync();
     sender.send_batch(Millis(1000), 1, bytes(), &mut Vec::new());
-    sender.set_replica_timeout(Millis(500));
+    sender.set_backup_timeout(Millis(500));
     assert_eq!(sender.deadline(), Some(Millis(1500)));
     let mut out = Vec::new();
     sender.tick(Millis(1500), &mut out);

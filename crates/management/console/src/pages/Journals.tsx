@@ -26,16 +26,16 @@ interface Copy {
   node: string;
   running: boolean;
   serves: boolean;
-  may_start: boolean;
+  may_activate: boolean;
   local_sequence: number | null;
   class: string | null;
   state: string | null;
-  waits_for: string | null;
+  wait_reason: string | null;
   details: {
-    standing: string;
-    held: number;
-    unanswered_bytes: number;
-    unanswered_ms: number;
+    state_file_summary: string;
+    unconfirmed_operations: number;
+    backup_lag_bytes: number;
+    backup_lag_ms: number;
     counts: { activations: number; takeovers: number };
     saved: { name: string; bytes: number }[];
   } | null;
@@ -64,7 +64,7 @@ export function Journals() {
   return (
     <Page
       title="Journals"
-      subtitle="A journal stores classic queues on one node, or as a pair on two. A copy may serve only if its activation sequence shows that it is current."
+      subtitle="A journal stores classic queues on one node, or as a pair on two. A copy may activate only if its activation sequence shows that it is current."
       actions={
         can("administrator") && <Action label="Create journal" kind="primary" dialog={<Create />} />
       }
@@ -130,9 +130,13 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
             { title: "Role", cell: (copy) => <Role copy={copy} /> },
             { title: "State", cell: (copy) => <Name of={copy.state} /> },
             numeric("Local sequence", (copy) => count(copy.local_sequence)),
-            { title: "Data", cell: (copy) => <Name of={copy.class} /> },
-            { title: "May serve", cell: (copy) => yesNo(copy.may_start) },
-            { title: "Why not", kind: "prose", cell: (copy) => !copy.may_start && copy.waits_for },
+            { title: "Class", cell: (copy) => <Name of={copy.class} /> },
+            { title: "May activate", cell: (copy) => yesNo(copy.may_activate) },
+            {
+              title: "Why not",
+              kind: "prose",
+              cell: (copy) => !copy.may_activate && copy.wait_reason,
+            },
             {
               title: "Details",
               cell: (copy) =>
@@ -153,10 +157,10 @@ function Details(details: NonNullable<Copy["details"]>) {
   return (
     <Facts
       of={{
-        "State file": details.standing,
-        "Operations awaiting confirmation": count(details.held),
-        "Not acknowledged by the backup": bytes(details.unanswered_bytes),
-        "Oldest unacknowledged request": duration(details.unanswered_ms || undefined),
+        "State file": details.state_file_summary,
+        "Operations awaiting confirmation": count(details.unconfirmed_operations),
+        "Not acknowledged by the backup": bytes(details.backup_lag_bytes),
+        "Oldest unacknowledged request": duration(details.backup_lag_ms || undefined),
         Activations: count(details.counts.activations),
         Takeovers: count(details.counts.takeovers),
         "Saved copies":
@@ -169,8 +173,8 @@ function Details(details: NonNullable<Copy["details"]>) {
 function Role({ copy }: { copy: Copy }) {
   if (!copy.running) return <Status tone="bad">Unreachable</Status>;
   if (copy.serves) return <Status tone="good">Active</Status>;
-  return copy.may_start ? (
-    <Status tone="idle">Standby</Status>
+  return copy.may_activate ? (
+    <Status tone="idle">Passive</Status>
   ) : (
     <Status tone="warn">Not eligible</Status>
   );

@@ -20,7 +20,7 @@ const MAX_GAP_ACTIVE_KILLED: Duration = Duration::from_secs(4);
 const MAX_GAP_LEADER_KILLED: Duration = Duration::from_secs(7);
 const MAX_GAP_SWITCHOVER: Duration = Duration::from_millis(300);
 const MAX_GAP_BACKUP_KILLED: Duration = Duration::from_secs(1);
-/// `replica_timeout` (3 s) plus one second.
+/// `backup_timeout` (3 s) plus one second.
 const MAX_GAP_BACKUP_UNRESPONSIVE: Duration = Duration::from_secs(4);
 /// No failover time is guaranteed for a hung disk; this only checks that failover happens.
 const MAX_GAP_ACTIVE_HUNG: Duration = Duration::from_secs(30);
@@ -66,7 +66,7 @@ pub(crate) fn measure_throughput(seconds: usize) -> Measurement {
     let removed = leveretctl(&cluster.api(0), &["journal", "remove_backup", "j"]);
     assert_eq!(removed.code, 0, "{removed:?}");
     until("the journal is unreplicated", || {
-        journal_state(&cluster, 0).as_deref() == Some("active, alone")
+        journal_state(&cluster, 0).as_deref() == Some("active_unreplicated")
     });
     let (unreplicated, unreplicated_report) = run_unthrottled(&mut cluster, duration);
     let ratio = replicated.rate / unreplicated.rate;
@@ -311,7 +311,7 @@ fn set_fault(cluster: &mut Cluster, fault: Fault, victim: usize, inject: bool) {
 /// Waits until the pair is in sync and returns the active node.
 fn await_replicated(cluster: &Cluster) -> usize {
     until_some_within(SYNC_TIMEOUT, "the pair is in sync", || {
-        (0..2).find(|node| journal_state(cluster, *node).as_deref() == Some("active, replicated"))
+        (0..2).find(|node| journal_state(cluster, *node).as_deref() == Some("active_replicated"))
     })
 }
 
@@ -319,7 +319,7 @@ fn await_replicated(cluster: &Cluster) -> usize {
 /// may survive.
 fn await_unreplicated(cluster: &Cluster, victim: usize, fault: Fault) {
     let is_unreplicated =
-        |node: usize| journal_state(cluster, node).as_deref() == Some("active, alone");
+        |node: usize| journal_state(cluster, node).as_deref() == Some("active_unreplicated");
     until("a node is active without a backup", || {
         is_unreplicated(1 - victim) || (fault == Fault::CutLink && is_unreplicated(victim))
     });
