@@ -104,7 +104,7 @@ pub enum Input {
     Durable(u64, Lsn),
     /// A message from the other node. An empty message ends the session.
     PeerMessage(PairSession, Bytes),
-    /// An event from the replication stream to the backup.
+    /// An event from the replication session with the backup.
     Replication(PairSession, ReplicationEvent),
     NodeUp,
     NodeDown(NodeId),

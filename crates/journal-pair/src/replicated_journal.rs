@@ -50,7 +50,7 @@ const TARGET_REQUEST_BYTES: usize = 1 << 20;
 /// Maximum number of records per queue scan.
 const MAX_CHUNK_RECORDS: usize = 1024;
 
-/// The storage of an active journal's shard: the local journal and an optional stream to the
+/// The storage of an active journal's shard: the local journal and an optional session with the
 /// backup.
 #[derive(Debug)]
 pub(crate) struct ReplicatedJournal {
@@ -79,19 +79,19 @@ struct ReplicationState {
     media_errors: BTreeSet<(StreamId, Seq)>,
     /// Whether the journal is known to have no backup, attached or not.
     is_only_copy: bool,
-    stream: Option<BackupStream>,
+    backup: Option<AttachedBackup>,
 }
 
 impl ReplicationState {
-    /// Returns the stream, unless `session` has ended.
-    fn stream_of(&mut self, session: PairSession) -> Option<&mut BackupStream> {
-        self.stream.as_mut().filter(|stream| stream.session == session)
+    /// Returns the backup, unless `session` has ended.
+    fn backup_of(&mut self, session: PairSession) -> Option<&mut AttachedBackup> {
+        self.backup.as_mut().filter(|backup| backup.session == session)
     }
 }
 
-/// The replication stream to the backup.
+/// The replication session with the backup.
 #[derive(Debug)]
-struct BackupStream {
+struct AttachedBackup {
     session: PairSession,
     sender: Sender,
     initial_sync: InitialSync,
@@ -105,7 +105,7 @@ struct BackupStream {
     previous_end: Option<(StreamId, Seq)>,
 }
 
-/// A change in the replication stream, reported to the driver.
+/// A change in the replication session, reported to the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicationEvent {
     /// All initial sync data has been sent.
@@ -149,7 +149,7 @@ impl ReplicatedJournal {
             pending_repairs: BTreeMap::new(),
             media_errors: BTreeSet::new(),
             is_only_copy: false,
-            stream: None,
+            backup: None,
         };
         let (state, confirmed) = (Mutex::new(state), AtomicU64::new(0));
         Self { journal, durable, state, confirmed, deadline, inbox, transport, driver }
@@ -199,7 +199,7 @@ impl ReplicatedJournal {
     }
 
     fn release_confirms(&self, state: &mut ReplicationState) {
-        let is_throttled = state.stream.as_ref().is_some_and(|stream| stream.is_throttled);
+        let is_throttled = state.backup.as_ref().is_some_and(|backup| backup.is_throttled);
         if is_throttled && state.gate == ConfirmGate::LocalOnly {
             return;
         }
@@ -226,7 +226,7 @@ impl ReplicatedJournal {
         let last = state.confirms.last_appended();
         state.confirms.on_attached(last);
         let initial_sync = InitialSync::new(streams);
-        state.stream = Some(BackupStream {
+        state.backup = Some(AttachedBackup {
             session,
             sender,
             initial_sync,
@@ -240,7 +240,7 @@ impl ReplicatedJournal {
 
     /// Returns the session of the attached backup.
     pub(crate) fn session(&self) -> Option<PairSession> {
-        self.state.lock().stream.as_ref().map(|stream| stream.session)
+        self.state.lock().backup.as_ref().map(|backup| backup.session)
     }
 
     /// Notifies the backup that initial sync is complete.
@@ -258,8 +258,8 @@ impl ReplicatedJournal {
     /// Handles a message from the backup.
     pub(crate) fn on_message(self: &Arc<Self>, message: &BackupMessage) {
         if let BackupMessage::LookupResult(id, result) = message
-            && let Some(stream) = &mut self.state.lock().stream
-            && let Some(reply_tx) = stream.lookups.remove(id)
+            && let Some(backup) = &mut self.state.lock().backup
+            && let Some(reply_tx) = backup.lookups.remove(id)
         {
             drop(reply_tx.send(result.clone()));
         }
@@ -290,10 +290,10 @@ impl ReplicatedJournal {
             .then_some(*since)
     }
 
-    /// Ends the stream and notifies the backup.
+    /// Ends the session and notifies the backup.
     pub(crate) fn detach(&self) {
         let mut state = self.state.lock();
-        if let Some(BackupStream { session, .. }) = state.stream.take() {
+        if let Some(AttachedBackup { session, .. }) = state.backup.take() {
             self.transport.send(session.peer, session.encode_end());
             self.release_confirms(&mut state);
         }
@@ -301,7 +301,7 @@ impl ReplicatedJournal {
 
     pub(crate) fn backlog(&self) -> Backlog {
         let state = self.state.lock();
-        let sender = state.stream.as_ref().map(|stream| &stream.sender);
+        let sender = state.backup.as_ref().map(|backup| &backup.sender);
         Backlog {
             unconfirmed: state.confirms.unconfirmed(),
             unacked_bytes: sender.map_or(0, Sender::unacked_bytes),
@@ -312,8 +312,8 @@ impl ReplicatedJournal {
     fn with_sender(self: &Arc<Self>, f: impl FnOnce(&mut Sender, &mut Vec<Effect>)) {
         let mut state = self.state.lock();
         let mut effects = Vec::new();
-        if let Some(stream) = &mut state.stream {
-            f(&mut stream.sender, &mut effects);
+        if let Some(backup) = &mut state.backup {
+            f(&mut backup.sender, &mut effects);
         }
         self.execute(&mut state, effects);
     }
@@ -321,30 +321,30 @@ impl ReplicatedJournal {
     fn execute(self: &Arc<Self>, state: &mut ReplicationState, effects: Vec<Effect>) {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
-            let Some(stream) = &mut state.stream else { return };
+            let Some(backup) = &mut state.backup else { return };
             match effect {
                 Effect::Send(message) => {
-                    let session = stream.session;
+                    let session = backup.session;
                     if !self.transport.send(session.peer, session.encode_to_backup(&message)) {
                         let mut follow_ups = Vec::new();
-                        stream.sender.on_closed(&mut follow_ups);
+                        backup.sender.on_closed(&mut follow_ups);
                         effects.extend(follow_ups);
                     }
                 }
-                Effect::ReadChunk => self.request_chunk(stream, &mut effects),
+                Effect::ReadChunk => self.request_chunk(backup, &mut effects),
                 // Withholding confirms stops publishers once their windows are full.
                 Effect::Throttle(throttled) => {
-                    stream.is_throttled = throttled;
+                    backup.is_throttled = throttled;
                     self.release_confirms(state);
                 }
-                Effect::SyncSent => self.notify_driver(ReplicationEvent::SyncSent, stream.session),
-                Effect::InSync => self.notify_driver(ReplicationEvent::InSync, stream.session),
+                Effect::SyncSent => self.notify_driver(ReplicationEvent::SyncSent, backup.session),
+                Effect::InSync => self.notify_driver(ReplicationEvent::InSync, backup.session),
                 Effect::Acked(position) => {
                     state.confirms.on_acked(position);
                     self.release_confirms(state);
                 }
                 Effect::Lost(reason) => {
-                    self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session);
+                    self.notify_driver(ReplicationEvent::BackupLost(reason), backup.session);
                 }
             }
         }
@@ -356,15 +356,19 @@ impl ReplicatedJournal {
     }
 
     /// Asks the shard to scan the next chunk, or finishes the sync if no streams remain.
-    fn request_chunk(self: &Arc<Self>, stream: &mut BackupStream, effects: &mut VecDeque<Effect>) {
-        let Some((stream_id, from)) = stream.initial_sync.next_scan() else {
-            stream.is_live = true;
+    fn request_chunk(
+        self: &Arc<Self>,
+        backup: &mut AttachedBackup,
+        effects: &mut VecDeque<Effect>,
+    ) {
+        let Some((stream_id, from)) = backup.initial_sync.next_scan() else {
+            backup.is_live = true;
             let mut follow_ups = Vec::new();
-            stream.sender.send_chunk(lease_clock::now(), None, &mut follow_ups);
+            backup.sender.send_chunk(lease_clock::now(), None, &mut follow_ups);
             effects.extend(follow_ups);
             return;
         };
-        let (replicated, session) = (Arc::clone(self), stream.session);
+        let (replicated, session) = (Arc::clone(self), backup.session);
         let callback =
             ScanCallback(Box::new(move |scan| replicated.on_scanned(session, stream_id, scan)));
         let scan = ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback };
@@ -375,8 +379,8 @@ impl ReplicatedJournal {
     fn on_scanned(self: Arc<Self>, session: PairSession, stream_id: StreamId, scan: MessageScan) {
         let mut state = self.state.lock();
         let last_lsn = state.last_lsn;
-        let Some(stream) = state.stream_of(session) else { return };
-        let records = stream.initial_sync.on_scanned(stream_id, scan);
+        let Some(backup) = state.backup_of(session) else { return };
+        let records = backup.initial_sync.on_scanned(stream_id, scan);
         drop(state);
         self.journal.request_sync();
         task::spawn(Reader::new(&self).sync_chunk(session, stream_id, records, last_lsn));
@@ -385,10 +389,10 @@ impl ReplicatedJournal {
     /// Aborts the initial sync, because a copy with a missing message is invalid.
     fn on_read_failed(self: &Arc<Self>, session: PairSession, stream_id: StreamId, seq: Seq) {
         let mut state = self.state.lock();
-        let Some(stream) = state.stream_of(session) else { return };
+        let Some(backup) = state.backup_of(session) else { return };
         self.notify_driver(ReplicationEvent::Unreadable(QueueId(stream_id.0), seq), session);
         let mut effects = Vec::new();
-        stream.sender.on_read_failed(&mut effects);
+        backup.sender.on_read_failed(&mut effects);
         self.execute(&mut state, effects);
     }
 
@@ -401,10 +405,10 @@ impl ReplicatedJournal {
         compared: &BTreeSet<Seq>,
     ) {
         let mut state = self.state.lock();
-        let Some(stream) = state.stream_of(session) else { return };
+        let Some(backup) = state.backup_of(session) else { return };
         let offset = payloads.first().map_or(0, |(seq, _)| seq.0);
         let mut bytes = BytesMut::new();
-        for op in stream.initial_sync.on_read(payloads, up_to) {
+        for op in backup.initial_sync.on_read(payloads, up_to) {
             // A compared record that was released meanwhile may come back as the placeholder for
             // the highest sequence number, whose payload is irrelevant.
             let is_compared = matches!(&op, Op::Put { seq, .. } if compared.contains(seq));
@@ -412,15 +416,15 @@ impl ReplicatedJournal {
         }
         let mut effects = Vec::new();
         let chunk = Some((stream_id.0, offset, bytes.freeze()));
-        stream.sender.send_chunk(lease_clock::now(), chunk, &mut effects);
+        backup.sender.send_chunk(lease_clock::now(), chunk, &mut effects);
         self.execute(&mut state, effects);
     }
 
     fn append_batch(&self, state: &mut ReplicationState, ops: Vec<Op>) -> u64 {
-        let bytes = match &mut state.stream {
+        let bytes = match &mut state.backup {
             None => None,
-            Some(stream) if stream.is_live => Some(encode_ops(&ops)),
-            Some(stream) => Some(encode_ops(&stream.initial_sync.filter_live(ops.clone()))),
+            Some(backup) if backup.is_live => Some(encode_ops(&ops)),
+            Some(backup) => Some(encode_ops(&backup.initial_sync.filter_live(ops.clone()))),
         };
         let position = state.confirms.append();
         let lsn = self.journal.submit(ops);
@@ -431,34 +435,34 @@ impl ReplicatedJournal {
         if lsn <= durable {
             self.advance_durable(state, durable);
         }
-        if let (Some(bytes), Some(stream)) = (bytes, &mut state.stream) {
+        if let (Some(bytes), Some(backup)) = (bytes, &mut state.backup) {
             let mut effects = Vec::new();
-            stream.sender.send_batch(lease_clock::now(), position, bytes, &mut effects);
+            backup.sender.send_batch(lease_clock::now(), position, bytes, &mut effects);
             let mut is_sent = true;
             for effect in effects {
                 // Sending a batch produces only these two effects.
                 match effect {
                     Effect::Send(message) => {
-                        let session = stream.session;
+                        let session = backup.session;
                         is_sent &=
                             self.transport.send(session.peer, session.encode_to_backup(&message));
                     }
-                    Effect::Throttle(throttled) => stream.is_throttled = throttled,
+                    Effect::Throttle(throttled) => backup.is_throttled = throttled,
                     _ => {}
                 }
             }
             if !is_sent {
                 let mut follow_ups = Vec::new();
-                stream.sender.on_closed(&mut follow_ups);
+                backup.sender.on_closed(&mut follow_ups);
                 for effect in follow_ups {
                     match effect {
                         Effect::Lost(reason) => {
                             self.notify_driver(
                                 ReplicationEvent::BackupLost(reason),
-                                stream.session,
+                                backup.session,
                             );
                         }
-                        Effect::Throttle(throttled) => stream.is_throttled = throttled,
+                        Effect::Throttle(throttled) => backup.is_throttled = throttled,
                         _ => {}
                     }
                 }
@@ -483,7 +487,7 @@ impl JournalHandle for ReplicatedJournal {
         if !state.gate.is_open() {
             return Lsn(u64::MAX);
         }
-        if state.stream.is_none() {
+        if state.backup.is_none() {
             return Lsn(self.append_batch(&mut state, ops));
         }
         let mut last = state.confirms.last_appended();
@@ -642,7 +646,7 @@ mod tests {
 
         /// Waits for a lookup and answers it.
         async fn answer(&self, result: LookupResult) {
-            while self.replicated.state.lock().stream.as_ref().unwrap().lookups.is_empty() {
+            while self.replicated.state.lock().backup.as_ref().unwrap().lookups.is_empty() {
                 tokio::task::yield_now().await;
             }
             self.replicated.on_message(&BackupMessage::LookupResult(0, result));

@@ -1,4 +1,4 @@
-//! The backup's side of the replication stream.
+//! The backup's side of the replication session.
 //!
 //! ```text
 //!   Waiting ── Accepted ──► Ready ── copy marked as syncing ──► Syncing ── SyncDone ──► Flushing

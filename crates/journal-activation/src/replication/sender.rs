@@ -1,4 +1,4 @@
-//! The active node's side of the replication stream.
+//! The active node's side of the replication session.
 //!
 //! ```text
 //!   Syncing ── all chunks acked; backlog small or timeout ──► Sent (confirms are paused)
@@ -27,7 +27,7 @@ use model::time::Millis;
 use crate::replication::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 use crate::sequence::ActivationSequence;
 
-/// Timeouts and flow control limits of a replication stream.
+/// Timeouts and flow control limits of a replication session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// How long a request may remain unacknowledged (`journal.backup_timeout`, default 3 s).
@@ -144,7 +144,7 @@ pub struct Sender {
 }
 
 impl Sender {
-    /// Starts the stream to an accepted backup. The caller must determine the data to sync
+    /// Starts the session with an accepted backup. The caller must determine the data to sync
     /// atomically with this call, and pass all later batches to [`Sender::send_batch`].
     pub fn new(limits: Limits, out: &mut Vec<Effect>) -> Self {
         let mut sender = Self {
@@ -246,7 +246,7 @@ impl Sender {
         self.mark_lost(LossReason::Closed, out);
     }
 
-    /// Ends the stream because the requested chunk could not be read.
+    /// Ends the session because the requested chunk could not be read.
     pub fn on_read_failed(&mut self, out: &mut Vec<Effect>) {
         self.mark_lost(LossReason::Unreadable, out);
     }

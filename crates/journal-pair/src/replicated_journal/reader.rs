@@ -18,7 +18,7 @@ use queue_shard::command::{Batch, Command};
 use runtime::task;
 use tokio::sync::{oneshot, watch};
 
-use super::{BackupStream, ReplicatedJournal, ReplicationEvent};
+use super::{AttachedBackup, ReplicatedJournal, ReplicationEvent};
 use crate::backup_copy::digest;
 use crate::transport::PairSession;
 
@@ -137,11 +137,11 @@ impl Reader {
         let response = {
             let replicated = self.replicated.upgrade()?;
             let mut state = replicated.state.lock();
-            if state.is_only_copy && state.stream.is_none() {
+            if state.is_only_copy && state.backup.is_none() {
                 return Some(LookupResult::Absent);
             }
             let backup =
-                state.stream.as_mut().filter(|backup| backup.lookups.len() < MAX_LOOKUPS)?;
+                state.backup.as_mut().filter(|backup| backup.lookups.len() < MAX_LOOKUPS)?;
             replicated.send_lookup(backup, Lookup::Fetch(stream, seq))
         };
         response.await.ok()
@@ -232,7 +232,7 @@ impl Reader {
         stream: StreamId,
         payloads: &[(Seq, Bytes)],
     ) -> Option<BTreeSet<Seq>> {
-        let end = self.replicated.upgrade()?.state.lock().stream_of(session)?.previous_end;
+        let end = self.replicated.upgrade()?.state.lock().backup_of(session)?.previous_end;
         let may_match = |(seq, _): &&(Seq, Bytes)| {
             end.is_none_or(|(compared, highest)| compared != stream || *seq <= highest)
         };
@@ -246,12 +246,12 @@ impl Reader {
         let response = {
             let replicated = self.replicated.upgrade()?;
             let mut state = replicated.state.lock();
-            replicated.send_lookup(state.stream_of(session)?, lookup)
+            replicated.send_lookup(state.backup_of(session)?, lookup)
         };
         let LookupResult::Compared { highest, matches } = response.await.ok()? else {
             return Some(BTreeSet::new());
         };
-        self.replicated.upgrade()?.state.lock().stream_of(session)?.previous_end =
+        self.replicated.upgrade()?.state.lock().backup_of(session)?.previous_end =
             Some((stream, highest));
         let matching = payloads.iter().zip(matches).filter(|(_, is_match)| *is_match);
         Some(matching.map(|((seq, _), _)| *seq).collect())
@@ -275,7 +275,7 @@ impl ReplicatedJournal {
     /// The returned channel closes without a result if the session ends.
     fn send_lookup(
         &self,
-        backup: &mut BackupStream,
+        backup: &mut AttachedBackup,
         lookup: Lookup,
     ) -> oneshot::Receiver<LookupResult> {
         let (reply_tx, reply_rx) = oneshot::channel();

@@ -138,7 +138,7 @@ fn sync_done_waits_for_chunk_acks() {
 }
 
 #[test]
-fn read_failure_ends_stream() {
+fn read_failure_ends_session() {
     let mut sender = new_sender();
     let mut out = Vec::new();
     sender.on_read_failed(&mut out);
@@ -184,7 +184,7 @@ fn timeout_change_applies_to_requests_in_flight() {
 }
 
 #[test]
-fn protocol_violation_ends_stream() {
+fn protocol_violation_ends_session() {
     let lost = [Effect::Lost(LossReason::ProtocolViolation)];
     assert_eq!(ack(&mut sender_after_sync(), 1), lost, "no request was sent");
     let mut sender = sender_after_sync();
