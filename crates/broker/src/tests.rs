@@ -303,19 +303,19 @@ async fn dead_letters_survive_source_queue_deletion() {
         source.arguments.insert(argument.into(), value);
     }
     client.declare(source).await;
-    let stream = fixture.queue_id("q").expect("the queue exists");
+    let queue = fixture.queue_id("q").expect("the queue exists");
     for _ in 0..COUNT {
         client.publish("q", true, b"x");
     }
     let (reply, deleted) = oneshot::channel();
     let delete = Command::Queue(
-        stream,
+        queue,
         QueueOp::Delete {
             conditions: DeleteConditions { unused: false, empty: true, expired: false },
             reply_tx: reply,
         },
     );
-    fixture.running.node.shards.post(stream, Batch::single(delete));
+    fixture.running.node.shards.post(queue, Batch::single(delete));
     assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
     // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };
