@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hyper::StatusCode;
-use metadata::access::{Access, Grants, LoginRefusal, Resource, Right};
+use metadata::access::{Access, ExternalPermissions, LoginRefusal, Resource, Right};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -150,7 +150,7 @@ impl HttpUser {
         check: impl Fn(&Access) -> bool,
     ) -> Access {
         let decisions = Arc::new(Decisions::new(self));
-        let access = access.with_grants(Arc::clone(&decisions) as _);
+        let access = access.with_external_permissions(Arc::clone(&decisions) as _);
         for _ in 0..MAX_REQUESTS_PER_OPERATION {
             if check(&access) {
                 break;
@@ -215,7 +215,7 @@ impl Decisions {
     }
 }
 
-impl Grants for Decisions {
+impl ExternalPermissions for Decisions {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool {
         let (endpoint, kind, name) = match resource {
             Resource::Queue(name) => (Endpoint::Resource, "queue", name),

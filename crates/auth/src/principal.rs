@@ -3,7 +3,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use metadata::access::{self, Access, Grants, Resource, Right};
+use metadata::access::{self, Access, ExternalPermissions, Resource, Right};
 use metadata::objects::user::{HashingAlgorithm, User};
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -38,7 +38,7 @@ pub(crate) enum Authority {
 #[derive(Debug)]
 struct Constant(bool);
 
-impl Grants for Constant {
+impl ExternalPermissions for Constant {
     fn allows(&self, _: &str, _: Right, _: Resource<'_>) -> bool {
         self.0
     }
@@ -143,11 +143,11 @@ impl Principal {
         state.check_vhost(vhost)?;
         let refusal = || access::vhost_access_error(vhost, &self.user.name);
         let user = self.refreshed(state).ok_or_else(refusal)?.user;
-        let grants: Arc<dyn Grants> = match &self.authority {
+        let permissions: Arc<dyn ExternalPermissions> = match &self.authority {
             Authority::Metadata => return state.access(&user.name, vhost),
             Authority::Unrestricted => Arc::new(Constant(true)),
             Authority::Scopes(scopes) if scopes.allows_vhost(vhost) => {
-                Arc::clone(scopes) as Arc<dyn Grants>
+                Arc::clone(scopes) as Arc<dyn ExternalPermissions>
             }
             Authority::Scopes(_) => return Err(refusal()),
             Authority::Http(remote) => {
@@ -158,7 +158,7 @@ impl Principal {
                 Arc::new(Constant(false))
             }
         };
-        state.external_access(user, vhost, grants)
+        state.external_access(user, vhost, permissions)
     }
 
     /// Returns a copy of `access` that includes the backend's decisions on everything that `check`

@@ -24,7 +24,7 @@ pub struct Access {
     /// The permissions of an internal user.
     permission: Option<Arc<CompiledPermission>>,
     /// The permissions of an external user. With neither, access was revoked and every check fails.
-    grants: Option<Arc<dyn Grants>>,
+    external_permissions: Option<Arc<dyn ExternalPermissions>>,
     topic_permissions: Vec<Arc<CompiledTopicPermission>>,
 }
 
@@ -63,7 +63,7 @@ pub enum Resource<'a> {
 }
 
 /// The permissions of a user that a backend other than the metadata authorises.
-pub trait Grants: Debug + Send + Sync {
+pub trait ExternalPermissions: Debug + Send + Sync {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool;
 }
 
@@ -142,7 +142,7 @@ impl State {
             vhost: Arc::clone(&vhost_state.vhost.name),
             vhost_incarnation: vhost_state.vhost.incarnation,
             permission: Some(Arc::clone(permission)),
-            grants: None,
+            external_permissions: None,
             topic_permissions,
         })
     }
@@ -155,7 +155,7 @@ impl State {
         &self,
         user: Arc<User>,
         vhost: &str,
-        grants: Arc<dyn Grants>,
+        permissions: Arc<dyn ExternalPermissions>,
     ) -> Result<Access> {
         let vhost = self.vhost(vhost).ok_or_else(|| vhost_access_error(vhost, &user.name))?;
         Ok(Access {
@@ -163,7 +163,7 @@ impl State {
             vhost: Arc::clone(&vhost.name),
             vhost_incarnation: vhost.incarnation,
             permission: None,
-            grants: Some(grants),
+            external_permissions: Some(permissions),
             topic_permissions: Vec::new(),
         })
     }
@@ -202,7 +202,7 @@ impl Access {
     pub fn refresh(&mut self, state: &State) {
         if self.user.incarnation == User::EXTERNAL_INCARNATION {
             if self.is_vhost_deleted(state) {
-                self.grants = None;
+                self.external_permissions = None;
             }
             return;
         }
@@ -213,18 +213,24 @@ impl Access {
         }
     }
 
-    /// Returns a copy in which `grants` replace those of an external user, unless access was
+    /// Returns a copy in which `permissions` replace those of an external user, unless access was
     /// revoked.
     #[must_use]
-    pub fn with_grants(&self, grants: Arc<dyn Grants>) -> Self {
-        Self { grants: self.grants.is_some().then_some(grants), ..self.clone() }
+    pub fn with_external_permissions(&self, permissions: Arc<dyn ExternalPermissions>) -> Self {
+        Self {
+            external_permissions: self.external_permissions.is_some().then_some(permissions),
+            ..self.clone()
+        }
     }
 
     /// Whether both snapshots share a permission that was neither revoked nor set again between
     /// them.
     pub fn has_same_permission(&self, other: &Self) -> bool {
         matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
-            || matches!((&self.grants, &other.grants), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
+            || matches!(
+                (&self.external_permissions, &other.external_permissions),
+                (Some(a), Some(b)) if Arc::ptr_eq(a, b)
+            )
     }
 
     /// Whether the vhost was deleted, even if its name is in use again.
@@ -237,7 +243,7 @@ impl Access {
     /// # Errors
     /// 403 if access was revoked.
     pub fn check_not_revoked(&self) -> Result {
-        if self.permission.is_some() || self.grants.is_some() {
+        if self.permission.is_some() || self.external_permissions.is_some() {
             return Ok(());
         }
         let (vhost, user) = (&self.vhost, &self.user.name);
@@ -277,7 +283,7 @@ impl Access {
 
     /// Whether the user may have topic permissions. If not, routing keys need not be checked.
     pub fn has_topic_permissions(&self) -> bool {
-        !self.topic_permissions.is_empty() || self.grants.is_some()
+        !self.topic_permissions.is_empty() || self.external_permissions.is_some()
     }
 
     fn check(&self, right: Right, resource: Resource<'_>) -> Result {
@@ -297,8 +303,9 @@ impl Access {
 
     fn allows(&self, right: Right, resource: Resource<'_>) -> bool {
         let Some(permission) = &self.permission else {
-            let grants = self.grants.as_ref();
-            return grants.is_some_and(|grants| grants.allows(&self.vhost, right, resource));
+            let permissions = self.external_permissions.as_ref();
+            return permissions
+                .is_some_and(|permissions| permissions.allows(&self.vhost, right, resource));
         };
         match resource {
             Resource::Queue(name) | Resource::Exchange(name) => match right {

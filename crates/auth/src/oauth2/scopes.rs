@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use metadata::access::{Grants, Resource, Right};
+use metadata::access::{ExternalPermissions, Resource, Right};
 use percent_encoding::percent_decode_str;
 
 /// The tags and permissions of a token.
@@ -96,7 +96,7 @@ impl Scopes {
     }
 }
 
-impl Grants for Scopes {
+impl ExternalPermissions for Scopes {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool {
         let (name, routing_key) = match resource {
             Resource::Queue(name) | Resource::Exchange(name) => (name, None),

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
 use jsonwebtoken::EncodingKey;
-use metadata::access::{Grants as _, Resource, Right};
+use metadata::access::{ExternalPermissions as _, Resource, Right};
 use metadata::state::State;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
