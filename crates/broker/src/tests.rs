@@ -300,13 +300,13 @@ async fn dead_letters_survive_source_queue_deletion() {
         source.arguments.insert(argument.into(), value);
     }
     client.declare(source).await;
-    let stream = fixture.queue_id("q").expect("the queue exists");
+    let queue = fixture.queue_id("q").expect("the queue exists");
     for _ in 0..COUNT {
         client.publish("q", true, b"x");
     }
     let delete =
         QueueCommand::Delete(DeleteConditions { unused: false, empty: true, expired: false });
-    let deleted = fixture.running.node.shards.request(stream, delete);
+    let deleted = fixture.running.node.shards.request(queue, delete);
     assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
     // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };

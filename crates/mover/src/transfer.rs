@@ -463,7 +463,8 @@ impl<H: MoveHost> Transfer<H> {
         if self.held.is_empty() {
             return false;
         }
-        let detach = Box::new(Detach { acquired: std::mem::take(&mut self.held), ..Detach::default() });
+        let detach =
+            Box::new(Detach { acquired: std::mem::take(&mut self.held), ..Detach::default() });
         self.post_to_source(
             QueueCommand::Detach { connection: self.connection, detach },
             ReplyTo::None,

@@ -914,7 +914,7 @@ impl QueueClient {
                 waiter => self.fail(outboxes, pending.command, waiter),
             }
         }
-            self.fail_all(outboxes, CancelReason::QueueDeleted);
+        self.fail_all(outboxes, CancelReason::QueueDeleted);
     }
 }
 

@@ -93,7 +93,6 @@ pub enum Reply {
     NoQueue,
 }
 
-
 impl QueueResponse {
     /// An upper bound of the encoded size of the events in bytes.
     pub fn size_hint(&self) -> usize {
