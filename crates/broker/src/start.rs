@@ -43,7 +43,7 @@ use journal_pair::registry::PairRegistry;
 use metadata::state::State;
 use metadata::store::{CALLER_KEY_PREFIX, KvStore};
 use model::address::qualified_node_name;
-use model::id::{QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use mover::Mover;
@@ -146,15 +146,15 @@ impl Listener for NodeJournalListener {
         self.watermark.advance(lsn);
     }
 
-    fn on_damage(&self, records: &[(StreamId, Seq)]) {
+    fn on_damage(&self, records: &[(KeyspaceId, Seq)]) {
         if records.is_empty() {
             tracing::error!(
                 "a file of the node's journal was deleted or truncated; moving its readable \
                  records to other files (check this node's disk)"
             );
         }
-        for (stream, position) in records {
-            self.watermark.damaged.insert_record(*stream, *position);
+        for (keyspace, position) in records {
+            self.watermark.damaged.insert_record(*keyspace, *position);
         }
     }
 
@@ -294,7 +294,7 @@ impl OpenedStorage {
             Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
         log_recovery(&recovery);
 
-        let has_group = has_stream(&recovery, METADATA_GROUP.stream());
+        let has_group = has_keyspace(&recovery, METADATA_GROUP.keyspace());
         if is_new && has_group {
             // Raft members are tied to the node id. No new identity is written, so that the next
             // start is refused too.
@@ -457,12 +457,12 @@ impl OpenedStorage {
                 restore_queues(&metadata_store, &state, &journal, recovery, marks.as_ref(), &shards)
             }
         };
-        let RestoredQueues { shards: restored, groups, orphaned_streams } =
+        let RestoredQueues { shards: restored, groups, orphaned_keyspaces } =
             runtime::task::spawn_blocking(restore).await.map_err(StartError::new)??;
         subsystems.queues.replicas.add_recovered(groups);
-        subsystems.queues.replicas.set_orphaned_streams(orphaned_streams);
+        subsystems.queues.replicas.set_orphaned_keyspaces(orphaned_keyspaces);
         if state.node(local.node).is_some_and(|record| record.boot == local.boot) {
-            subsystems.queues.replicas.drop_orphaned_streams(&state, local.node);
+            subsystems.queues.replicas.drop_orphaned_keyspaces(&state, local.node);
         }
 
         let (usage_sender, usage) = watch::channel(Usage::default());
@@ -651,13 +651,13 @@ fn gateway_config(config: &Config) -> GatewayConfig {
     }
 }
 
-fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
-    recovery.streams().iter().any(|info| info.stream == stream && info.records > 0)
+fn has_keyspace(recovery: &Recovery, keyspace: KeyspaceId) -> bool {
+    recovery.keyspaces().iter().any(|info| info.keyspace == keyspace && info.records > 0)
 }
 
-/// Returns the highest sequence number in `stream`, or 0 if the journal has no such stream.
-fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
-    let info = recovery.streams().iter().find(|info| info.stream == stream);
+/// Returns the highest sequence number in `keyspace`, or 0 if the journal has no such keyspace.
+fn highest_seq(recovery: &Recovery, keyspace: KeyspaceId) -> Seq {
+    let info = recovery.keyspaces().iter().find(|info| info.keyspace == keyspace);
     info.map_or(Seq(0), |info| info.highest_seq)
 }
 
@@ -682,7 +682,8 @@ fn log_recovery(recovery: &Recovery) {
     }
     for damage in &report.quarantined {
         tracing::error!(
-            file = %damage.file, offset = damage.offset, bytes = damage.bytes, stream = ?damage.stream,
+            file = %damage.file, offset = damage.offset, bytes = damage.bytes,
+            keyspace = ?damage.keyspace,
             "quarantined a corrupt part of the journal; continuing with the remaining data"
         );
     }
@@ -693,12 +694,12 @@ struct RestoredQueues {
     /// The classic queues, indexed by shard.
     shards: Vec<Vec<ClassicQueue>>,
     /// The Raft logs of the local quorum queue members.
-    groups: BTreeMap<StreamId, RecoveredLog>,
-    /// Streams that belong to no known queue.
-    orphaned_streams: Vec<StreamId>,
+    groups: BTreeMap<KeyspaceId, RecoveredLog>,
+    /// Keyspaces that belong to no known queue.
+    orphaned_keyspaces: Vec<KeyspaceId>,
 }
 
-/// Restores the durable queues from their journal streams.
+/// Restores the durable queues from their keyspaces.
 fn restore_queues(
     metadata_store: &MetadataStore,
     state: &State,
@@ -710,56 +711,56 @@ fn restore_queues(
     let now = clock::now();
     // Without the marks of a clean shutdown, any message may already have been delivered.
     let marks = delivery_marks.filter(|_| recovery.is_clean());
-    let mut queues: HashMap<StreamId, ClassicQueue> = HashMap::new();
+    let mut queues: HashMap<KeyspaceId, ClassicQueue> = HashMap::new();
     let mut ops = Vec::new();
-    let mut used: BTreeSet<StreamId> = BTreeSet::new();
-    let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
-    let highest: HashMap<StreamId, Seq> =
-        recovery.streams().iter().map(|info| (info.stream, info.highest_seq)).collect();
+    let mut used: BTreeSet<KeyspaceId> = BTreeSet::new();
+    let mut groups: BTreeMap<KeyspaceId, RecoveredLog> = BTreeMap::new();
+    let highest: HashMap<KeyspaceId, Seq> =
+        recovery.keyspaces().iter().map(|info| (info.keyspace, info.highest_seq)).collect();
     for queue in state.all_queues() {
-        // Skip queues that are hosted elsewhere. A stream left by a former local member is treated
-        // as orphaned below.
-        let Some(stream) = queue.stream(metadata_store.local_id()) else { continue };
-        used.insert(stream);
-        if queue.is_paired() && highest.contains_key(&stream) {
+        // Skip queues that are hosted elsewhere. A keyspace left by a former local member is
+        // treated as orphaned below.
+        let Some(keyspace) = queue.keyspace(metadata_store.local_id()) else { continue };
+        used.insert(keyspace);
+        if queue.is_paired() && highest.contains_key(&keyspace) {
             // The queue has been moved into a named journal.
-            ops.push(Op::Drop { stream });
+            ops.push(Op::Drop { keyspace });
         }
         if queue.has_raft_group() {
-            let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
-            groups.insert(stream, RecoveredLog::new(highest));
+            let highest = highest.get(&keyspace).copied().unwrap_or(Seq(0));
+            groups.insert(keyspace, RecoveredLog::new(highest));
         }
         if !queue.is_local_to(metadata_store.local_id()) {
             continue;
         }
         let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
-        let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
+        let next = highest.get(&keyspace).map_or(Seq(1), |highest| highest.next());
         let mark = marks.map(|marks| marks.get(&queue.id).copied().unwrap_or(Seq(0)));
-        queues.insert(stream, ClassicQueue::for_recovery(spec, next, mark, now));
+        queues.insert(keyspace, ClassicQueue::for_recovery(spec, next, mark, now));
     }
-    let mut orphaned_streams = Vec::new();
-    for info in recovery.streams() {
-        if info.stream.0 >= State::FIRST_QUEUE_ID.0 && !used.contains(&info.stream) {
-            orphaned_streams.push(info.stream);
-            // The local metadata may be stale, so the stream could still belong to a member.
-            groups.insert(info.stream, RecoveredLog::new(info.highest_seq));
+    let mut orphaned_keyspaces = Vec::new();
+    for info in recovery.keyspaces() {
+        if info.keyspace.0 >= State::FIRST_QUEUE_ID.0 && !used.contains(&info.keyspace) {
+            orphaned_keyspaces.push(info.keyspace);
+            // The local metadata may be stale, so the keyspace could still belong to a member.
+            groups.insert(info.keyspace, RecoveredLog::new(info.highest_seq));
         }
     }
     // The queue of the previous record is kept out of the map, to avoid a lookup per record.
-    let mut last: Option<(StreamId, ClassicQueue)> = None;
+    let mut last: Option<(KeyspaceId, ClassicQueue)> = None;
     recovery
-        .for_each(|stream, seq, meta, bytes| {
-            if let Some(group) = groups.get_mut(&stream) {
+        .for_each(|keyspace, seq, meta, bytes| {
+            if let Some(group) = groups.get_mut(&keyspace) {
                 return group.add_record(seq, meta, bytes);
             }
-            if last.as_ref().is_none_or(|(current, _)| *current != stream) {
+            if last.as_ref().is_none_or(|(current, _)| *current != keyspace) {
                 queues.extend(last.take());
-                last = queues.remove(&stream).map(|queue| (stream, queue));
+                last = queues.remove(&keyspace).map(|queue| (keyspace, queue));
             }
             if let Some((_, queue)) = &mut last
                 && !queue.restore_message(seq, meta)
             {
-                ops.push(Op::Release { stream, first: seq, last: seq });
+                ops.push(Op::Release { keyspace, first: seq, last: seq });
             }
         })
         .map_err(|error| StartError(format!("journal: {error}")))?;
@@ -773,7 +774,7 @@ fn restore_queues(
     for queue in queues.into_values() {
         by_shard[shards.index_of(queue.spec.id)].push(queue);
     }
-    Ok(RestoredQueues { shards: by_shard, groups, orphaned_streams })
+    Ok(RestoredQueues { shards: by_shard, groups, orphaned_keyspaces })
 }
 
 /// Reads how far each queue had delivered, which determines the messages to flag as redelivered.

@@ -107,6 +107,6 @@ impl ControllerObserver for Subsystems {
     }
 
     fn on_caught_up(&self, state: &State) {
-        self.queues.replicas.drop_orphaned_streams(state, self.cluster.local.node);
+        self.queues.replicas.drop_orphaned_keyspaces(state, self.cluster.local.node);
     }
 }

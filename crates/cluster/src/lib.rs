@@ -88,7 +88,7 @@ use crate::resource_alarms::ResourceAlarms;
 use crate::send_queues::SendQueues;
 use crate::transport::PeerTransport;
 
-/// ID of the metadata Raft group and of its journal stream.
+/// ID of the metadata Raft group and of its keyspace.
 pub const METADATA_GROUP: GroupId = GroupId(2);
 /// Response sent by the leader when it accepts a forwarded proposal.
 const PROPOSAL_ACCEPTED: &[u8] = b"accepted";
@@ -290,7 +290,7 @@ impl Cluster {
         if *started {
             return Ok(());
         }
-        let recovered = recovered.with_stream(METADATA_GROUP.stream());
+        let recovered = recovered.with_keyspace(METADATA_GROUP.keyspace());
         let replica = Arc::clone(&group.replica);
         self.host.start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered).await?;
         *started = true;

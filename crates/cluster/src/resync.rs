@@ -53,16 +53,16 @@ fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
 
 impl Cluster {
     /// Runs the steps in the module docs, for as long as it takes. `highest` is the highest
-    /// sequence number in the metadata group's stream, and `has_lost_data` is false if the journal
-    /// is complete.
+    /// sequence number in the metadata group's keyspace, and `has_lost_data` is false if the
+    /// journal is complete.
     pub async fn resync(&self, highest: Seq, has_lost_data: bool) -> Result<(), ResyncError> {
         let group = &self.metadata_group;
-        let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
+        let (metadata, keyspace) = (&*group.replica.metadata, METADATA_GROUP.keyspace());
         tracing::warn!("{STATUS_MESSAGE}");
         retry(|| self.send_to_leader(group, FormationRequest::Leave)).await;
 
         // Kept until now, because `recover-metadata` may need it if there is no majority.
-        self.journal.submit(vec![Op::Release { stream, first: Seq(0), last: highest }]);
+        self.journal.submit(vec![Op::Release { keyspace, first: Seq(0), last: highest }]);
         self.start_metadata_group(RecoveredLog::new(highest)).await?;
         // The start of the log may name this node as the only voter.
         self.host.set_election_timer(METADATA_GROUP, false).await;

@@ -160,7 +160,7 @@ fn can_join(directory: &Path) -> Result<bool> {
         return Ok(true);
     }
     match inspect(&RealDisk, &directory.join("journal"), false) {
-        Ok(journal) => Ok(journal.streams.is_empty() && directory.join("join").exists()),
+        Ok(journal) => Ok(journal.keyspaces.is_empty() && directory.join("join").exists()),
         Err(error @ OpenError::Locked { .. }) => Err(CommandError::unavailable(error.to_string())),
         Err(_) => Ok(false),
     }

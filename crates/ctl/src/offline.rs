@@ -120,9 +120,9 @@ fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<()> {
             segment.waits_for.join(" ")
         )?;
     }
-    writeln!(out, "\nstream\trecords\thighest")?;
-    for stream in &result.streams {
-        writeln!(out, "{}\t{}\t{}", stream.stream, stream.records, stream.highest)?;
+    writeln!(out, "\nkeyspace\trecords\thighest")?;
+    for keyspace in &result.keyspaces {
+        writeln!(out, "{}\t{}\t{}", keyspace.keyspace, keyspace.records, keyspace.highest)?;
     }
     Ok(())
 }
@@ -135,9 +135,10 @@ fn print_verification(result: &Verification, out: &mut dyn Write) -> Result<()> 
         writeln!(out, "loss\t{loss}")?;
     }
     for damage in &result.damage {
-        let stream = damage.stream.map_or(String::new(), |stream| format!(", stream {stream}"));
+        let keyspace =
+            damage.keyspace.map_or(String::new(), |keyspace| format!(", keyspace {keyspace}"));
         let (file, offset, bytes) = (&damage.file, damage.offset, damage.bytes);
-        writeln!(out, "damage\t{file} at byte {offset}, {bytes} bytes{stream}")?;
+        writeln!(out, "damage\t{file} at byte {offset}, {bytes} bytes{keyspace}")?;
     }
     for file in &result.indexes_damaged {
         writeln!(out, "index damaged\t{file}")?;

@@ -109,8 +109,8 @@ impl AbandonedJournal {
         if !disk::current().exists(&data) {
             return Ok(0);
         }
-        let streams = inspect(&*disk::current(), &data, true)?.streams;
-        Ok(streams.iter().map(|stream| stream.stream).max().unwrap_or_default())
+        let keyspaces = inspect(&*disk::current(), &data, true)?.keyspaces;
+        Ok(keyspaces.iter().map(|keyspace| keyspace.keyspace).max().unwrap_or_default())
     }
 
     /// Excludes the copy from activation, because it may be stale. Blocks.
@@ -135,7 +135,7 @@ mod tests {
     use journal::journal::Journal;
     use journal::op::{Op, Payload, PutClass, RecordMeta};
     use journal::options::Options;
-    use model::id::{Seq, StreamId};
+    use model::id::{KeyspaceId, Seq};
     use tokio::sync::watch;
 
     use super::*;
@@ -197,8 +197,8 @@ mod tests {
         let mut options = Options::new(dir.join("data"));
         options.segment_bytes = 1 << 20;
         let (journal, _) = Journal::open(options, disk::current(), listener).unwrap();
-        let put = |stream| Op::Put {
-            stream: StreamId(stream),
+        let put = |keyspace| Op::Put {
+            keyspace: KeyspaceId(keyspace),
             seq: Seq(1),
             class: PutClass::Bulk,
             meta: RecordMeta::default(),

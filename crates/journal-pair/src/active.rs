@@ -16,7 +16,7 @@ use journal_activation::file::JournalUid;
 use journal_activation::replication::sender::Limits;
 use metadata::objects::Name;
 use metadata::state::State;
-use model::id::{QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_classic::ClassicQueue;
@@ -124,8 +124,8 @@ pub(crate) struct ActiveJournal {
     inbox: Arc<Inbox>,
     /// The recovered queues, until they move into the shard.
     queues: Vec<ClassicQueue>,
-    /// The recovered streams that belong to none of the journal's queues.
-    orphaned: BTreeSet<StreamId>,
+    /// The recovered keyspaces that belong to none of the journal's queues.
+    orphaned: BTreeSet<KeyspaceId>,
     task: Option<JoinHandle<()>>,
     listener: Arc<JournalListener>,
     repair_task: Option<JoinHandle<Option<()>>>,
@@ -153,25 +153,25 @@ impl ActiveJournal {
             queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
         });
         let now = clock::now();
-        let streams = recovery.streams();
-        let highest: BTreeMap<StreamId, Seq> =
-            streams.iter().map(|summary| (summary.stream, summary.highest_seq)).collect();
+        let keyspaces = recovery.keyspaces();
+        let highest: BTreeMap<KeyspaceId, Seq> =
+            keyspaces.iter().map(|summary| (summary.keyspace, summary.highest_seq)).collect();
         let mut queues = BTreeMap::new();
         for spec in specs {
-            let stream = StreamId::from(spec.id);
-            let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
-            queues.insert(stream, ClassicQueue::for_recovery(spec, next, None, now));
+            let keyspace = KeyspaceId::from(spec.id);
+            let next = highest.get(&keyspace).map_or(Seq(1), |highest| highest.next());
+            queues.insert(keyspace, ClassicQueue::for_recovery(spec, next, None, now));
         }
         let (mut spilled, mut orphaned) = (Vec::new(), BTreeSet::new());
         recovery
-            .for_each(|stream, seq, meta, _| match queues.get_mut(&stream) {
+            .for_each(|keyspace, seq, meta, _| match queues.get_mut(&keyspace) {
                 Some(queue) => {
                     if !queue.restore_message(seq, meta) {
-                        spilled.push(Op::Release { stream, first: seq, last: seq });
+                        spilled.push(Op::Release { keyspace, first: seq, last: seq });
                     }
                 }
                 None => {
-                    orphaned.insert(stream);
+                    orphaned.insert(keyspace);
                 }
             })
             .map_err(OpenFailure::other)?;
@@ -215,7 +215,7 @@ impl ActiveJournal {
         self.replicated.attach(session, limits, || {
             cx.metadata.with_locked_state(|state| {
                 let queues = state.queues_in_journal(name);
-                queues.map(|queue| StreamId::from(queue.id)).collect::<Vec<_>>()
+                queues.map(|queue| KeyspaceId::from(queue.id)).collect::<Vec<_>>()
             })
         });
     }
@@ -234,7 +234,7 @@ impl ActiveJournal {
     pub(crate) fn serve(&mut self, cx: &PairContext, deadline: &Arc<LeaseDeadline>, term: u64) {
         let state = cx.metadata.state();
         let journal = state.journal_by_uid(&self.uid.to_string());
-        self.drop_orphaned_streams(
+        self.drop_orphaned_keyspaces(
             &state,
             journal.map_or(Some(u64::MAX), |journal| journal.last_adopted_queue),
         );
@@ -271,22 +271,24 @@ impl ActiveJournal {
 
     /// Drops the messages of queues that were deleted while no node served the journal. `state` must
     /// include the command that started the term.
-    fn drop_orphaned_streams(&mut self, state: &State, last_adopted_queue: Option<u64>) {
+    fn drop_orphaned_keyspaces(&mut self, state: &State, last_adopted_queue: Option<u64>) {
         // An interrupted move leaves records of a queue that still exists in the node's journal.
         let (unknown, deleted): (Vec<_>, Vec<_>) = std::mem::take(&mut self.orphaned)
             .into_iter()
-            .filter(|stream| state.queue_by_id(QueueId(stream.0)).is_none())
-            .partition(|stream| Some(stream.0) <= last_adopted_queue);
+            .filter(|keyspace| state.queue_by_id(QueueId(keyspace.0)).is_none())
+            .partition(|keyspace| Some(keyspace.0) <= last_adopted_queue);
         let uid = self.uid;
         if !unknown.is_empty() {
             tracing::warn!(
-                %uid, streams = unknown.len(),
+                %uid, keyspaces = unknown.len(),
                 "journal contains messages of unknown queues; keeping them"
             );
         }
         if !deleted.is_empty() {
-            tracing::info!(%uid, streams = deleted.len(), "dropping the messages of deleted queues");
-            self.replicated.submit(deleted.into_iter().map(|stream| Op::Drop { stream }).collect());
+            let keyspaces = deleted.len();
+            tracing::info!(%uid, keyspaces, "dropping the messages of deleted queues");
+            self.replicated
+                .submit(deleted.into_iter().map(|keyspace| Op::Drop { keyspace }).collect());
         }
     }
 
@@ -361,7 +363,7 @@ mod tests {
             (FsJournalDir::open(tmp.path(), &name, uid).unwrap(), IoProgress::default());
         let (journal, ..) = open_journal(&cx, &name, dir.data_path(), &io).unwrap();
         journal.submit(vec![Op::Put {
-            stream: StreamId(1500),
+            keyspace: KeyspaceId(1500),
             seq: Seq(1),
             class: PutClass::Bulk,
             meta: RecordMeta::default(),
@@ -376,7 +378,7 @@ mod tests {
                 ActiveJournal::open(&cx, uid, &name, &dir, &io, Arc::clone(&deadline), driver)
                     .unwrap();
             active.replicated.set_gate(ConfirmGate::LocalOnly);
-            active.drop_orphaned_streams(&cx.metadata.state(), Some(last_adopted_queue));
+            active.drop_orphaned_keyspaces(&cx.metadata.state(), Some(last_adopted_queue));
             active.close(&name, &cx.pairs).await;
             assert_eq!(dir.inspect().unwrap().is_empty, is_dropped, "{last_adopted_queue}");
         }

@@ -12,7 +12,7 @@ use journal::error::{OpenError, ReadError};
 use journal::op::Lsn;
 use journal::read_only::ReadOnlyJournal;
 use journal_activation::replication::message::{Digest, Lookup, LookupResult};
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 use runtime::task;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -79,9 +79,9 @@ impl BackupCopy {
                 let (copy, mut opened) = (copy.upgrade()?, std::mem::take(&mut previous));
                 let answer = task::spawn_blocking(move || {
                     let result = match lookup {
-                        Lookup::Fetch(stream, seq) => copy.fetch(&mut opened, stream, seq),
-                        Lookup::Compare(stream, digests) => {
-                            copy.compare(&mut opened, stream, &digests)
+                        Lookup::Fetch(keyspace, seq) => copy.fetch(&mut opened, keyspace, seq),
+                        Lookup::Compare(keyspace, digests) => {
+                            copy.compare(&mut opened, keyspace, &digests)
                         }
                     };
                     (
@@ -100,9 +100,9 @@ impl BackupCopy {
     }
 
     /// Reads a payload from this copy or else from a saved copy. Blocks.
-    fn fetch(&self, previous: &mut Previous, stream: StreamId, seq: Seq) -> LookupResult {
+    fn fetch(&self, previous: &mut Previous, keyspace: KeyspaceId, seq: Seq) -> LookupResult {
         let mut read = Vec::new();
-        self.journal.read(stream, &[seq], &mut read);
+        self.journal.read(keyspace, &[seq], &mut read);
         let mut otherwise = match read.pop() {
             Some(Ok(payload)) => return LookupResult::Payload(payload),
             Some(Err(ReadError::Missing | ReadError::Corrupt)) => LookupResult::Absent,
@@ -110,7 +110,7 @@ impl BackupCopy {
         };
         for (skip, slot) in previous.iter_mut().enumerate() {
             match slot.get_or_insert_with(|| self.dir.open_previous(skip)) {
-                Ok(Some(saved)) => match saved.read(stream, seq) {
+                Ok(Some(saved)) => match saved.read(keyspace, seq) {
                     Ok(payload) => return LookupResult::Payload(payload),
                     Err(ReadError::Missing | ReadError::Corrupt) => {}
                     Err(_) => otherwise = LookupResult::Failed,
@@ -128,21 +128,22 @@ impl BackupCopy {
     fn compare(
         &self,
         previous: &mut Previous,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         digests: &[(Seq, Digest)],
     ) -> LookupResult {
         let (mut found, mut highest) = (ComparedPayloads::new(), Seq(0));
         if let Ok(Some(previous)) = previous[0].get_or_insert_with(|| self.dir.open_previous(0)) {
-            highest = previous.highest_seq(stream);
+            highest = previous.highest_seq(keyspace);
             for &(seq, expected) in digests {
-                if let Ok(payload) = previous.read(stream, seq)
+                if let Ok(payload) = previous.read(keyspace, seq)
                     && digest(&payload) == expected
                 {
-                    found.insert((stream, seq), payload);
+                    found.insert((keyspace, seq), payload);
                 }
             }
         }
-        let matches = digests.iter().map(|(seq, _)| found.contains_key(&(stream, *seq))).collect();
+        let matches =
+            digests.iter().map(|(seq, _)| found.contains_key(&(keyspace, *seq))).collect();
         *self.compared.lock() = found;
         LookupResult::Compared { highest, matches }
     }
@@ -170,10 +171,10 @@ mod tests {
             options.segment_bytes = 1 << 20;
             Journal::open(options, runtime::disk::current(), Arc::new(NoopListener)).unwrap().0
         };
-        let (journal, stream) = (open(), StreamId(1));
+        let (journal, keyspace) = (open(), KeyspaceId(1));
         for (seq, text) in [(Seq(1), "same"), (Seq(2), "lost tail")] {
             let (meta, payload) = (RecordMeta::default(), Payload::Bytes(text.into()));
-            journal.submit(vec![Op::Put { stream, seq, class: PutClass::Bulk, meta, payload }]);
+            journal.submit(vec![Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload }]);
         }
         journal.close().unwrap();
         dir.save_copy(&StateRecord::NONE).unwrap();
@@ -187,19 +188,19 @@ mod tests {
             [(Seq(1), digest(b"same")), (Seq(2), digest(b"reused")), (Seq(3), digest(b"new"))];
         let expected =
             LookupResult::Compared { highest: Seq(2), matches: vec![true, false, false] };
-        assert_eq!(copy.compare(&mut [None, None], stream, &digests), expected);
-        assert_eq!(*copy.compared.lock(), [((stream, Seq(1)), Bytes::from("same"))].into());
+        assert_eq!(copy.compare(&mut [None, None], keyspace, &digests), expected);
+        assert_eq!(*copy.compared.lock(), [((keyspace, Seq(1)), Bytes::from("same"))].into());
         assert_eq!(
-            copy.fetch(&mut [None, None], stream, Seq(1)),
+            copy.fetch(&mut [None, None], keyspace, Seq(1)),
             LookupResult::Payload("same".into())
         );
-        assert_eq!(copy.fetch(&mut [None, None], stream, Seq(3)), LookupResult::Absent);
+        assert_eq!(copy.fetch(&mut [None, None], keyspace, Seq(3)), LookupResult::Absent);
 
         // A newer, unusable saved copy does not hide the older copy.
         let newer = format!("journals/orders-{}/saved/none-2/data", JournalUid(7));
         std::fs::create_dir_all(tmp.path().join(newer)).unwrap();
         assert_eq!(
-            copy.fetch(&mut [None, None], stream, Seq(1)),
+            copy.fetch(&mut [None, None], keyspace, Seq(1)),
             LookupResult::Payload("same".into())
         );
     }

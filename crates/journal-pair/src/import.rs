@@ -12,7 +12,7 @@ use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::options::Options;
 use journal::recovery::Recovery;
 use metadata::objects::journal::Journal as JournalRecord;
-use model::id::{QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, QueueId, Seq};
 use queue_shard::spec::parse_uid;
 use runtime::disk;
 use tokio::sync::watch;
@@ -48,10 +48,10 @@ pub async fn copy_queues(
     queues: &BTreeSet<QueueId>,
     target: &JournalRecord,
 ) -> io::Result<BTreeMap<QueueId, u64>> {
-    let mut streams: BTreeMap<StreamId, Vec<(Seq, RecordMeta)>> =
+    let mut keyspaces: BTreeMap<KeyspaceId, Vec<(Seq, RecordMeta)>> =
         queues.iter().map(|queue| ((*queue).into(), Vec::new())).collect();
-    recovery.visit(|stream, seq, meta, _| {
-        if let Some(records) = streams.get_mut(&stream) {
+    recovery.visit(|keyspace, seq, meta, _| {
+        if let Some(records) = keyspaces.get_mut(&keyspace) {
             records.push((seq, RecordMeta::new(meta)));
         }
     })?;
@@ -68,8 +68,8 @@ pub async fn copy_queues(
     options.reserve_segments = settings.reserve_segments;
     let (journal, found) =
         Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
-    let highest: BTreeMap<StreamId, Seq> =
-        found.streams().iter().map(|info| (info.stream, info.highest_seq)).collect();
+    let highest: BTreeMap<KeyspaceId, Seq> =
+        found.keyspaces().iter().map(|info| (info.keyspace, info.highest_seq)).collect();
     let is_damaged = !found.report().quarantined.is_empty();
     drop(found);
     if is_damaged {
@@ -77,36 +77,36 @@ pub async fn copy_queues(
         return Err(io::Error::other("parts of the named journal are damaged"));
     }
 
-    // The range to release in each stream if the copy fails.
-    let mut written: BTreeMap<StreamId, (Seq, Seq)> = BTreeMap::new();
+    // The range to release in each keyspace if the copy fails.
+    let mut written: BTreeMap<KeyspaceId, (Seq, Seq)> = BTreeMap::new();
     let mut skipped: BTreeMap<QueueId, u64> = BTreeMap::new();
     let copy = async {
         let (mut ops, mut bytes, mut payloads) = (Vec::new(), 0, Vec::new());
-        for (stream, mut records) in streams {
-            let (first, last) = written.entry(stream).or_insert((Seq(0), Seq(0)));
-            if let Some(highest) = highest.get(&stream) {
+        for (keyspace, mut records) in keyspaces {
+            let (first, last) = written.entry(keyspace).or_insert((Seq(0), Seq(0)));
+            if let Some(highest) = highest.get(&keyspace) {
                 *last = *highest;
                 if keep_existing {
                     *first = last.next();
                 } else {
-                    ops.push(Op::Release { stream, first: Seq(0), last: *last });
+                    ops.push(Op::Release { keyspace, first: Seq(0), last: *last });
                 }
             }
             *last = BASE_SEQ.max(*last);
             records.sort_unstable_by_key(|(seq, _)| *seq);
             for (seq, meta) in records {
-                source.read(stream, &[seq], &mut payloads);
+                source.read(keyspace, &[seq], &mut payloads);
                 let payload = match payloads.remove(0) {
                     Ok(payload) => Payload::Bytes(payload),
                     Err(ReadError::Corrupt) => {
-                        *skipped.entry(QueueId(stream.0)).or_default() += 1;
+                        *skipped.entry(QueueId(keyspace.0)).or_default() += 1;
                         continue;
                     }
                     Err(error) => return Err(io::Error::other(error)),
                 };
                 bytes += payload.len() + size_of::<Op>();
                 *last = last.next();
-                ops.push(Op::Put { stream, seq: *last, class: PutClass::Bulk, meta, payload });
+                ops.push(Op::Put { keyspace, seq: *last, class: PutClass::Bulk, meta, payload });
                 if bytes >= BATCH_BYTES {
                     write(&journal, &mut durable, std::mem::take(&mut ops)).await?;
                     bytes = 0;
@@ -118,7 +118,7 @@ pub async fn copy_queues(
     let result = copy.await;
     if result.is_err() {
         written.retain(|_, (first, last)| *first <= *last);
-        let release = |(stream, (first, last))| Op::Release { stream, first, last };
+        let release = |(keyspace, (first, last))| Op::Release { keyspace, first, last };
         journal.submit(written.into_iter().map(release).collect());
     }
     close_journal(&target.name, Box::new(journal)).await;

@@ -2,16 +2,16 @@
 //! which live operations the backup can already apply. Performs no I/O.
 //!
 //! ```text
-//!  stream of a queue     1 2 3 4 5 6 7 8 9 …
+//!  keyspace of a queue   1 2 3 4 5 6 7 8 9 …
 //!    sent                ──────►                 releases and metadata updates are forwarded
 //!    being read                  ──►             they are applied to the pending chunk
 //!    not yet scanned                 ────────►   puts are skipped: a later scan finds them
 //! ```
 //!
-//! The backup must receive the sequence numbers of a stream in ascending order, so each queue is
+//! The backup must receive the sequence numbers of a keyspace in ascending order, so each queue is
 //! copied in chunks, oldest message first. Records put in the meantime are found by a later scan.
 //! Records put after the last scan are deferred until the last chunk is sent. From then on the
-//! stream is live: all its operations are forwarded.
+//! keyspace is live: all its operations are forwarded.
 //!
 //! The last chunk also carries the highest sequence number ever assigned, so that a node that opens
 //! the copy does not reuse it.
@@ -20,21 +20,21 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use queue_classic::persistence::MessageScan;
 
 /// Progress of the initial sync to one backup.
 #[derive(Debug)]
 pub(crate) struct InitialSync {
-    /// Streams that are not live yet.
-    remaining: BTreeMap<StreamId, StreamProgress>,
-    order: VecDeque<StreamId>,
+    /// Keyspaces that are not live yet.
+    remaining: BTreeMap<KeyspaceId, KeyspaceProgress>,
+    order: VecDeque<KeyspaceId>,
     chunk: Option<PendingChunk>,
 }
 
-/// Sync progress of one stream.
+/// Sync progress of one keyspace.
 #[derive(Debug, Clone, Copy)]
-struct StreamProgress {
+struct KeyspaceProgress {
     /// The first sequence number not yet scanned.
     scan_from: Seq,
     last_sent: Seq,
@@ -43,29 +43,29 @@ struct StreamProgress {
 /// Scanned records whose payloads are being read.
 #[derive(Debug)]
 struct PendingChunk {
-    stream: StreamId,
+    keyspace: KeyspaceId,
     records: BTreeMap<Seq, RecordMeta>,
     last_scanned: Seq,
-    /// Whether this is the last chunk of its stream.
+    /// Whether this is the last chunk of its keyspace.
     is_last: bool,
     /// Live operations beyond `last_scanned`, to be sent after the last chunk.
     deferred: Vec<Op>,
 }
 
 impl InitialSync {
-    /// Starts a sync of `streams`. Streams created later are live from the start.
-    pub(crate) fn new(streams: impl IntoIterator<Item = StreamId>) -> Self {
-        let order: VecDeque<StreamId> = streams.into_iter().collect();
-        let initial = StreamProgress { scan_from: Seq(1), last_sent: Seq(0) };
-        let remaining = order.iter().map(|stream| (*stream, initial)).collect();
+    /// Starts a sync of `keyspaces`. Keyspaces created later are live from the start.
+    pub(crate) fn new(keyspaces: impl IntoIterator<Item = KeyspaceId>) -> Self {
+        let order: VecDeque<KeyspaceId> = keyspaces.into_iter().collect();
+        let initial = KeyspaceProgress { scan_from: Seq(1), last_sent: Seq(0) };
+        let remaining = order.iter().map(|keyspace| (*keyspace, initial)).collect();
         Self { remaining, order, chunk: None }
     }
 
-    /// Returns the stream to scan next and where to start, or `None` if everything has been sent.
-    pub(crate) fn next_scan(&mut self) -> Option<(StreamId, Seq)> {
-        while let Some(stream) = self.order.front() {
-            if let Some(progress) = self.remaining.get(stream) {
-                return Some((*stream, progress.scan_from));
+    /// Returns the keyspace to scan next and where to start, or `None` if everything has been sent.
+    pub(crate) fn next_scan(&mut self) -> Option<(KeyspaceId, Seq)> {
+        while let Some(keyspace) = self.order.front() {
+            if let Some(progress) = self.remaining.get(keyspace) {
+                return Some((*keyspace, progress.scan_from));
             }
             self.order.pop_front();
         }
@@ -78,16 +78,16 @@ impl InitialSync {
     /// deleted queue yields an empty last scan.
     pub(crate) fn on_scanned(
         &mut self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         scan: MessageScan,
     ) -> Vec<(Seq, RecordMeta)> {
-        let Some(progress) = self.remaining.get_mut(&stream) else { return Vec::new() };
+        let Some(progress) = self.remaining.get_mut(&keyspace) else { return Vec::new() };
         progress.scan_from = scan.last_scanned.next();
         let to_read = scan.records.clone();
         let records: BTreeMap<Seq, RecordMeta> = scan.records.into_iter().collect();
         let (last_scanned, is_last) = (scan.last_scanned, scan.is_last);
         self.chunk =
-            Some(PendingChunk { stream, records, last_scanned, is_last, deferred: Vec::new() });
+            Some(PendingChunk { keyspace, records, last_scanned, is_last, deferred: Vec::new() });
         to_read
     }
 
@@ -97,13 +97,13 @@ impl InitialSync {
     /// records are scanned again. `payloads` omits records that are not in the journal.
     pub(crate) fn on_read(&mut self, payloads: Vec<(Seq, Bytes)>, up_to: Option<Seq>) -> Vec<Op> {
         let Some(mut chunk) = self.chunk.take() else { return Vec::new() };
-        let stream = chunk.stream;
-        let Some(progress) = self.remaining.get_mut(&stream) else { return Vec::new() };
+        let keyspace = chunk.keyspace;
+        let Some(progress) = self.remaining.get_mut(&keyspace) else { return Vec::new() };
         let mut ops = Vec::with_capacity(payloads.len() + 2);
         for (seq, payload) in payloads {
             // Skip records released since the scan.
             let Some(meta) = chunk.records.remove(&seq) else { continue };
-            ops.push(put_op(stream, seq, meta, payload));
+            ops.push(put_op(keyspace, seq, meta, payload));
             progress.last_sent = seq;
         }
         if let Some(up_to) = up_to.filter(|up_to| *up_to < chunk.last_scanned) {
@@ -112,11 +112,11 @@ impl InitialSync {
         } else if chunk.is_last {
             if progress.last_sent < chunk.last_scanned {
                 let seq = chunk.last_scanned;
-                ops.push(put_op(stream, seq, RecordMeta::default(), Bytes::from_static(b"-")));
-                ops.push(Op::Release { stream, first: seq, last: seq });
+                ops.push(put_op(keyspace, seq, RecordMeta::default(), Bytes::from_static(b"-")));
+                ops.push(Op::Release { keyspace, first: seq, last: seq });
             }
             ops.append(&mut chunk.deferred);
-            self.remaining.remove(&stream);
+            self.remaining.remove(&keyspace);
         }
         ops
     }
@@ -130,16 +130,17 @@ impl InitialSync {
     }
 
     fn filter_live_op(&mut self, op: Op) -> Option<Op> {
-        let stream_id = match &op {
-            Op::Put { stream, .. }
-            | Op::UpdateMeta { stream, .. }
-            | Op::Release { stream, .. }
-            | Op::Drop { stream } => *stream,
+        let keyspace_id = match &op {
+            Op::Put { keyspace, .. }
+            | Op::UpdateMeta { keyspace, .. }
+            | Op::Release { keyspace, .. }
+            | Op::Drop { keyspace } => *keyspace,
         };
-        let Some(StreamProgress { scan_from, .. }) = self.remaining.get(&stream_id).copied() else {
+        let Some(KeyspaceProgress { scan_from, .. }) = self.remaining.get(&keyspace_id).copied()
+        else {
             return Some(op);
         };
-        let mut chunk = self.chunk.as_mut().filter(|chunk| chunk.stream == stream_id);
+        let mut chunk = self.chunk.as_mut().filter(|chunk| chunk.keyspace == keyspace_id);
         match &op {
             Op::Put { .. } => {
                 if let Some(chunk) = chunk.filter(|chunk| chunk.is_last) {
@@ -175,7 +176,7 @@ impl InitialSync {
                 (*first < scan_from).then_some(op)
             }
             Op::Drop { .. } => {
-                self.remaining.remove(&stream_id);
+                self.remaining.remove(&keyspace_id);
                 if chunk.is_some() {
                     self.chunk = None;
                 }
@@ -185,8 +186,8 @@ impl InitialSync {
     }
 }
 
-fn put_op(stream: StreamId, seq: Seq, meta: RecordMeta, payload: Bytes) -> Op {
-    Op::Put { stream, seq, class: PutClass::Bulk, meta, payload: Payload::Bytes(payload) }
+fn put_op(keyspace: KeyspaceId, seq: Seq, meta: RecordMeta, payload: Bytes) -> Op {
+    Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload: Payload::Bytes(payload) }
 }
 
 #[cfg(test)]

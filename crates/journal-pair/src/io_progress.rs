@@ -125,7 +125,7 @@ mod tests {
     use journal::op::{Op, Payload, PutClass, RecordMeta};
     use journal::options::Options;
     use journal::sim::SimDisk;
-    use model::id::{Seq, StreamId};
+    use model::id::{KeyspaceId, Seq};
 
     use super::*;
 
@@ -141,8 +141,8 @@ mod tests {
         drop(recovery);
         let put = |seq| {
             let payload = Payload::Bytes(bytes::Bytes::from(vec![1; 1000]));
-            let (stream, class, meta) = (StreamId(1), PutClass::Bulk, RecordMeta::default());
-            Op::Put { stream, seq: Seq(seq), class, meta, payload }
+            let (keyspace, class, meta) = (KeyspaceId(1), PutClass::Bulk, RecordMeta::default());
+            Op::Put { keyspace, seq: Seq(seq), class, meta, payload }
         };
         journal.submit((1..=100).map(put).collect());
         journal.close().unwrap();

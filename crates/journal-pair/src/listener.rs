@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster::resource_alarms::ResourceAlarms;
 use journal::listener::Listener;
 use journal::op::Lsn;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -26,7 +26,7 @@ pub struct JournalListener {
     failed: watch::Sender<Option<String>>,
     alarms: Arc<ResourceAlarms>,
     space: Mutex<SpaceState>,
-    damage: Mutex<Option<BTreeSet<(StreamId, Seq)>>>,
+    damage: Mutex<Option<BTreeSet<(KeyspaceId, Seq)>>>,
 }
 
 /// The disk-full state of a journal and its effect on the disk alarm.
@@ -74,7 +74,7 @@ impl JournalListener {
     }
 
     /// Returns the damage reported since the last call. An empty set means an unknown extent.
-    pub(crate) fn take_damage(&self) -> Option<BTreeSet<(StreamId, Seq)>> {
+    pub(crate) fn take_damage(&self) -> Option<BTreeSet<(KeyspaceId, Seq)>> {
         self.damage.lock().take()
     }
 
@@ -128,7 +128,7 @@ impl Listener for JournalListener {
         );
     }
 
-    fn on_damage(&self, records: &[(StreamId, Seq)]) {
+    fn on_damage(&self, records: &[(KeyspaceId, Seq)]) {
         let mut damage = self.damage.lock();
         let damaged = damage.get_or_insert_default();
         let capacity = MAX_DAMAGED_RECORDS - damaged.len();

@@ -15,7 +15,7 @@ use journal::op::{Op, Payload, PutClass, RecordMeta};
 use journal::read_only::{ReadOnlyJournal, ReleasedKeys};
 use journal_activation::replication::wire;
 use metadata::objects::Name;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use runtime::task;
 use tokio::sync::mpsc::UnboundedReceiver;
 
@@ -170,18 +170,18 @@ pub(crate) async fn blocking<T: Send + 'static>(
 /// Encodes the next readable records as puts. Blocks.
 fn read_page(
     copy: &ReadOnlyJournal,
-    records: &mut impl Iterator<Item = (StreamId, Seq, RecordMeta)>,
+    records: &mut impl Iterator<Item = (KeyspaceId, Seq, RecordMeta)>,
 ) -> io::Result<Bytes> {
     let mut page = BytesMut::new();
-    for (stream, seq, meta) in records {
-        let payload = match copy.read(stream, seq) {
+    for (keyspace, seq, meta) in records {
+        let payload = match copy.read(keyspace, seq) {
             Ok(payload) => Payload::Bytes(payload),
             Err(error) if error.is_damage() => continue,
             Err(ReadError::Missing) => continue,
             Err(error) => return Err(io::Error::other(error)),
         };
         ops::encode(
-            &Op::Put { stream, seq, class: PutClass::Bulk, meta, payload },
+            &Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload },
             false,
             &mut page,
         );
@@ -197,10 +197,10 @@ fn select_missing(journal: &Journal, released: &ReleasedKeys, page: Bytes) -> io
     let mut puts = ops::decode(page, &mut ComparedPayloads::new())
         .map_err(|error| io::Error::other(error.to_string()))?;
     puts.retain(|op| {
-        let Op::Put { stream, seq, .. } = op else { return false };
+        let Op::Put { keyspace, seq, .. } = op else { return false };
         let mut read = Vec::with_capacity(1);
-        journal.read(*stream, &[*seq], &mut read);
-        read[0].is_err() && !released.contains(*stream, *seq)
+        journal.read(*keyspace, &[*seq], &mut read);
+        read[0].is_err() && !released.contains(*keyspace, *seq)
     });
     Ok(puts)
 }

@@ -2,10 +2,10 @@
 //!
 //! ```text
 //!  operation*           integers are little-endian
-//!    1 put              stream u64 · seq u64 · class u8 · metadata · payload (length u32 · bytes)
-//!    2 metadata update  stream u64 · seq u64 · metadata
-//!    3 release          stream u64 · first u64 · last u64
-//!    4 drop             stream u64
+//!    1 put              keyspace u64 · seq u64 · class u8 · metadata · length u32 · payload
+//!    2 metadata update  keyspace u64 · seq u64 · metadata
+//!    3 release          keyspace u64 · first u64 · last u64
+//!    4 drop             keyspace u64
 //!    5 compared put     a put without its payload, which the backup found in its previous copy
 //!
 //!  metadata             length u8 · bytes
@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use model::DecodeError;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 const MALFORMED: DecodeError = DecodeError("invalid or unsupported journal operations");
 
 /// The payloads that matched in the last comparison with the active node.
-pub(crate) type ComparedPayloads = BTreeMap<(StreamId, Seq), Bytes>;
+pub(crate) type ComparedPayloads = BTreeMap<(KeyspaceId, Seq), Bytes>;
 
 /// Returns the approximate encoded size in bytes.
 pub(crate) fn estimated_size(op: &Op) -> usize {
@@ -34,9 +34,9 @@ pub(crate) fn estimated_size(op: &Op) -> usize {
 /// Encodes an operation. If `is_compared`, a put omits its payload.
 pub(crate) fn encode(op: &Op, is_compared: bool, out: &mut BytesMut) {
     match op {
-        Op::Put { stream, seq, class, meta, payload } => {
+        Op::Put { keyspace, seq, class, meta, payload } => {
             out.put_u8(if is_compared { 5 } else { 1 });
-            out.put_u64_le(stream.0);
+            out.put_u64_le(keyspace.0);
             out.put_u64_le(seq.0);
             out.put_u8(match class {
                 // The journal of a pair has no log reserve.
@@ -54,21 +54,21 @@ pub(crate) fn encode(op: &Op, is_compared: bool, out: &mut BytesMut) {
                 Payload::Shared(shared) => shared.message().encode_into(out),
             }
         }
-        Op::UpdateMeta { stream, seq, meta } => {
+        Op::UpdateMeta { keyspace, seq, meta } => {
             out.put_u8(2);
-            out.put_u64_le(stream.0);
+            out.put_u64_le(keyspace.0);
             out.put_u64_le(seq.0);
             put_meta(meta, out);
         }
-        Op::Release { stream, first, last } => {
+        Op::Release { keyspace, first, last } => {
             out.put_u8(3);
-            out.put_u64_le(stream.0);
+            out.put_u64_le(keyspace.0);
             out.put_u64_le(first.0);
             out.put_u64_le(last.0);
         }
-        Op::Drop { stream } => {
+        Op::Drop { keyspace } => {
             out.put_u8(4);
-            out.put_u64_le(stream.0);
+            out.put_u64_le(keyspace.0);
         }
     }
 }
@@ -81,7 +81,7 @@ pub(crate) fn decode(
     let mut ops = Vec::new();
     while bytes.has_remaining() {
         let kind = bytes.get_u8();
-        let stream = StreamId(get_u64(&mut bytes)?);
+        let keyspace = KeyspaceId(get_u64(&mut bytes)?);
         ops.push(match kind {
             1 | 5 => {
                 let seq = Seq(get_u64(&mut bytes)?);
@@ -92,24 +92,24 @@ pub(crate) fn decode(
                 };
                 let meta = get_meta(&mut bytes)?;
                 let payload = Payload::Bytes(if kind == 5 {
-                    compared.remove(&(stream, seq)).ok_or(MALFORMED)?
+                    compared.remove(&(keyspace, seq)).ok_or(MALFORMED)?
                 } else {
                     get_payload(&mut bytes)?
                 });
-                Op::Put { stream, seq, class, meta, payload }
+                Op::Put { keyspace, seq, class, meta, payload }
             }
             2 => {
                 let seq = Seq(get_u64(&mut bytes)?);
-                Op::UpdateMeta { stream, seq, meta: get_meta(&mut bytes)? }
+                Op::UpdateMeta { keyspace, seq, meta: get_meta(&mut bytes)? }
             }
             3 => {
                 let (first, last) = (Seq(get_u64(&mut bytes)?), Seq(get_u64(&mut bytes)?));
                 if first > last {
                     return Err(MALFORMED);
                 }
-                Op::Release { stream, first, last }
+                Op::Release { keyspace, first, last }
             }
-            4 => Op::Drop { stream },
+            4 => Op::Drop { keyspace },
             _ => return Err(MALFORMED),
         });
     }
@@ -167,43 +167,45 @@ mod tests {
         let put =
             (any::<u64>(), any::<u64>(), any::<bool>(), bytes(RecordMeta::MAX_LEN), bytes(60));
         prop_oneof![
-            put.prop_map(|(stream, seq, reserved, meta, payload)| Op::Put {
-                stream: StreamId(stream),
+            put.prop_map(|(keyspace, seq, reserved, meta, payload)| Op::Put {
+                keyspace: KeyspaceId(keyspace),
                 seq: Seq(seq),
                 class: if reserved { PutClass::Reserved } else { PutClass::Bulk },
                 meta: RecordMeta::new(&meta),
                 payload: Payload::Bytes(payload.into()),
             }),
             (any::<u64>(), any::<u64>(), bytes(RecordMeta::MAX_LEN)).prop_map(
-                |(stream, seq, meta)| {
+                |(keyspace, seq, meta)| {
                     Op::UpdateMeta {
-                        stream: StreamId(stream),
+                        keyspace: KeyspaceId(keyspace),
                         seq: Seq(seq),
                         meta: RecordMeta::new(&meta),
                     }
                 }
             ),
-            (any::<u64>(), any::<u64>(), 0..9_u64).prop_map(|(stream, first, span)| Op::Release {
-                stream: StreamId(stream),
-                first: Seq(first),
-                last: Seq(first.saturating_add(span)),
+            (any::<u64>(), any::<u64>(), 0..9_u64).prop_map(|(keyspace, first, span)| {
+                Op::Release {
+                    keyspace: KeyspaceId(keyspace),
+                    first: Seq(first),
+                    last: Seq(first.saturating_add(span)),
+                }
             }),
-            any::<u64>().prop_map(|stream| Op::Drop { stream: StreamId(stream) }),
+            any::<u64>().prop_map(|keyspace| Op::Drop { keyspace: KeyspaceId(keyspace) }),
         ]
     }
 
     #[test]
     fn operations_match_golden() {
-        let (stream, seq, meta) = (StreamId(7), Seq(3), || RecordMeta::new(b"h"));
+        let (keyspace, seq, meta) = (KeyspaceId(7), Seq(3), || RecordMeta::new(b"h"));
         let body = || Bytes::from_static(b"body");
         let put =
-            |class| Op::Put { stream, seq, class, meta: meta(), payload: Payload::Bytes(body()) };
+            |class| Op::Put { keyspace, seq, class, meta: meta(), payload: Payload::Bytes(body()) };
         let ops = [
             put(PutClass::Bulk),
             put(PutClass::Reserved),
-            Op::UpdateMeta { stream, seq, meta: meta() },
-            Op::Release { stream, first: seq, last: Seq(4) },
-            Op::Drop { stream },
+            Op::UpdateMeta { keyspace, seq, meta: meta() },
+            Op::Release { keyspace, first: seq, last: Seq(4) },
+            Op::Drop { keyspace },
         ];
         golden::assert_covers! { ops;
             Op::Put { .. }, Op::UpdateMeta { .. }, Op::Release { .. }, Op::Drop { .. },
@@ -214,7 +216,7 @@ mod tests {
                 &ops,
                 |op| golden::capture(|out| encode(op, is_compared, out)),
                 |bytes| {
-                    let mut compared = ComparedPayloads::from([((stream, seq), body())]);
+                    let mut compared = ComparedPayloads::from([((keyspace, seq), body())]);
                     super::decode(bytes, &mut compared).unwrap().remove(0)
                 },
             );
@@ -226,9 +228,9 @@ mod tests {
         let message = Message::from_parts("e", "k", &[0, 0], b"body");
         let mut stored = BytesMut::new();
         message.encode_into(&mut stored);
-        let (stream, seq, class, meta) =
-            (StreamId(7), Seq(3), PutClass::Bulk, RecordMeta::new(b"h"));
-        let put = Op::Put { stream, seq, class, meta, payload: Payload::Message(message) };
+        let (keyspace, seq, class, meta) =
+            (KeyspaceId(7), Seq(3), PutClass::Bulk, RecordMeta::new(b"h"));
+        let put = Op::Put { keyspace, seq, class, meta, payload: Payload::Message(message) };
         let [Op::Put { payload: Payload::Bytes(bytes), .. }] =
             &decode(encode_all(&[put])).unwrap()[..]
         else {

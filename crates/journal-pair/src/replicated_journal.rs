@@ -25,7 +25,7 @@ use journal_activation::replication::confirms::ConfirmTracker;
 use journal_activation::replication::message::{BackupMessage, LookupResult};
 use journal_activation::replication::sender::{Effect, Limits, LossReason, Sender};
 use journal_activation::sequence::ActivationSequence;
-use model::id::{QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, QueueId, Seq};
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_classic::local_queues::{ClassicEvent, ScanCallback};
@@ -74,9 +74,9 @@ struct ReplicationState {
     /// The local LSN of the last repaired record.
     last_repair: Lsn,
     /// The local LSNs of the repairs that may not be durable yet.
-    pending_repairs: BTreeMap<(StreamId, Seq), Lsn>,
+    pending_repairs: BTreeMap<(KeyspaceId, Seq), Lsn>,
     /// Records whose last read for an initial sync failed with a media error.
-    media_errors: BTreeSet<(StreamId, Seq)>,
+    media_errors: BTreeSet<(KeyspaceId, Seq)>,
     /// Whether the journal is known to have no backup, attached or not.
     is_only_copy: bool,
     backup: Option<AttachedBackup>,
@@ -101,8 +101,8 @@ struct AttachedBackup {
     is_throttled: bool,
     /// The unanswered lookups, by ID.
     lookups: BTreeMap<u64, oneshot::Sender<LookupResult>>,
-    /// The last stream compared, and its highest sequence number in the backup's previous copy.
-    previous_end: Option<(StreamId, Seq)>,
+    /// The last keyspace compared, and its highest sequence number in the backup's previous copy.
+    previous_end: Option<(KeyspaceId, Seq)>,
 }
 
 /// A change in the replication session, reported to the driver.
@@ -211,21 +211,21 @@ impl ReplicatedJournal {
         }
     }
 
-    /// Starts replication to an accepted backup. `streams` lists the streams for initial sync and
-    /// is called while submissions are locked out.
+    /// Starts replication to an accepted backup. `keyspaces` lists the keyspaces for initial sync
+    /// and is called while submissions are locked out.
     pub(crate) fn attach(
         self: &Arc<Self>,
         session: PairSession,
         limits: Limits,
-        streams: impl FnOnce() -> Vec<StreamId>,
+        keyspaces: impl FnOnce() -> Vec<KeyspaceId>,
     ) {
         let mut effects = Vec::new();
         let mut state = self.state.lock();
-        let streams = streams();
+        let keyspaces = keyspaces();
         let sender = Sender::new(limits, &mut effects);
         let last = state.confirms.last_appended();
         state.confirms.on_attached(last);
-        let initial_sync = InitialSync::new(streams);
+        let initial_sync = InitialSync::new(keyspaces);
         state.backup = Some(AttachedBackup {
             session,
             sender,
@@ -355,13 +355,13 @@ impl ReplicatedJournal {
         drop(self.driver.send(Input::Replication(session, event)));
     }
 
-    /// Asks the shard to scan the next chunk, or finishes the sync if no streams remain.
+    /// Asks the shard to scan the next chunk, or finishes the sync if no keyspaces remain.
     fn request_chunk(
         self: &Arc<Self>,
         backup: &mut AttachedBackup,
         effects: &mut VecDeque<Effect>,
     ) {
-        let Some((stream_id, from)) = backup.initial_sync.next_scan() else {
+        let Some((keyspace_id, from)) = backup.initial_sync.next_scan() else {
             backup.is_live = true;
             let mut follow_ups = Vec::new();
             backup.sender.send_chunk(lease_clock::now(), None, &mut follow_ups);
@@ -370,27 +370,32 @@ impl ReplicatedJournal {
         };
         let (replicated, session) = (Arc::clone(self), backup.session);
         let callback =
-            ScanCallback(Box::new(move |scan| replicated.on_scanned(session, stream_id, scan)));
+            ScanCallback(Box::new(move |scan| replicated.on_scanned(session, keyspace_id, scan)));
         let scan = ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback };
-        self.inbox.post(Batch::single(Command::internal(QueueId(stream_id.0), scan)));
+        self.inbox.post(Batch::single(Command::internal(QueueId(keyspace_id.0), scan)));
     }
 
     /// Reads and sends the scanned records. Called by the shard between two submissions.
-    fn on_scanned(self: Arc<Self>, session: PairSession, stream_id: StreamId, scan: MessageScan) {
+    fn on_scanned(
+        self: Arc<Self>,
+        session: PairSession,
+        keyspace_id: KeyspaceId,
+        scan: MessageScan,
+    ) {
         let mut state = self.state.lock();
         let last_lsn = state.last_lsn;
         let Some(backup) = state.backup_of(session) else { return };
-        let records = backup.initial_sync.on_scanned(stream_id, scan);
+        let records = backup.initial_sync.on_scanned(keyspace_id, scan);
         drop(state);
         self.journal.request_sync();
-        task::spawn(Reader::new(&self).sync_chunk(session, stream_id, records, last_lsn));
+        task::spawn(Reader::new(&self).sync_chunk(session, keyspace_id, records, last_lsn));
     }
 
     /// Aborts the initial sync, because a copy with a missing message is invalid.
-    fn on_read_failed(self: &Arc<Self>, session: PairSession, stream_id: StreamId, seq: Seq) {
+    fn on_read_failed(self: &Arc<Self>, session: PairSession, keyspace_id: KeyspaceId, seq: Seq) {
         let mut state = self.state.lock();
         let Some(backup) = state.backup_of(session) else { return };
-        self.notify_driver(ReplicationEvent::Unreadable(QueueId(stream_id.0), seq), session);
+        self.notify_driver(ReplicationEvent::Unreadable(QueueId(keyspace_id.0), seq), session);
         let mut effects = Vec::new();
         backup.sender.on_read_failed(&mut effects);
         self.execute(&mut state, effects);
@@ -399,7 +404,7 @@ impl ReplicatedJournal {
     fn send_chunk(
         self: &Arc<Self>,
         session: PairSession,
-        stream_id: StreamId,
+        keyspace_id: KeyspaceId,
         payloads: Vec<(Seq, Bytes)>,
         up_to: Option<Seq>,
         compared: &BTreeSet<Seq>,
@@ -415,7 +420,7 @@ impl ReplicatedJournal {
             ops::encode(&op, is_compared, &mut bytes);
         }
         let mut effects = Vec::new();
-        let chunk = Some((stream_id.0, offset, bytes.freeze()));
+        let chunk = Some((keyspace_id.0, offset, bytes.freeze()));
         backup.sender.send_chunk(lease_clock::now(), chunk, &mut effects);
         self.execute(&mut state, effects);
     }
@@ -506,19 +511,19 @@ impl JournalHandle for ReplicatedJournal {
         Lsn(last)
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        self.journal.read(stream, seqs, out);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        self.journal.read(keyspace, seqs, out);
     }
 
     fn read_in_background(
         self: Arc<Self>,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seqs: Vec<Seq>,
         callback: ReadCallback,
     ) {
         let reader = Reader::new(&self);
         task::spawn(async move {
-            callback(reader.read(stream, &seqs, Some(reader::FETCH_TIMEOUT)).await);
+            callback(reader.read(keyspace, &seqs, Some(reader::FETCH_TIMEOUT)).await);
         });
     }
 }
@@ -553,7 +558,7 @@ mod tests {
 
         fn request_sync(&self) {}
 
-        fn read(&self, _: StreamId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+        fn read(&self, _: KeyspaceId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
 
         fn close(self: Box<Self>) -> std::io::Result<()> {
             Ok(())
@@ -574,7 +579,7 @@ mod tests {
 
         fn request_sync(&self) {}
 
-        fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        fn read(&self, _: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
             for seq in seqs {
                 out.push(match self.bodies.get(seq) {
                     _ if self.damaged == Some(*seq) => Err(ReadError::Corrupt),
@@ -638,9 +643,9 @@ mod tests {
             );
             let replicated = Arc::new(replicated);
             replicated.set_gate(ConfirmGate::LocalOnly);
-            replicated.submit(vec![Op::Drop { stream: StreamId(9) }]);
+            replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(9) }]);
             let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 1 };
-            replicated.attach(session, limits, || vec![StreamId(1)]);
+            replicated.attach(session, limits, || vec![KeyspaceId(1)]);
             Self { replicated, inbox, inputs, durable }
         }
 
@@ -713,7 +718,7 @@ mod tests {
         let fixture = Fixture::new(store, Limits::DEFAULT);
         fixture.inbox.drain_into(&mut VecDeque::new());
         let reader = Reader::new(&fixture.replicated);
-        let read = async |seq| reader.read(StreamId(1), &[Seq(seq)], None).await.remove(0);
+        let read = async |seq| reader.read(KeyspaceId(1), &[Seq(seq)], None).await.remove(0);
         let read_with = async |result| tokio::join!(read(2), fixture.answer(result)).0;
         assert!(matches!(read_with(LookupResult::Failed).await, Err(ReadError::Unavailable)));
         assert!(matches!(read_with(LookupResult::Absent).await, Err(ReadError::Corrupt)));
@@ -739,8 +744,8 @@ mod tests {
         let replicated = &fixture.replicated;
         fixture.durable.send_replace(Lsn(7));
         let submit = || {
-            // Streams created after the sync began are replicated immediately.
-            let last = replicated.submit(vec![Op::Drop { stream: StreamId(2) }]);
+            // Keyspaces created after the sync began are replicated immediately.
+            let last = replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(2) }]);
             (last, ShardStorage::durable(&**replicated) >= last)
         };
         let mut sent = 0;
@@ -788,7 +793,7 @@ mod tests {
             driver,
         );
         replicated.set_gate(ConfirmGate::LocalOnly);
-        let lsn = replicated.submit(vec![Op::Drop { stream: StreamId(1) }]);
+        let lsn = replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(1) }]);
         assert_eq!(ShardStorage::durable(&replicated), lsn);
         assert!(replicated.state.lock().unsynced.is_empty());
     }

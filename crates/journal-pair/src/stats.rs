@@ -9,7 +9,7 @@ use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Lsn, Op};
 use journal::stats::Stats;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::storage::JournalStore;
@@ -88,8 +88,8 @@ impl JournalStore for RegisteredJournal {
         Journal::request_sync(&self.journal);
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        Journal::read(&self.journal, stream, seqs, out);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        Journal::read(&self.journal, keyspace, seqs, out);
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

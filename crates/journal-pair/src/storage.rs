@@ -15,7 +15,7 @@ use journal::recovery::Recovery;
 use journal_activation::copy_state::StateRecord;
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::active::PairContext;
 use crate::dir::DirContents;
@@ -135,7 +135,7 @@ pub trait JournalStore: fmt::Debug + Send + Sync + 'static {
     fn request_sync(&self);
 
     /// Reads payloads. Blocks.
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
     /// Syncs and closes the journal. Blocks.
     fn close(self: Box<Self>) -> io::Result<()>;
@@ -150,8 +150,8 @@ impl JournalStore for Journal {
         Journal::request_sync(self);
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        Journal::read(self, stream, seqs, out);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        Journal::read(self, keyspace, seqs, out);
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

@@ -20,7 +20,7 @@ use journal::journal::Journal;
 use journal::listener::Listener;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::options::Options;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::message::Message;
 
 struct ChannelListener(mpsc::Sender<Lsn>);
@@ -64,7 +64,7 @@ fn resident_kib() -> u64 {
 fn put(seq: u64, message: &Message) -> Op {
     let meta = RecordMeta::new(&[7; 20]);
     let payload = Payload::Message(message.clone());
-    Op::Put { stream: StreamId(1), seq: Seq(seq), class: PutClass::Bulk, meta, payload }
+    Op::Put { keyspace: KeyspaceId(1), seq: Seq(seq), class: PutClass::Bulk, meta, payload }
 }
 
 struct OpenJournal {
@@ -149,7 +149,7 @@ fn run_flow(dir: &PathBuf, count: u64, message: &Message, keep_first: bool) {
             batch_ends.pop_front();
             while released < end {
                 let last = Seq(released + 9);
-                ops.push(Op::Release { stream: StreamId(1), first: Seq(released), last });
+                ops.push(Op::Release { keyspace: KeyspaceId(1), first: Seq(released), last });
                 released += 10;
             }
         }
@@ -225,7 +225,7 @@ fn run_fill(dir: &PathBuf, count: u64, message: &Message) {
     let seqs: Vec<_> = (1..=count.min(100_000)).map(Seq).collect();
     let started = Instant::now();
     let mut out = Vec::new();
-    journal.read(StreamId(1), &seqs, &mut out);
+    journal.read(KeyspaceId(1), &seqs, &mut out);
     assert!(out.iter().all(Result::is_ok), "failed to read a record");
     print_line(format_args!(
         "read {} in {:?} with {} preads",

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::op::{Key, Payload, PutClass, RecordMeta};
 
@@ -63,14 +63,14 @@ impl BlockedPuts {
     pub(crate) fn release(
         &mut self,
         before_lsn: u64,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         first: Seq,
         last: Seq,
     ) -> usize {
         if self.puts.is_empty() || first > last {
             return 0;
         }
-        let range = self.lsn_by_key.range((stream, first)..=(stream, last));
+        let range = self.lsn_by_key.range((keyspace, first)..=(keyspace, last));
         let range = range.filter(|&(_, &lsn)| lsn < before_lsn);
         let cancelled: Vec<_> = range.map(|(&key, &lsn)| (key, lsn)).collect();
         let mut bytes = 0;

@@ -3,12 +3,12 @@
 //!
 //! ```text
 //! record   crc u32 · length u32 · kind u8 · meta length u8 · flags u16 · extra u32     16 bytes
-//!   put          stream u64 · seq u64 · meta · payload
+//!   put          keyspace u64 · seq u64 · meta · payload
 //!   body         payload                                    (shared by several refs)
-//!   ref          stream u64 · seq u64 · length u64 · meta   extra: offset of the body
-//!   meta update  stream u64 · seq u64 · meta
-//!   release      stream u64 · ranges                        extra: number of ranges
-//!   drop         stream u64
+//!   ref          keyspace u64 · seq u64 · length u64 · meta   extra: offset of the body
+//!   meta update  keyspace u64 · seq u64 · meta
+//!   release      keyspace u64 · ranges                        extra: number of ranges
+//!   drop         keyspace u64
 //!   sync mark    end u32 · zero u32                         extra: synced up to this offset
 //! ```
 //!
@@ -17,7 +17,7 @@
 //! [`checksum_seed`]. The seed differs per generation, so stale records in a recycled segment fail
 //! validation.
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::op::{Key, RecordMeta};
 
@@ -121,8 +121,8 @@ impl Encoder<'_> {
         self.out.resize(start + padded(length), 0);
     }
 
-    fn write_key(&mut self, (stream, seq): Key) {
-        self.out.extend_from_slice(&stream.0.to_le_bytes());
+    fn write_key(&mut self, (keyspace, seq): Key) {
+        self.out.extend_from_slice(&keyspace.0.to_le_bytes());
         self.out.extend_from_slice(&seq.0.to_le_bytes());
     }
 
@@ -171,16 +171,16 @@ impl Encoder<'_> {
         self.end(start);
     }
 
-    pub(crate) fn write_release(&mut self, stream: StreamId, count: u32, ranges: &[u8]) {
+    pub(crate) fn write_release(&mut self, keyspace: KeyspaceId, count: u32, ranges: &[u8]) {
         let start = self.begin(RecordKind::Release, 0, 0, count);
-        self.out.extend_from_slice(&stream.0.to_le_bytes());
+        self.out.extend_from_slice(&keyspace.0.to_le_bytes());
         self.out.extend_from_slice(ranges);
         self.end(start);
     }
 
-    pub(crate) fn write_drop(&mut self, stream: StreamId) {
+    pub(crate) fn write_drop(&mut self, keyspace: KeyspaceId) {
         let start = self.begin(RecordKind::Drop, 0, 0, 0);
-        self.out.extend_from_slice(&stream.0.to_le_bytes());
+        self.out.extend_from_slice(&keyspace.0.to_le_bytes());
         self.end(start);
     }
 
@@ -281,8 +281,8 @@ pub(crate) enum RecordFields<'a> {
     Body { payload_len: u32 },
     Ref { key: Key, meta: &'a [u8], body_offset: u32, payload_len: u32, lost: bool },
     MetaUpdate { key: Key, meta: &'a [u8] },
-    Release { stream: StreamId, ranges: ReleaseRanges<'a> },
-    Drop { stream: StreamId },
+    Release { keyspace: KeyspaceId, ranges: ReleaseRanges<'a> },
+    Drop { keyspace: KeyspaceId },
     SyncMark { synced: u32, end: u32 },
 }
 
@@ -290,8 +290,8 @@ impl<'a> Entry<'a> {
     /// Decodes from a whole record or an index entry; both begin with the same fields.
     pub(crate) fn decode(offset: u32, prefix: &RecordPrefix, bytes: &'a [u8]) -> Option<Self> {
         let bytes = bytes.get(..prefix.index_length())?;
-        let stream = || StreamId(u64_at(bytes, PREFIX_LEN));
-        let key = || (stream(), Seq(u64_at(bytes, PREFIX_LEN + 8)));
+        let keyspace = || KeyspaceId(u64_at(bytes, PREFIX_LEN));
+        let key = || (keyspace(), Seq(u64_at(bytes, PREFIX_LEN + 8)));
         let meta = &bytes[bytes.len().checked_sub(prefix.meta_len as usize)?..];
         let payload_len = prefix.length.saturating_sub(prefix.index_length() as u32);
         let lost = prefix.flags & FLAG_LOST != 0;
@@ -307,9 +307,9 @@ impl<'a> Entry<'a> {
             RecordKind::Release => {
                 let bytes = &bytes[RELEASE_PREFIX_LEN..];
                 let ranges = ReleaseRanges { bytes, remaining: prefix.extra, prev_end: 0 };
-                RecordFields::Release { stream: stream(), ranges }
+                RecordFields::Release { keyspace: keyspace(), ranges }
             }
-            RecordKind::Drop => RecordFields::Drop { stream: stream() },
+            RecordKind::Drop => RecordFields::Drop { keyspace: keyspace() },
             RecordKind::SyncMark => {
                 RecordFields::SyncMark { synced: prefix.extra, end: u32_at(bytes, PREFIX_LEN) }
             }
@@ -525,7 +525,7 @@ impl Identity {
 mod tests {
     use super::*;
 
-    /// Recovery decodes records that failed their checksum, to name the affected stream.
+    /// Recovery decodes records that failed their checksum, to name the affected keyspace.
     #[test]
     fn corrupt_kind_and_lengths_do_not_panic() {
         let mut bytes = [0; 64];

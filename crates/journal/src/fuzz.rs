@@ -65,15 +65,15 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
         return;
     };
     let mut keys = Vec::new();
-    let visited = recovery.for_each(|stream, seq, _, _| {
+    let visited = recovery.for_each(|keyspace, seq, _, _| {
         if keys.len() < 1000 {
-            keys.push((stream, seq));
+            keys.push((keyspace, seq));
         }
     });
     visited.expect("the simulated disk does not fail");
     let mut out = Vec::new();
-    for (stream, seq) in keys {
-        journal.read(stream, &[seq], &mut out);
+    for (keyspace, seq) in keys {
+        journal.read(keyspace, &[seq], &mut out);
         out.clear();
     }
     let mut journal = journal;
@@ -83,7 +83,7 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
 /// A well-formed segment image to start fuzzing from.
 pub fn seed_image() -> Vec<u8> {
     use bytes::Bytes;
-    use model::id::{Seq, StreamId};
+    use model::id::{KeyspaceId, Seq};
     use model::message::Message;
 
     use crate::op::{Op, Payload, PutClass, RecordMeta, SharedMessage};
@@ -99,8 +99,8 @@ pub fn seed_image() -> Vec<u8> {
         InlineJournal::open(options, Arc::new(disk.clone())).expect("the disk does not fail");
     drop(recovery);
     let shared = Arc::new(SharedMessage::new(Message::from_parts("e", "k", &[0, 0], b"shared")));
-    let put = |stream, seq, payload| Op::Put {
-        stream: StreamId(stream),
+    let put = |keyspace, seq, payload| Op::Put {
+        keyspace: KeyspaceId(keyspace),
         seq: Seq(seq),
         class: PutClass::Bulk,
         meta: RecordMeta::new(b"head"),
@@ -114,9 +114,9 @@ pub fn seed_image() -> Vec<u8> {
     ]);
     let now = journal.run_until_idle(Duration::ZERO, 50).expect("the disk does not fail");
     journal.submit(vec![
-        Op::UpdateMeta { stream: StreamId(1), seq: Seq(1), meta: RecordMeta::new(b"note") },
-        Op::Release { stream: StreamId(1), first: Seq(2), last: Seq(2) },
-        Op::Drop { stream: StreamId(3) },
+        Op::UpdateMeta { keyspace: KeyspaceId(1), seq: Seq(1), meta: RecordMeta::new(b"note") },
+        Op::Release { keyspace: KeyspaceId(1), first: Seq(2), last: Seq(2) },
+        Op::Drop { keyspace: KeyspaceId(3) },
     ]);
     let now = journal.run_until_idle(now, 50).expect("the disk does not fail");
     journal.close(now).expect("the disk does not fail");

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::error::ReadError;
 use crate::journal::Journal;
@@ -19,10 +19,10 @@ pub trait JournalHandle: Send + Sync + 'static {
     fn submit(&self, ops: Vec<Op>) -> Lsn;
 
     /// Reads payloads of durable records; see [`Journal::read`]. May block on the disk.
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
     /// Returns whether a record that was durable is known to have been released.
-    fn is_released(&self, _stream: StreamId, _seq: Seq) -> bool {
+    fn is_released(&self, _keyspace: KeyspaceId, _seq: Seq) -> bool {
         false
     }
 
@@ -32,21 +32,21 @@ pub trait JournalHandle: Send + Sync + 'static {
     /// Reads payloads on a blocking thread. Must be called within a Tokio runtime.
     fn read_in_background(
         self: Arc<Self>,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seqs: Vec<Seq>,
         callback: ReadCallback,
     ) {
         drop(runtime::task::spawn_blocking(move || {
             let mut out = Vec::with_capacity(seqs.len());
-            self.read(stream, &seqs, &mut out);
+            self.read(keyspace, &seqs, &mut out);
             callback(out);
         }));
     }
 }
 
 impl JournalHandle for Journal {
-    fn is_released(&self, stream: StreamId, seq: Seq) -> bool {
-        !self.has_record(stream, seq)
+    fn is_released(&self, keyspace: KeyspaceId, seq: Seq) -> bool {
+        !self.has_record(keyspace, seq)
     }
 
     fn set_space_short(&self, is_short: bool) {
@@ -57,7 +57,7 @@ impl JournalHandle for Journal {
         Journal::submit(self, ops)
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        Journal::read(self, stream, seqs, out);
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        Journal::read(self, keyspace, seqs, out);
     }
 }

@@ -1,7 +1,7 @@
 //! In-memory index: the location of every live record, and usage accounting per segment.
 //!
 //! ```text
-//! stream ── chunk (64 entries) ── location: u64 ─┬─ segment slot         24 bits
+//! keyspace ─ chunk (64 entries) ─ location: u64 ─┬─ segment slot         24 bits
 //!                                                ├─ offset / 8           27 bits
 //!                                                ├─ padded length / 8    12 bits, all ones: the
 //!                                                │                       length is in `Segment`
@@ -21,7 +21,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::disk::File;
 use crate::format::padded;
@@ -227,21 +227,21 @@ impl Chunk {
     }
 }
 
-/// One stream's records.
+/// One keyspace's records.
 #[derive(Debug)]
-pub(crate) struct IndexedStream {
-    pub(crate) id: StreamId,
+pub(crate) struct IndexedKeyspace {
+    pub(crate) id: KeyspaceId,
     /// The highest sequence number seen, including released records.
     pub(crate) highest_seq: u64,
     pub(crate) records: u64,
     /// Non-empty chunks, sorted by number.
     chunks: VecDeque<Chunk>,
-    /// One-based position of this stream in the writer's `ReleaseBatch`, or 0 if absent.
+    /// One-based position of this keyspace in the writer's `ReleaseBatch`, or 0 if absent.
     pub(crate) release_batch_pos: u32,
 }
 
-impl IndexedStream {
-    fn new(id: StreamId) -> Self {
+impl IndexedKeyspace {
+    fn new(id: KeyspaceId) -> Self {
         Self { id, highest_seq: 0, records: 0, chunks: VecDeque::new(), release_batch_pos: 0 }
     }
 
@@ -259,7 +259,7 @@ impl IndexedStream {
         if number < front.number {
             return Err(0);
         }
-        // Index directly if the stream has no gaps; otherwise use binary search.
+        // Index directly if the keyspace has no gaps; otherwise use binary search.
         let guess = usize::try_from(number - front.number).unwrap_or(usize::MAX);
         if self.chunks.get(guess).is_some_and(|chunk| chunk.number == number) {
             return Ok(guess);
@@ -315,14 +315,14 @@ impl IndexedStream {
     }
 }
 
-/// All streams and segments of a journal.
+/// All keyspaces and segments of a journal.
 #[derive(Debug, Default)]
 pub(crate) struct Index {
-    streams: Vec<IndexedStream>,
-    by_id: HashMap<StreamId, u32>,
-    /// Reusable positions in `streams`.
+    keyspaces: Vec<IndexedKeyspace>,
+    by_id: HashMap<KeyspaceId, u32>,
+    /// Reusable positions in `keyspaces`.
     vacant: Vec<u32>,
-    last_lookup: Option<(StreamId, u32)>,
+    last_lookup: Option<(KeyspaceId, u32)>,
     /// Indexed by slot. Slot 0 is unused.
     pub(crate) segments: Vec<Segment>,
     /// Sequence number of the write being assembled.
@@ -343,65 +343,65 @@ impl Index {
         Self { segments: vec![Segment::absent()], write_seq: 1, ..Self::default() }
     }
 
-    /// Returns the position of the stream in `streams`, and caches the lookup.
-    pub(crate) fn find_stream(&mut self, id: StreamId) -> Option<u32> {
-        if let Some((_, stream_index)) = self.last_lookup.filter(|&(cached, _)| cached == id) {
-            return Some(stream_index);
+    /// Returns the position of the keyspace in `keyspaces`, and caches the lookup.
+    pub(crate) fn find_keyspace(&mut self, id: KeyspaceId) -> Option<u32> {
+        if let Some((_, keyspace_index)) = self.last_lookup.filter(|&(cached, _)| cached == id) {
+            return Some(keyspace_index);
         }
-        let stream_index = *self.by_id.get(&id)?;
-        self.last_lookup = Some((id, stream_index));
-        Some(stream_index)
+        let keyspace_index = *self.by_id.get(&id)?;
+        self.last_lookup = Some((id, keyspace_index));
+        Some(keyspace_index)
     }
 
-    fn find_or_add(&mut self, id: StreamId) -> u32 {
-        if let Some(stream_index) = self.find_stream(id) {
-            return stream_index;
+    fn find_or_add(&mut self, id: KeyspaceId) -> u32 {
+        if let Some(keyspace_index) = self.find_keyspace(id) {
+            return keyspace_index;
         }
-        let stream_index = if let Some(stream_index) = self.vacant.pop() {
-            self.streams[stream_index as usize] = IndexedStream::new(id);
-            stream_index
+        let keyspace_index = if let Some(keyspace_index) = self.vacant.pop() {
+            self.keyspaces[keyspace_index as usize] = IndexedKeyspace::new(id);
+            keyspace_index
         } else {
-            self.streams.push(IndexedStream::new(id));
-            u32::try_from(self.streams.len() - 1).expect("fewer than four billion streams")
+            self.keyspaces.push(IndexedKeyspace::new(id));
+            u32::try_from(self.keyspaces.len() - 1).expect("fewer than four billion keyspaces")
         };
-        self.by_id.insert(id, stream_index);
-        self.last_lookup = Some((id, stream_index));
-        stream_index
+        self.by_id.insert(id, keyspace_index);
+        self.last_lookup = Some((id, keyspace_index));
+        keyspace_index
     }
 
-    pub(crate) fn stream(&self, stream_index: u32) -> &IndexedStream {
-        &self.streams[stream_index as usize]
+    pub(crate) fn keyspace(&self, keyspace_index: u32) -> &IndexedKeyspace {
+        &self.keyspaces[keyspace_index as usize]
     }
 
-    pub(crate) fn stream_mut(&mut self, stream_index: u32) -> &mut IndexedStream {
-        &mut self.streams[stream_index as usize]
+    pub(crate) fn keyspace_mut(&mut self, keyspace_index: u32) -> &mut IndexedKeyspace {
+        &mut self.keyspaces[keyspace_index as usize]
     }
 
-    /// Streams in the order of their ids.
-    pub(crate) fn sorted_streams(&self) -> Vec<&IndexedStream> {
-        let mut streams: Vec<_> = self.by_id.values().map(|&pos| self.stream(pos)).collect();
-        streams.sort_by_key(|stream| stream.id);
-        streams
+    /// Keyspaces in the order of their ids.
+    pub(crate) fn sorted_keyspaces(&self) -> Vec<&IndexedKeyspace> {
+        let mut keyspaces: Vec<_> = self.by_id.values().map(|&pos| self.keyspace(pos)).collect();
+        keyspaces.sort_by_key(|keyspace| keyspace.id);
+        keyspaces
     }
 
-    pub(crate) fn location(&self, (stream, seq): Key) -> Location {
-        self.by_id.get(&stream).map_or(Location::NONE, |&pos| self.stream(pos).location(seq.0))
+    pub(crate) fn location(&self, (keyspace, seq): Key) -> Location {
+        self.by_id.get(&keyspace).map_or(Location::NONE, |&pos| self.keyspace(pos).location(seq.0))
     }
 
-    pub(crate) fn meta_update_location(&self, (stream, seq): Key) -> Location {
+    pub(crate) fn meta_update_location(&self, (keyspace, seq): Key) -> Location {
         self.by_id
-            .get(&stream)
-            .map_or(Location::NONE, |&pos| self.stream(pos).meta_update_location(seq.0))
+            .get(&keyspace)
+            .map_or(Location::NONE, |&pos| self.keyspace(pos).meta_update_location(seq.0))
     }
 
     /// Reports the live records whose payload or latest metadata update `is_damaged`. Visits the
     /// whole index.
     pub(crate) fn report_damage(&mut self, is_damaged: impl Fn(Location) -> bool) {
-        for stream in &self.streams {
-            for chunk in &stream.chunks {
+        for keyspace in &self.keyspaces {
+            for chunk in &keyspace.chunks {
                 for locations in std::iter::once(&chunk.locations).chain(&chunk.meta_updates) {
                     let damaged = (0..CHUNK_LEN).filter(|pos| is_damaged(locations[*pos as usize]));
-                    let key = |pos| (stream.id, Seq(chunk.number * CHUNK_LEN + pos));
+                    let key = |pos| (keyspace.id, Seq(chunk.number * CHUNK_LEN + pos));
                     self.damaged_records.extend(damaged.map(key));
                 }
             }
@@ -441,14 +441,14 @@ impl Index {
 
     fn set(&mut self, key: Key, location: Location, length: u64) {
         self.segments[location.slot() as usize].add(location, length);
-        let stream_index = self.find_or_add(key.0);
-        let stream = &mut self.streams[stream_index as usize];
-        stream.highest_seq = stream.highest_seq.max(key.1.0);
-        let (chunk, chunk_pos) = stream.entry_mut(key.1.0);
+        let keyspace_index = self.find_or_add(key.0);
+        let keyspace = &mut self.keyspaces[keyspace_index as usize];
+        keyspace.highest_seq = keyspace.highest_seq.max(key.1.0);
+        let (chunk, chunk_pos) = keyspace.entry_mut(key.1.0);
         let old = std::mem::replace(&mut chunk.locations[chunk_pos], location);
         if old.is_none() {
             chunk.records += 1;
-            stream.records += 1;
+            keyspace.records += 1;
             self.live_records += 1;
             return;
         }
@@ -492,10 +492,10 @@ impl Index {
         offset: u32,
         length: usize,
     ) -> bool {
-        let Some(stream_index) = self.find_stream(key.0) else { return false };
-        let stream = &mut self.streams[stream_index as usize];
-        let Ok(pos) = stream.find_chunk(key.1.0 / CHUNK_LEN) else { return false };
-        let chunk = &mut stream.chunks[pos];
+        let Some(keyspace_index) = self.find_keyspace(key.0) else { return false };
+        let keyspace = &mut self.keyspaces[keyspace_index as usize];
+        let Ok(pos) = keyspace.find_chunk(key.1.0 / CHUNK_LEN) else { return false };
+        let chunk = &mut keyspace.chunks[pos];
         let chunk_pos = (key.1.0 % CHUNK_LEN) as usize;
         if chunk.locations[chunk_pos].is_none() {
             return false;
@@ -517,17 +517,17 @@ impl Index {
     /// Removes the records in `first..=last` and returns their count.
     pub(crate) fn release(
         &mut self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         first: Seq,
         last: Seq,
         tombstone_slot: Slot,
     ) -> u64 {
-        let Some(stream_index) = self.find_stream(stream) else { return 0 };
-        let stream = &mut self.streams[stream_index as usize];
+        let Some(keyspace_index) = self.find_keyspace(keyspace) else { return 0 };
+        let keyspace = &mut self.keyspaces[keyspace_index as usize];
         let Self { segments, segment_emptied, write_seq, .. } = self;
         let mut released = 0;
-        let (Ok(mut pos) | Err(mut pos)) = stream.find_chunk(first.0 / CHUNK_LEN);
-        while let Some(chunk) = stream.chunks.get_mut(pos) {
+        let (Ok(mut pos) | Err(mut pos)) = keyspace.find_chunk(first.0 / CHUNK_LEN);
+        while let Some(chunk) = keyspace.chunks.get_mut(pos) {
             let start = chunk.number * CHUNK_LEN;
             if start > last.0 {
                 break;
@@ -548,26 +548,26 @@ impl Index {
                 released += 1;
             }
             if chunk.records == 0 {
-                stream.chunks.remove(pos);
+                keyspace.chunks.remove(pos);
             } else {
                 pos += 1;
             }
         }
-        if stream.chunks.is_empty() && stream.chunks.capacity() > 64 {
-            stream.chunks = VecDeque::new();
+        if keyspace.chunks.is_empty() && keyspace.chunks.capacity() > 64 {
+            keyspace.chunks = VecDeque::new();
         }
-        stream.records -= released;
+        keyspace.records -= released;
         self.live_records -= released;
         released
     }
 
-    /// Removes a stream and returns its record count.
-    pub(crate) fn drop_stream(&mut self, id: StreamId, tombstone_slot: Slot) -> u64 {
+    /// Removes a keyspace and returns its record count.
+    pub(crate) fn drop_keyspace(&mut self, id: KeyspaceId, tombstone_slot: Slot) -> u64 {
         let released = self.release(id, Seq(0), Seq(u64::MAX), tombstone_slot);
-        if let Some(stream_index) = self.find_stream(id) {
+        if let Some(keyspace_index) = self.find_keyspace(id) {
             self.by_id.remove(&id);
-            self.streams[stream_index as usize] = IndexedStream::new(id);
-            self.vacant.push(stream_index);
+            self.keyspaces[keyspace_index as usize] = IndexedKeyspace::new(id);
+            self.vacant.push(keyspace_index);
             self.last_lookup = None;
         }
         released
@@ -593,8 +593,8 @@ impl Index {
 
     /// Estimated heap usage of the index.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.streams.iter().map(IndexedStream::heap_bytes).sum::<usize>()
-            + self.streams.capacity() * size_of::<IndexedStream>()
+        self.keyspaces.iter().map(IndexedKeyspace::heap_bytes).sum::<usize>()
+            + self.keyspaces.capacity() * size_of::<IndexedKeyspace>()
             + self.by_id.capacity() * 24
             + self.segments.iter().map(Segment::heap_bytes).sum::<usize>()
             + self.segments.capacity() * size_of::<Segment>()

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::disk::{Disk, LockGuard};
@@ -36,7 +36,7 @@ pub struct InlineJournal {
     log_durable: Lsn,
     reserved_durable: u64,
     full: bool,
-    damaged_records: BTreeSet<(StreamId, Seq)>,
+    damaged_records: BTreeSet<(KeyspaceId, Seq)>,
     wake_at: Option<Duration>,
     idle: bool,
     _lock: Box<dyn LockGuard>,
@@ -136,7 +136,7 @@ impl InlineJournal {
     }
 
     /// The records that the scrub has reported as damaged.
-    pub fn damaged_records(&self) -> &BTreeSet<(StreamId, Seq)> {
+    pub fn damaged_records(&self) -> &BTreeSet<(KeyspaceId, Seq)> {
         &self.damaged_records
     }
 
@@ -156,8 +156,13 @@ impl InlineJournal {
     }
 
     /// Reads payloads, as [`crate::journal::Journal::read`].
-    pub fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        read::read(&self.index, stream, seqs, out);
+    pub fn read(
+        &self,
+        keyspace: KeyspaceId,
+        seqs: &[Seq],
+        out: &mut Vec<Result<Bytes, ReadError>>,
+    ) {
+        read::read(&self.index, keyspace, seqs, out);
     }
 
     pub fn stats(&self) -> Stats {

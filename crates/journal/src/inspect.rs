@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::format::{Entry, RecordFields, VERSION};
-use crate::index::{IndexedStream, SegmentState};
+use crate::index::{IndexedKeyspace, SegmentState};
 use crate::loss::SegmentLoss;
 use crate::recovery::replay::{Directory, ReplayResult};
 use crate::recovery::{CorruptRange, IDENTITY_FILE, RecoveryReport};
@@ -33,8 +33,8 @@ pub struct Inspection {
     pub live_bytes: u64,
     /// Free segments first, then in log order.
     pub segments: Vec<SegmentReport>,
-    /// Sorted by stream ID.
-    pub streams: Vec<StreamReport>,
+    /// Sorted by keyspace ID.
+    pub keyspaces: Vec<KeyspaceReport>,
 }
 
 /// One segment file.
@@ -56,10 +56,10 @@ pub struct SegmentReport {
     pub waits_for: Vec<String>,
 }
 
-/// One stream.
+/// One keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct StreamReport {
-    pub stream: u64,
+pub struct KeyspaceReport {
+    pub keyspace: u64,
     /// Records that were put and not released.
     pub records: u64,
     /// The highest sequence number seen.
@@ -124,10 +124,10 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
         });
     }
     segments.sort_by_key(|segment| (segment.state != "free", segment.generation));
-    let stream = |stream: &&IndexedStream| StreamReport {
-        stream: stream.id.0,
-        records: stream.records,
-        highest: stream.highest_seq,
+    let keyspace = |keyspace: &&IndexedKeyspace| KeyspaceReport {
+        keyspace: keyspace.id.0,
+        records: keyspace.records,
+        highest: keyspace.highest_seq,
     };
     Ok(Inspection {
         version: VERSION,
@@ -136,7 +136,7 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
         losses: Directory { disk, dir }.find_losses()?,
         disk_bytes: segments.iter().map(|segment| segment.bytes).sum(),
         live_bytes: index.live_bytes(),
-        streams: index.sorted_streams().iter().map(stream).collect(),
+        keyspaces: index.sorted_keyspaces().iter().map(keyspace).collect(),
         segments,
         report: replayed.report,
     })

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use self::task::WriterTask;
@@ -159,22 +159,27 @@ impl Journal {
     ///
     /// A record is readable from the time its put is durable until it is released. Adjacent records
     /// are fetched with one read and share a buffer of at most 256 KiB.
-    pub fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+    pub fn read(
+        &self,
+        keyspace: KeyspaceId,
+        seqs: &[Seq],
+        out: &mut Vec<Result<Bytes, ReadError>>,
+    ) {
         let started = Instant::now();
-        let read_stats = read::read(&self.shared.index, stream, seqs, out);
+        let read_stats = read::read(&self.shared.index, keyspace, seqs, out);
         self.shared.read_us.fetch_add(started.elapsed().as_micros() as u64, Ordering::Relaxed);
         self.shared.reads.fetch_add(read_stats.preads, Ordering::Relaxed);
         self.shared.read_bytes.fetch_add(read_stats.bytes, Ordering::Relaxed);
         for (seq, result) in seqs.iter().zip(&out[out.len() - seqs.len()..]) {
             if result.as_ref().is_err_and(ReadError::is_damage) {
-                self.shared.index.lock().damaged_records.insert((stream, *seq));
+                self.shared.index.lock().damaged_records.insert((keyspace, *seq));
                 self.shared.submit_queue.wake_writer();
             }
         }
     }
 
-    pub(crate) fn has_record(&self, stream: StreamId, seq: Seq) -> bool {
-        !self.shared.index.lock().location((stream, seq)).is_none()
+    pub(crate) fn has_record(&self, keyspace: KeyspaceId, seq: Seq) -> bool {
+        !self.shared.index.lock().location((keyspace, seq)).is_none()
     }
 
     /// Whether writes have been waiting for three seconds without progress. Updated every second.

@@ -1,6 +1,6 @@
 //! A durable, append-only, segmented log with group commit.
 //!
-//! The journal stores opaque payloads, keyed by stream and sequence number, until they are
+//! The journal stores opaque payloads, keyed by keyspace and sequence number, until they are
 //! released. Each instance owns one directory. A single writer thread takes all pending operations,
 //! writes them as a batch, syncs once and then advances the durable watermark.
 //!

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::op::Lsn;
 
@@ -34,7 +34,7 @@ pub trait Listener: Send + Sync {
     ///
     /// An empty slice means damage of unknown extent: a segment in use was deleted or truncated.
     /// The journal then relocates the records that it can still read and reports the others.
-    fn on_damage(&self, _records: &[(StreamId, Seq)]) {}
+    fn on_damage(&self, _records: &[(KeyspaceId, Seq)]) {}
 
     /// No pending operation has become durable for `duration`, although the disk is not full.
     /// Repeated while the stall lasts. Called from the Tokio runtime that opened the journal.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
 
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 pub struct Lsn(pub u64);
 
 /// Identifies a record.
-pub(crate) type Key = (StreamId, Seq);
+pub(crate) type Key = (KeyspaceId, Seq);
 
 /// Up to 24 opaque bytes stored with a payload. Recovery returns them so that the caller can
 /// rebuild its state without reading payloads.
@@ -74,8 +74,8 @@ impl Payload {
     }
 }
 
-/// A message stored in several streams. The first put writes the body, and later puts write refs to
-/// it.
+/// A message stored in several keyspaces. The first put writes the body, and later puts write refs
+/// to it.
 ///
 /// The writer caches the body's location here. The location is valid only while that segment
 /// generation is current. A later put writes the body again, so refs never cross segments.
@@ -110,7 +110,7 @@ impl SharedMessage {
 pub enum PutClass {
     /// Waits for space and blocks all later bulk puts.
     ///
-    /// Other operations overtake the put, **including releases in the same stream**. To replace a
+    /// Other operations overtake the put, **including releases in the same keyspace**. To replace a
     /// record with a bulk put, release the old record only after the new record is durable.
     Bulk,
     /// Like `Bulk`, but on a full disk it may use the log reserve and overtakes blocked bulk puts.
@@ -123,7 +123,7 @@ pub enum PutClass {
     ///
     /// A record larger than a quarter of a segment cannot use the reserve, and half of each reserve
     /// segment is kept for releases. If a reserved put does not fit, it waits in order, together
-    /// with all later operations on its stream.
+    /// with all later operations on its keyspace.
     Reserved,
 }
 
@@ -132,13 +132,13 @@ pub enum PutClass {
 #[derive(Debug, Clone)]
 pub enum Op {
     /// Stores a payload under a new key. `seq` must be higher than every earlier sequence number of
-    /// the stream, and the payload must be smaller than [`Op::MAX_PAYLOAD_BYTES`].
+    /// the keyspace, and the payload must be smaller than [`Op::MAX_PAYLOAD_BYTES`].
     ///
     /// As an exception, a live or lost record may be put again to repair it. It reads as missing
     /// while that put is being written.
     Put {
         /// Must not have been dropped.
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seq: Seq,
         class: PutClass,
         /// Returned by recovery.
@@ -147,28 +147,28 @@ pub enum Op {
         payload: Payload,
     },
     /// Replaces the metadata of a live record. Has no effect if the record does not exist.
-    UpdateMeta { stream: StreamId, seq: Seq, meta: RecordMeta },
+    UpdateMeta { keyspace: KeyspaceId, seq: Seq, meta: RecordMeta },
     /// Deletes the records in `first..=last`. The range may contain gaps.
     Release {
-        stream: StreamId,
+        keyspace: KeyspaceId,
         first: Seq,
         /// Must not be less than `first`.
         last: Seq,
     },
-    /// Permanently deletes a stream.
-    Drop { stream: StreamId },
+    /// Permanently deletes a keyspace.
+    Drop { keyspace: KeyspaceId },
 }
 
 impl Op {
     /// Exclusive upper bound on the payload size: 1 GiB minus 1 MiB.
     pub const MAX_PAYLOAD_BYTES: usize = (1 << 30) - (1 << 20);
 
-    pub(crate) fn stream(&self) -> StreamId {
+    pub(crate) fn keyspace(&self) -> KeyspaceId {
         match self {
-            Self::Put { stream, .. }
-            | Self::UpdateMeta { stream, .. }
-            | Self::Release { stream, .. }
-            | Self::Drop { stream } => *stream,
+            Self::Put { keyspace, .. }
+            | Self::UpdateMeta { keyspace, .. }
+            | Self::Release { keyspace, .. }
+            | Self::Drop { keyspace } => *keyspace,
         }
     }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::disk::File;
@@ -45,14 +45,14 @@ impl ReadStats {
 /// Reads payloads and appends one result per sequence number to `out`.
 pub(crate) fn read(
     index: &Mutex<Index>,
-    stream: StreamId,
+    keyspace: KeyspaceId,
     seqs: &[Seq],
     out: &mut Vec<Result<Bytes, ReadError>>,
 ) -> ReadStats {
     let base = out.len();
     let mut located: Vec<Option<LocatedRecord>> = {
         let index = index.lock();
-        seqs.iter().map(|&seq| locate(&index, stream, seq)).collect()
+        seqs.iter().map(|&seq| locate(&index, keyspace, seq)).collect()
     };
     let mut stats = ReadStats::default();
     // The records before `failed_end` were part of a failed read and are read one at a time.
@@ -85,7 +85,7 @@ pub(crate) fn read(
                 for located in &located[pos..next] {
                     let located = located.as_ref().expect("only located records are coalesced");
                     let from = (u64::from(located.location.offset()) - start) as usize;
-                    out.push(extract_payload(&bytes, from, stream, located));
+                    out.push(extract_payload(&bytes, from, keyspace, located));
                 }
             }
             Err(_) if next > pos + 1 => (failed_end, next) = (next, pos),
@@ -99,7 +99,7 @@ pub(crate) fn read(
         while matches!(out[base + pos], Err(ReadError::Corrupt)) {
             let Some(old) = slot.take() else { break };
             let mut index = index.lock();
-            let Some(current) = locate(&index, stream, old.seq) else {
+            let Some(current) = locate(&index, keyspace, old.seq) else {
                 out[base + pos] = Err(ReadError::Missing);
                 break;
             };
@@ -114,7 +114,7 @@ pub(crate) fn read(
             stats.add(current.length);
             let start = u64::from(current.location.offset());
             out[base + pos] = match read_range(&*current.file, start, start + current.length) {
-                Ok(bytes) => extract_payload(&bytes, 0, stream, &current),
+                Ok(bytes) => extract_payload(&bytes, 0, keyspace, &current),
                 Err(error) => Err(ReadError::Io(Arc::new(error))),
             };
             *slot = Some(current);
@@ -123,8 +123,8 @@ pub(crate) fn read(
     stats
 }
 
-fn locate(index: &Index, stream: StreamId, seq: Seq) -> Option<LocatedRecord> {
-    let location = index.location((stream, seq));
+fn locate(index: &Index, keyspace: KeyspaceId, seq: Seq) -> Option<LocatedRecord> {
+    let location = index.location((keyspace, seq));
     if location.is_none() || !index.is_written(location) {
         return None;
     }
@@ -144,7 +144,7 @@ fn read_range(file: &dyn File, start: u64, end: u64) -> io::Result<Bytes> {
 fn extract_payload(
     bytes: &Bytes,
     from: usize,
-    stream: StreamId,
+    keyspace: KeyspaceId,
     located: &LocatedRecord,
 ) -> Result<Bytes, ReadError> {
     let tail = bytes.get(from..).unwrap_or_default();
@@ -157,7 +157,7 @@ fn extract_payload(
     let entry = Entry::decode(0, &prefix, record).ok_or(ReadError::Corrupt)?;
     let is_expected = match entry.fields {
         RecordFields::Put { key, lost, .. } => {
-            !located.location.is_shared() && key == (stream, located.seq) && !lost
+            !located.location.is_shared() && key == (keyspace, located.seq) && !lost
         }
         // An empty body marks a lost payload; an encoded message is never empty.
         RecordFields::Body { payload_len } => located.location.is_shared() && payload_len > 0,

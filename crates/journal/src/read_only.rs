@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::disk::Disk;
@@ -29,9 +29,9 @@ pub struct ReadOnlyJournal {
 pub struct ReleasedKeys(Vec<(Key, Key)>);
 
 impl ReleasedKeys {
-    pub fn contains(&self, stream: StreamId, seq: Seq) -> bool {
-        let next = self.0.partition_point(|(_, last)| *last < (stream, seq));
-        self.0.get(next).is_some_and(|(first, _)| *first <= (stream, seq))
+    pub fn contains(&self, keyspace: KeyspaceId, seq: Seq) -> bool {
+        let next = self.0.partition_point(|(_, last)| *last < (keyspace, seq));
+        self.0.get(next).is_some_and(|(first, _)| *first <= (keyspace, seq))
     }
 }
 
@@ -46,11 +46,11 @@ impl ReadOnlyJournal {
         Ok(Self { index: Mutex::new(replayed.index), sources: replayed.sources })
     }
 
-    /// Lists the live records. Sequence numbers ascend within a stream. Blocks.
-    pub fn records(&self) -> io::Result<Vec<(StreamId, Seq, RecordMeta)>> {
+    /// Lists the live records. Sequence numbers ascend within a keyspace. Blocks.
+    pub fn records(&self) -> io::Result<Vec<(KeyspaceId, Seq, RecordMeta)>> {
         let mut records = Vec::new();
-        visit_live(&self.index, &self.sources, None, |stream, seq, meta, _| {
-            records.push((stream, seq, RecordMeta::new(meta)));
+        visit_live(&self.index, &self.sources, None, |keyspace, seq, meta, _| {
+            records.push((keyspace, seq, RecordMeta::new(meta)));
         })?;
         Ok(records)
     }
@@ -66,11 +66,13 @@ impl ReadOnlyJournal {
                 source.seed,
                 false,
                 &mut |entry| match entry.fields {
-                    RecordFields::Release { stream, ranges } => {
-                        keys.extend(ranges.map(|(first, last)| ((stream, first), (stream, last))));
+                    RecordFields::Release { keyspace, ranges } => {
+                        keys.extend(
+                            ranges.map(|(first, last)| ((keyspace, first), (keyspace, last))),
+                        );
                     }
-                    RecordFields::Drop { stream } => {
-                        keys.push(((stream, Seq(0)), (stream, Seq(u64::MAX))));
+                    RecordFields::Drop { keyspace } => {
+                        keys.push(((keyspace, Seq(0)), (keyspace, Seq(u64::MAX))));
                     }
                     _ => {}
                 },
@@ -88,15 +90,15 @@ impl ReadOnlyJournal {
     }
 
     /// Reads one payload. Blocks.
-    pub fn read(&self, stream: StreamId, seq: Seq) -> Result<Bytes, ReadError> {
+    pub fn read(&self, keyspace: KeyspaceId, seq: Seq) -> Result<Bytes, ReadError> {
         let mut out = Vec::with_capacity(1);
-        read::read(&self.index, stream, &[seq], &mut out);
+        read::read(&self.index, keyspace, &[seq], &mut out);
         out.remove(0)
     }
 
-    /// The highest sequence number found in `stream`, or 0.
-    pub fn highest_seq(&self, stream: StreamId) -> Seq {
+    /// The highest sequence number found in `keyspace`, or 0.
+    pub fn highest_seq(&self, keyspace: KeyspaceId) -> Seq {
         let mut index = self.index.lock();
-        Seq(index.find_stream(stream).map_or(0, |found| index.stream(found).highest_seq))
+        Seq(index.find_keyspace(keyspace).map_or(0, |found| index.keyspace(found).highest_seq))
     }
 }

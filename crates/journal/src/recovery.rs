@@ -14,14 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::disk::{Access, Disk, LockGuard};
 use crate::error::OpenError;
 use crate::format::Entry;
-use crate::index::{Index, IndexedStream, Slot};
+use crate::index::{Index, IndexedKeyspace, Slot};
 use crate::loss::{LossKind, SegmentLoss};
 use crate::manifest::ManifestEntry;
 use crate::options::Options;
@@ -80,15 +80,15 @@ pub struct CorruptRange {
     pub offset: u64,
     /// Length of the range.
     pub bytes: u64,
-    /// The stream ID in the record header, if readable. The value may itself be corrupt.
-    pub stream: Option<u64>,
+    /// The keyspace ID in the record header, if readable. The value may itself be corrupt.
+    pub keyspace: Option<u64>,
 }
 
-/// A stream that has records, or had some in segments that still exist.
+/// A keyspace that has records, or had some in segments that still exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecoveredStream {
-    /// A dropped stream may still appear, with no records.
-    pub stream: StreamId,
+pub struct RecoveredKeyspace {
+    /// A dropped keyspace may still appear, with no records.
+    pub keyspace: KeyspaceId,
     /// Number of live records.
     pub records: u64,
     /// The highest sequence number found; new puts must exceed it. Higher numbers that left no
@@ -100,7 +100,7 @@ pub struct RecoveredStream {
 /// dropped.
 pub struct Recovery {
     report: RecoveryReport,
-    streams: Vec<RecoveredStream>,
+    keyspaces: Vec<RecoveredKeyspace>,
     sources: Vec<SegmentSource>,
     /// The slot and offset at which the writer resumed appending, if any.
     pub(crate) resumed: Option<(Slot, u32)>,
@@ -132,36 +132,36 @@ impl Recovery {
         &self.report
     }
 
-    /// The streams, in ascending order.
-    pub fn streams(&self) -> &[RecoveredStream] {
-        &self.streams
+    /// The keyspaces, in ascending order.
+    pub fn keyspaces(&self) -> &[RecoveredKeyspace] {
+        &self.keyspaces
     }
 
-    /// Calls `visit` with the stream, sequence number, latest metadata and payload length of each
+    /// Calls `visit` with the keyspace, sequence number, latest metadata and payload length of each
     /// live record.
     ///
-    /// Sequence numbers ascend within a stream, and streams are interleaved. Only a few buffers are
-    /// kept in memory. Records released concurrently may or may not be visited.
-    pub fn for_each(self, visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
+    /// Sequence numbers ascend within a keyspace, and keyspaces are interleaved. Only a few buffers
+    /// are kept in memory. Records released concurrently may or may not be visited.
+    pub fn for_each(self, visit: impl FnMut(KeyspaceId, Seq, &[u8], u32)) -> io::Result<()> {
         self.visit(visit)
     }
 
-    /// Like [`Recovery::for_each`], but visits one stream and does not consume `self`. Costs as
-    /// much as visiting all streams.
-    pub fn for_each_in_stream(
+    /// Like [`Recovery::for_each`], but visits one keyspace and does not consume `self`. Costs as
+    /// much as visiting all keyspaces.
+    pub fn for_each_in_keyspace(
         &self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         mut visit: impl FnMut(Seq, &[u8], u32),
     ) -> io::Result<()> {
-        self.visit(|record_stream, seq, meta, bytes| {
-            if record_stream == stream {
+        self.visit(|record_keyspace, seq, meta, bytes| {
+            if record_keyspace == keyspace {
                 visit(seq, meta, bytes);
             }
         })
     }
 
     /// Like [`Recovery::for_each`], but can be repeated.
-    pub fn visit(&self, visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
+    pub fn visit(&self, visit: impl FnMut(KeyspaceId, Seq, &[u8], u32)) -> io::Result<()> {
         visit_live(&self.index, &self.sources, self.resumed, visit)
     }
 }
@@ -171,7 +171,7 @@ pub(crate) fn visit_live(
     index: &Mutex<Index>,
     sources: &[SegmentSource],
     resumed: Option<(Slot, u32)>,
-    mut visit: impl FnMut(StreamId, Seq, &[u8], u32),
+    mut visit: impl FnMut(KeyspaceId, Seq, &[u8], u32),
 ) -> io::Result<()> {
     let mut walker = RecordWalker::new(index, sources);
     for source in sources {
@@ -253,14 +253,14 @@ pub(crate) fn open(
     index.write_seq = 1;
     index.segment_emptied = true;
     index.quarantined = replayed.report.quarantined.len() as u64;
-    let streams = recovered_streams(&index);
+    let keyspaces = recovered_keyspaces(&index);
     let clean = replayed.report.clean;
     let index = Arc::new(Mutex::new(index));
     let stats = Arc::new(Mutex::new(Stats::default()));
     let recovering = Arc::new(AtomicBool::new(true));
     let recovery = Recovery {
         report: replayed.report,
-        streams,
+        keyspaces,
         sources: replayed.sources,
         resumed: resumed.as_ref().map(|resumed| (resumed.slot, resumed.records_end)),
         index: Arc::clone(&index),
@@ -294,11 +294,11 @@ pub(crate) fn open(
     Ok(JournalParts { writer: Writer::new(params), worker, recovery, lock, index, stats })
 }
 
-fn recovered_streams(index: &Index) -> Vec<RecoveredStream> {
-    let summarize = |stream: &&IndexedStream| RecoveredStream {
-        stream: stream.id,
-        records: stream.records,
-        highest_seq: Seq(stream.highest_seq),
+fn recovered_keyspaces(index: &Index) -> Vec<RecoveredKeyspace> {
+    let summarize = |keyspace: &&IndexedKeyspace| RecoveredKeyspace {
+        keyspace: keyspace.id,
+        records: keyspace.records,
+        highest_seq: Seq(keyspace.highest_seq),
     };
-    index.sorted_streams().iter().map(summarize).collect()
+    index.sorted_keyspaces().iter().map(summarize).collect()
 }

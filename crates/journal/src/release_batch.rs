@@ -1,10 +1,10 @@
-//! Groups the releases of one write by stream, so that thousands of individual acknowledgements
+//! Groups the releases of one write by keyspace, so that thousands of individual acknowledgements
 //! become a few records with a few bytes per range.
 //!
 //! Releases are encoded after the puts of the same write. This order is safe because a torn write
 //! loses releases before it loses puts.
 
-use model::id::StreamId;
+use model::id::KeyspaceId;
 
 use crate::format::{Encoder, MAX_RANGE_LEN, RELEASE_PREFIX_LEN, padded, push_range};
 use crate::index::Index;
@@ -12,12 +12,12 @@ use crate::index::Index;
 /// Size limit for a release record, which bounds the effect of a corrupt record.
 const MAX_RECORD_BYTES: usize = 16 << 10;
 
-/// The releases of one stream.
+/// The releases of one keyspace.
 #[derive(Debug)]
-struct StreamReleases {
-    stream: StreamId,
-    /// Position of the stream in the [`Index`].
-    stream_index: u32,
+struct KeyspaceReleases {
+    keyspace: KeyspaceId,
+    /// Position of the keyspace in the [`Index`].
+    keyspace_index: u32,
     count: u32,
     /// The end of the last range in `ranges`.
     prev_end: u64,
@@ -29,8 +29,8 @@ struct StreamReleases {
 /// The releases that are not written yet.
 #[derive(Debug, Default)]
 pub(crate) struct ReleaseBatch {
-    streams: Vec<StreamReleases>,
-    /// Number of `streams` entries in use. The rest are kept to reuse their buffers.
+    keyspaces: Vec<KeyspaceReleases>,
+    /// Number of `keyspaces` entries in use. The rest are kept to reuse their buffers.
     used: usize,
     bytes: usize,
 }
@@ -54,10 +54,10 @@ impl ReleaseBatch {
     }
 
     /// Adds the inclusive range `first..=last`, merging it with the previous range if adjacent.
-    pub(crate) fn add(&mut self, index: &mut Index, stream_index: u32, first: u64, last: u64) {
-        let stream = index.stream_mut(stream_index);
-        if stream.release_batch_pos > 0 {
-            let releases = &mut self.streams[stream.release_batch_pos as usize - 1];
+    pub(crate) fn add(&mut self, index: &mut Index, keyspace_index: u32, first: u64, last: u64) {
+        let keyspace = index.keyspace_mut(keyspace_index);
+        if keyspace.release_batch_pos > 0 {
+            let releases = &mut self.keyspaces[keyspace.release_batch_pos as usize - 1];
             if releases.open_range.1.checked_add(1) == Some(first) {
                 releases.open_range.1 = last;
                 return;
@@ -71,24 +71,24 @@ impl ReleaseBatch {
                 return;
             }
         }
-        let mut releases = StreamReleases {
-            stream: stream.id,
-            stream_index,
+        let mut releases = KeyspaceReleases {
+            keyspace: keyspace.id,
+            keyspace_index,
             count: 0,
             prev_end: 0,
             open_range: (first, last),
             ranges: Vec::new(),
         };
-        if let Some(unused) = self.streams.get_mut(self.used) {
+        if let Some(unused) = self.keyspaces.get_mut(self.used) {
             releases.ranges = std::mem::take(&mut unused.ranges);
             releases.ranges.clear();
             *unused = releases;
         } else {
-            self.streams.push(releases);
+            self.keyspaces.push(releases);
         }
         self.used += 1;
-        stream.release_batch_pos =
-            u32::try_from(self.used).expect("the number of streams in a batch fits in u32");
+        keyspace.release_batch_pos =
+            u32::try_from(self.used).expect("the number of keyspaces in a batch fits in u32");
         self.bytes += padded(RELEASE_PREFIX_LEN + MAX_RANGE_LEN + 8);
     }
 
@@ -100,11 +100,11 @@ impl ReleaseBatch {
         encoder: &mut Encoder<'_>,
         mut on_record: impl FnMut(&mut Vec<u8>, usize),
     ) {
-        for releases in &mut self.streams[..self.used] {
+        for releases in &mut self.keyspaces[..self.used] {
             releases.close_range();
-            index.stream_mut(releases.stream_index).release_batch_pos = 0;
+            index.keyspace_mut(releases.keyspace_index).release_batch_pos = 0;
             let start = encoder.out.len();
-            encoder.write_release(releases.stream, releases.count, &releases.ranges);
+            encoder.write_release(releases.keyspace, releases.count, &releases.ranges);
             on_record(encoder.out, start);
         }
         self.used = 0;
@@ -112,7 +112,7 @@ impl ReleaseBatch {
     }
 }
 
-impl StreamReleases {
+impl KeyspaceReleases {
     fn close_range(&mut self) {
         push_range(&mut self.ranges, self.prev_end, self.open_range.0, self.open_range.1);
         self.prev_end = self.open_range.1;

@@ -7,7 +7,7 @@
 
 use std::io;
 
-use model::id::StreamId;
+use model::id::KeyspaceId;
 
 use crate::disk::File;
 use crate::format::{
@@ -26,13 +26,13 @@ const WINDOW_BYTES: usize = 1 << 20;
 pub(crate) struct Corruption {
     pub(crate) offset: u32,
     pub(crate) bytes: u32,
-    pub(crate) stream: Option<StreamId>,
+    pub(crate) keyspace: Option<KeyspaceId>,
 }
 
 impl Corruption {
     pub(crate) fn in_file(&self, file: &str) -> CorruptRange {
         let (offset, bytes) = (self.offset.into(), self.bytes.into());
-        CorruptRange { file: file.into(), offset, bytes, stream: self.stream.map(|id| id.0) }
+        CorruptRange { file: file.into(), offset, bytes, keyspace: self.keyspace.map(|id| id.0) }
     }
 }
 
@@ -221,7 +221,7 @@ fn read_index(
         let Some((entry, length)) = entry else {
             // The index checksum is valid, so a buggy writer produced this entry.
             let bytes = trailer.records_end - pos.min(trailer.records_end);
-            scanned.corruptions.push(Corruption { offset: pos, bytes, stream: None });
+            scanned.corruptions.push(Corruption { offset: pos, bytes, keyspace: None });
             break;
         };
         pos = entry.offset + PREFIX_LEN as u32;
@@ -311,16 +311,18 @@ fn record_corruption(
     to: u32,
 ) -> io::Result<()> {
     let bytes = window.get(from.into(), 64)?;
-    let stream = RecordPrefix::decode(bytes).and_then(|prefix| {
+    let keyspace = RecordPrefix::decode(bytes).and_then(|prefix| {
         match Entry::decode(from, &prefix, bytes)?.fields {
             RecordFields::Put { key, .. }
             | RecordFields::Ref { key, .. }
             | RecordFields::MetaUpdate { key, .. } => Some(key.0),
-            RecordFields::Release { stream, .. } | RecordFields::Drop { stream } => Some(stream),
+            RecordFields::Release { keyspace, .. } | RecordFields::Drop { keyspace } => {
+                Some(keyspace)
+            }
             RecordFields::Body { .. } | RecordFields::SyncMark { .. } => None,
         }
     });
-    scanned.corruptions.push(Corruption { offset: from, bytes: to.saturating_sub(from), stream });
+    scanned.corruptions.push(Corruption { offset: from, bytes: to.saturating_sub(from), keyspace });
     Ok(())
 }
 

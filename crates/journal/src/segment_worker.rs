@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::id::StreamId;
+use model::id::KeyspaceId;
 use parking_lot::Mutex;
 
 use crate::disk::{Access, Disk, File, is_out_of_descriptors};
@@ -130,8 +130,8 @@ pub(crate) struct LiveRecord {
 #[derive(Debug)]
 pub(crate) struct DeadRecords {
     pub(crate) slot: Slot,
-    /// Ascending, inclusive sequence number ranges per stream.
-    pub(crate) dead: BTreeMap<StreamId, Vec<(u64, u64)>>,
+    /// Ascending, inclusive sequence number ranges per keyspace.
+    pub(crate) dead: BTreeMap<KeyspaceId, Vec<(u64, u64)>>,
     /// Keys of records that have been relocated.
     pub(crate) moved: Vec<Key>,
     /// The current generation when the scan started.
@@ -391,24 +391,24 @@ impl SegmentWorker {
             let index = self.index.lock();
             index.segments.iter().map(|segment| segment.generation).max().unwrap_or(0)
         };
-        let mut dead: BTreeMap<StreamId, Vec<(u64, u64)>> = BTreeMap::new();
+        let mut dead: BTreeMap<KeyspaceId, Vec<(u64, u64)>> = BTreeMap::new();
         let mut moved = Vec::new();
         let seed = checksum_seed(self.uid, header.generation);
         read_segment(file, header, seed, false, &mut |entry| {
-            let ((stream, seq), offset) = match entry.fields {
+            let ((keyspace, seq), offset) = match entry.fields {
                 RecordFields::Put { key, .. } => (key, entry.offset),
                 RecordFields::Ref { key, body_offset, .. } => (key, body_offset),
                 _ => return,
             };
-            let location = self.index.lock().location((stream, seq));
+            let location = self.index.lock().location((keyspace, seq));
             if location.is_none() {
-                let ranges = dead.entry(stream).or_default();
+                let ranges = dead.entry(keyspace).or_default();
                 match ranges.last_mut() {
                     Some((_, last)) if *last + 1 == seq.0 => *last = seq.0,
                     _ => ranges.push((seq.0, seq.0)),
                 }
             } else if !location.is_at(slot, offset) {
-                moved.push((stream, seq));
+                moved.push((keyspace, seq));
             }
         })?;
         Ok(JobResult::DeadCollected(DeadRecords { slot, dead, moved, start_generation }))

@@ -23,7 +23,7 @@ pub struct Stats {
     pub pending_ops: u64,
     /// Bulk and log puts waiting for disk space.
     pub blocked_puts: u64,
-    /// Reserved puts waiting for disk space, plus later operations on their streams.
+    /// Reserved puts waiting for disk space, plus later operations on their keyspaces.
     pub blocked_reserved_ops: u64,
     /// fdatasync calls of the writer.
     pub syncs: u64,

@@ -5,7 +5,7 @@
 //!  submitted ─▶ backlog ─▶ records in the buffer ─▶ written ─▶ synced: durable
 //!                  │                        ▲
 //!                  ├──▶ blocked_puts ───────┤   bulk and log puts waiting for a segment
-//!                  └──▶ blocked_reserved ───┘   reserved puts and later operations on their streams
+//!                  └──▶ blocked_reserved ───┘   reserved puts, and what follows in their keyspaces
 //! ```
 //!
 //! Each [`Writer::step`] takes all pending operations, issues as few writes as the buffer size
@@ -27,7 +27,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use std::vec::IntoIter;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::blocked_puts::{BlockedPut, BlockedPuts};
@@ -401,7 +401,7 @@ impl Writer {
             while !self.blocked_puts[queue].is_paused
                 && let Some((_, put)) = self.blocked_puts[queue].first()
             {
-                if self.blocked_reserved.contains_stream(put.key.0) {
+                if self.blocked_reserved.contains_keyspace(put.key.0) {
                     self.blocked_puts[queue].is_paused = true;
                     break;
                 }
@@ -440,19 +440,21 @@ impl Writer {
             Op::Put { class: PutClass::Bulk, .. } if self.blocked_puts[BULK].is_paused => true,
             Op::Put { class: PutClass::Log, .. } if self.blocked_puts[LOG].is_paused => true,
             Op::Put { class: PutClass::Reserved, .. } if self.reserved_paused => true,
-            op => self.blocked_reserved.contains_stream(op.stream()),
+            op => self.blocked_reserved.contains_keyspace(op.keyspace()),
         }
     }
 
     fn defer(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class, meta, payload } if class != PutClass::Reserved => {
+            Op::Put { keyspace, seq, class, meta, payload } if class != PutClass::Reserved => {
                 let blocked =
                     &mut self.blocked_puts[if class == PutClass::Log { LOG } else { BULK }];
                 // Later puts of the class must not overtake this put.
                 blocked.is_paused = true;
-                blocked
-                    .push(self.processed, BlockedPut { key: (stream, seq), class, meta, payload });
+                blocked.push(
+                    self.processed,
+                    BlockedPut { key: (keyspace, seq), class, meta, payload },
+                );
             }
             op => self.blocked_reserved.push(self.processed, op),
         }
@@ -460,24 +462,29 @@ impl Writer {
 
     fn apply(&mut self, index: &mut Index, lsn: u64, op: Op, step: &mut StepOutput) {
         match op {
-            Op::Put { stream, seq, meta, payload, .. } => {
+            Op::Put { keyspace, seq, meta, payload, .. } => {
                 step.consumed_bytes += payload.len();
-                self.put(index, (stream, seq), meta, payload);
+                self.put(index, (keyspace, seq), meta, payload);
             }
-            Op::UpdateMeta { stream, seq, meta } => self.update_meta(index, (stream, seq), meta),
-            Op::Release { stream, first, last } => {
-                step.consumed_bytes += self.cancel_blocked(lsn, stream, first, last);
-                self.release(index, stream, first, last);
+            Op::UpdateMeta { keyspace, seq, meta } => {
+                self.update_meta(index, (keyspace, seq), meta);
             }
-            Op::Drop { stream } => {
-                step.consumed_bytes += self.cancel_blocked(lsn, stream, Seq(0), Seq(u64::MAX));
-                self.drop_stream(index, stream);
+            Op::Release { keyspace, first, last } => {
+                step.consumed_bytes += self.cancel_blocked(lsn, keyspace, first, last);
+                self.release(index, keyspace, first, last);
+            }
+            Op::Drop { keyspace } => {
+                step.consumed_bytes += self.cancel_blocked(lsn, keyspace, Seq(0), Seq(u64::MAX));
+                self.drop_keyspace(index, keyspace);
             }
         }
     }
 
-    fn cancel_blocked(&mut self, lsn: u64, stream: StreamId, first: Seq, last: Seq) -> usize {
-        self.blocked_puts.iter_mut().map(|blocked| blocked.release(lsn, stream, first, last)).sum()
+    fn cancel_blocked(&mut self, lsn: u64, keyspace: KeyspaceId, first: Seq, last: Seq) -> usize {
+        self.blocked_puts
+            .iter_mut()
+            .map(|blocked| blocked.release(lsn, keyspace, first, last))
+            .sum()
     }
 
     fn check_space_for_op(&self, op: &Op) -> Option<Stall> {
@@ -640,26 +647,26 @@ impl Writer {
         assert!(inserted, "the record was just looked up");
     }
 
-    fn release(&mut self, index: &mut Index, stream: StreamId, first: Seq, last: Seq) {
-        let Some(stream_index) = index.find_stream(stream) else { return };
-        let last = Seq(last.0.min(index.stream(stream_index).highest_seq));
-        if first > last || index.release(stream, first, last, self.slot()) == 0 {
+    fn release(&mut self, index: &mut Index, keyspace: KeyspaceId, first: Seq, last: Seq) {
+        let Some(keyspace_index) = index.find_keyspace(keyspace) else { return };
+        let last = Seq(last.0.min(index.keyspace(keyspace_index).highest_seq));
+        if first > last || index.release(keyspace, first, last, self.slot()) == 0 {
             return;
         }
-        self.releases.add(index, stream_index, first.0, last.0);
+        self.releases.add(index, keyspace_index, first.0, last.0);
     }
 
-    fn drop_stream(&mut self, index: &mut Index, stream: StreamId) {
-        if index.find_stream(stream).is_none() {
+    fn drop_keyspace(&mut self, index: &mut Index, keyspace: KeyspaceId) {
+        if index.find_keyspace(keyspace).is_none() {
             return;
         }
         self.urgent = true;
-        // Batched releases refer to stream indexes, and this stream's index is about to become
+        // Batched releases refer to keyspace indexes, and this keyspace's index is about to become
         // reusable.
         self.encode_releases(index);
-        if index.drop_stream(stream, self.slot()) > 0 {
+        if index.drop_keyspace(keyspace, self.slot()) > 0 {
             let (start, _) = self.begin_record();
-            self.encoder().write_drop(stream);
+            self.encoder().write_drop(keyspace);
             self.add_entry(start, PREFIX_LEN + 8);
         }
     }
@@ -835,7 +842,7 @@ impl Writer {
             let blocked = &self.blocked_puts[queue];
             let can_proceed = blocked.is_paused
                 && blocked.first().is_none_or(|(_, put)| {
-                    !self.blocked_reserved.contains_stream(put.key.0)
+                    !self.blocked_reserved.contains_keyspace(put.key.0)
                         && self.can_resolve(self.check_space_for_put(put).as_ref())
                 });
             self.blocked_puts[queue].is_paused &= !can_proceed;

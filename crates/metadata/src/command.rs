@@ -340,13 +340,13 @@ pub struct DeclareQueue {
 pub struct MemberRef {
     pub queue: QueueId,
     pub node: u64,
-    /// The member's stream in the node's journal.
-    pub stream: u64,
+    /// The member's keyspace in the node's journal.
+    pub keyspace: u64,
 }
 
 impl MemberRef {
     pub fn new(queue: QueueId, member: &Member) -> Self {
-        Self { queue, node: member.node.0, stream: member.stream.0 }
+        Self { queue, node: member.node.0, keyspace: member.keyspace.0 }
     }
 }
 

@@ -42,7 +42,7 @@ pub struct State {
     pub(crate) queues_by_id: OrdMap<u64, Arc<Queue>>,
     /// (connection ID, queue ID) pairs, so that closing a connection does not scan all queues.
     pub(crate) exclusive_by_owner: OrdSet<(u64, u64)>,
-    /// The last allocated queue ID. Stream IDs and group addresses share this counter.
+    /// The last allocated queue ID. Keyspace IDs and group addresses share this counter.
     pub(crate) last_queue_id: u64,
     pub(crate) nodes: OrdMap<u64, Arc<Node>>,
     /// The IDs of forgotten nodes, which must never rejoin with their old data.
@@ -97,7 +97,7 @@ pub(crate) struct CompiledPolicy {
 }
 
 impl State {
-    /// The lowest queue ID. Lower stream IDs are reserved for the broker's own records.
+    /// The lowest queue ID. Lower keyspace IDs are reserved for the broker's own records.
     pub const FIRST_QUEUE_ID: QueueId = QueueId(1024);
 
     /// Creates an empty state without any vhost.

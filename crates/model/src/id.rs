@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 /// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,
 /// so operations on a deleted queue cannot affect a new queue with the same name.
 ///
-/// The same number identifies the queue's journal stream (see [`StreamId`]).
+/// The same number identifies the queue's keyspace (see [`KeyspaceId`]).
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct QueueId(pub u64);
 
-/// A stream of records in a journal. Never reused once deleted.
+/// The records of one classic queue or Raft member in a journal. Never reused once deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct StreamId(pub u64);
+pub struct KeyspaceId(pub u64);
 
 /// The sequence number of a message in its queue, strictly increasing in arrival order.
 ///
-/// A classic queue assigns consecutive numbers, which are also the keys in its journal stream. A
+/// A classic queue assigns consecutive numbers, which are also the keys in its keyspace. A
 /// quorum queue derives the number from the Raft index and the position within the entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Seq(pub u64);
@@ -64,7 +64,7 @@ pub struct ConsumerId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
-impl From<QueueId> for StreamId {
+impl From<QueueId> for KeyspaceId {
     fn from(queue: QueueId) -> Self {
         Self(queue.0)
     }
@@ -76,9 +76,9 @@ impl fmt::Display for QueueId {
     }
 }
 
-impl fmt::Display for StreamId {
+impl fmt::Display for KeyspaceId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "stream#{}", self.0)
+        write!(f, "keyspace#{}", self.0)
     }
 }
 

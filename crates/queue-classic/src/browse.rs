@@ -28,7 +28,7 @@ impl ClassicQueue {
             let messages = records.into_iter().map(|record| Message::decode(record.ok()?).ok());
             request.reply(batch, seqs.into_iter().zip(messages));
         });
-        Arc::clone(&cx.journal).read_in_background(self.stream(), requested, on_read);
+        Arc::clone(&cx.journal).read_in_background(self.keyspace(), requested, on_read);
     }
 
     pub(crate) fn list_unacknowledged(&self, cx: &ShardContext, request: UnacknowledgedRequest) {

@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use journal::op::{Op, Payload, RecordMeta};
-use model::id::{ConnectionId, ConsumerId, QueueId, Seq, StreamId};
+use model::id::{ConnectionId, ConsumerId, KeyspaceId, QueueId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
 use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply as CoreReply};
@@ -216,7 +216,7 @@ impl ClassicQueue {
         true
     }
 
-    fn stream(&self) -> StreamId {
+    fn keyspace(&self) -> KeyspaceId {
         self.spec.id.into()
     }
 
@@ -399,7 +399,7 @@ impl ClassicQueue {
         result
     }
 
-    /// Drops a deleted queue's journal stream and returns `true` once all dead letters are
+    /// Drops a deleted queue's keyspace and returns `true` once all dead letters are
     /// forwarded. Until then the shard must keep calling [`ClassicQueue::on_read`] and
     /// [`ClassicQueue::on_dead_lettered`].
     pub(crate) fn try_finish_delete(&mut self, cx: &mut ShardContext) -> bool {
@@ -414,7 +414,7 @@ impl ClassicQueue {
         }
         self.report_stats(cx);
         if done && std::mem::take(&mut self.in_journal) {
-            cx.ops.push(Op::Drop { stream: self.stream() });
+            cx.ops.push(Op::Drop { keyspace: self.keyspace() });
         }
         done
     }

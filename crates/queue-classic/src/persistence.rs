@@ -70,14 +70,14 @@ impl ClassicQueue {
 
     /// Appends the queue's pending journal operations to `ops`. Returns whether they include puts.
     pub fn flush(&mut self, ops: &mut Vec<Op>) -> bool {
-        let stream = self.stream();
+        let keyspace = self.keyspace();
         let has_puts = !self.puts.is_empty();
         self.has_flushed_puts = has_puts;
         self.counters.disk_writes += self.puts.len() as u64;
         self.in_journal |= has_puts;
         for (seq, meta, payload) in self.puts.drain(..) {
             let class = PutClass::Bulk;
-            ops.push(Op::Put { stream, seq, class, meta, payload });
+            ops.push(Op::Put { keyspace, seq, class, meta, payload });
         }
         for seq in std::mem::take(&mut self.meta_updates) {
             // Transient messages have no record; the journal ignores updates for missing records.
@@ -85,11 +85,11 @@ impl ClassicQueue {
                 && let Some(message_meta) = self.state_machine.message_meta(seq)
             {
                 let meta = self.record_meta(seq, message_meta);
-                ops.push(Op::UpdateMeta { stream, seq, meta });
+                ops.push(Op::UpdateMeta { keyspace, seq, meta });
             }
         }
         for (first, last) in self.releases.drain(..) {
-            ops.push(Op::Release { stream, first, last });
+            ops.push(Op::Release { keyspace, first, last });
         }
         has_puts
     }

@@ -13,7 +13,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
-use model::id::{ConnectionId, NodeId, QueueId, Seq, StreamId};
+use model::id::{ConnectionId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::settings::Overflow;
@@ -50,7 +50,7 @@ impl JournalHandle for NoopBackend {
         Lsn(0)
     }
 
-    fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+    fn read(&self, _: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         out.extend(seqs.iter().map(|_| Err(ReadError::Missing)));
     }
 }

@@ -55,7 +55,7 @@ impl Container {
 /// The location of a message body in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BodyLocation {
-    /// The record's position in the stream.
+    /// The record's position in the keyspace.
     pub(crate) position: Seq,
     /// Zero-based index of the message in the record; `None` for a single-message record.
     pub(crate) ordinal: Option<u32>,

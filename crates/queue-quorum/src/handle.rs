@@ -17,7 +17,7 @@ use journal_activation::file::JournalUid;
 use metadata::access::Right;
 use metadata::objects::user::User;
 use model::codec;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
@@ -221,9 +221,9 @@ impl ReplicaHost for NodeClusterHandle {
         self.replicas.set_address(queue, spec);
     }
 
-    fn delete_replica(&self, queue: QueueId, stream: StreamId) {
+    fn delete_replica(&self, queue: QueueId, keyspace: KeyspaceId) {
         self.forget_leadership(queue);
-        self.replicas.delete(queue, stream);
+        self.replicas.delete(queue, keyspace);
     }
 
     fn forget_queue(&self, queue: QueueId) {

@@ -17,7 +17,7 @@ use journal::handle::JournalHandle;
 use journal::op::Op;
 use metadata::objects::member::MemberStage;
 use metadata::state::State;
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::responder::Responder;
 use raft::api::StateMachine;
@@ -50,9 +50,9 @@ struct Inner {
     host: Host,
     journal: Arc<dyn JournalHandle>,
     /// Raft state read from the journal for replicas that have not started yet.
-    recovered: Mutex<BTreeMap<StreamId, RecoveredLog>>,
-    /// Journal streams that belonged to no known queue at startup.
-    orphaned: Mutex<Vec<StreamId>>,
+    recovered: Mutex<BTreeMap<KeyspaceId, RecoveredLog>>,
+    /// Keyspaces that belonged to no known queue at startup.
+    orphaned: Mutex<Vec<KeyspaceId>>,
     tasks: Mutex<TaskChains>,
     /// Lost replicas, each with the reason why it cannot start.
     lost: Mutex<BTreeMap<QueueId, String>>,
@@ -93,43 +93,45 @@ impl LocalReplicas {
     }
 
     /// Keeps Raft state read from the journal until the replicas start.
-    pub fn add_recovered(&self, logs: impl IntoIterator<Item = (StreamId, RecoveredLog)>) {
+    pub fn add_recovered(&self, logs: impl IntoIterator<Item = (KeyspaceId, RecoveredLog)>) {
         self.0.recovered.lock().extend(logs);
     }
 
-    /// Registers journal streams that belong to no known queue. They are kept for now, because
+    /// Registers keyspaces that belong to no known queue. They are kept for now, because
     /// the local metadata may be stale.
-    pub fn set_orphaned_streams(&self, streams: Vec<StreamId>) {
-        *self.0.orphaned.lock() = streams;
+    pub fn set_orphaned_keyspaces(&self, keyspaces: Vec<KeyspaceId>) {
+        *self.0.orphaned.lock() = keyspaces;
     }
 
-    /// Drops the streams that belonged to no known queue at startup, unless a queue in `state` uses
-    /// them. `state` must include all commands committed before this boot.
-    pub fn drop_orphaned_streams(&self, state: &State, local_id: NodeId) {
-        let mut streams = std::mem::take(&mut *self.0.orphaned.lock());
-        if streams.is_empty() {
+    /// Drops the keyspaces that belonged to no known queue at startup, unless a queue in `state`
+    /// uses them. `state` must include all commands committed before this boot.
+    pub fn drop_orphaned_keyspaces(&self, state: &State, local_id: NodeId) {
+        let mut keyspaces = std::mem::take(&mut *self.0.orphaned.lock());
+        if keyspaces.is_empty() {
             return;
         }
-        let used: BTreeSet<StreamId> =
-            state.all_queues().filter_map(|queue| queue.stream(local_id)).collect();
-        streams.retain(|stream| !used.contains(stream));
-        if !streams.is_empty() {
+        let used: BTreeSet<KeyspaceId> =
+            state.all_queues().filter_map(|queue| queue.keyspace(local_id)).collect();
+        keyspaces.retain(|keyspace| !used.contains(keyspace));
+        if !keyspaces.is_empty() {
             tracing::info!(
-                streams = streams.len(),
-                "dropping orphaned journal streams of deleted queues"
+                keyspaces = keyspaces.len(),
+                "dropping orphaned keyspaces of deleted queues"
             );
             let mut recovered = self.0.recovered.lock();
-            for stream in &streams {
-                recovered.remove(stream);
+            for keyspace in &keyspaces {
+                recovered.remove(keyspace);
             }
             drop(recovered);
-            self.0.journal.submit(streams.into_iter().map(|stream| Op::Drop { stream }).collect());
+            self.0
+                .journal
+                .submit(keyspaces.into_iter().map(|keyspace| Op::Drop { keyspace }).collect());
         }
     }
 
-    /// Removes and returns the recovered state of `stream`, or an empty state if there is none.
-    fn take_recovered(&self, stream: StreamId) -> RecoveredLog {
-        self.0.recovered.lock().remove(&stream).unwrap_or_default().with_stream(stream)
+    /// Removes and returns the recovered state of `keyspace`, or an empty state if there is none.
+    fn take_recovered(&self, keyspace: KeyspaceId) -> RecoveredLog {
+        self.0.recovered.lock().remove(&keyspace).unwrap_or_default().with_keyspace(keyspace)
     }
 
     /// Starts a replica. `bootstrap` provides the initial group state if the journal has none.
@@ -140,11 +142,11 @@ impl LocalReplicas {
         spec: ReplicaSpec,
         bootstrap: Bootstrap,
     ) {
-        let ReplicaSpec { stream, stage, .. } = spec;
+        let ReplicaSpec { keyspace, stage, .. } = spec;
         let this = self.clone();
         self.spawn_ordered(queue, async move {
             let recovered =
-                this.take_recovered(stream).with_bootstrap(bootstrap).with_vote_restored();
+                this.take_recovered(keyspace).with_bootstrap(bootstrap).with_vote_restored();
             if matches!(stage, MemberStage::Started | MemberStage::SoleSurvivor)
                 && recovered.is_empty()
             {
@@ -157,7 +159,7 @@ impl LocalReplicas {
                 return this.mark_lost(queue, &spec, reason.into());
             }
             let has_records = !recovered.is_empty();
-            let mut log = StoredLog::new(this.0.host.clone(), stream, recovered);
+            let mut log = StoredLog::new(this.0.host.clone(), keyspace, recovered);
             let reason = if stage == MemberStage::Lost {
                 "recorded as lost; the leader replaces it automatically".to_owned()
             } else if let Some(damage) = log.find_damage().await {
@@ -212,7 +214,7 @@ impl LocalReplicas {
              settled messages may be delivered again"
         );
         self.0.lost.lock().remove(&queue);
-        self.0.host.damaged_streams().remove(spec.stream);
+        self.0.host.damaged_keyspaces().remove(spec.keyspace);
         Box::pin(self.start_group(queue, spec, replica)).await;
         // A forced shrink waits for a leader. If this fails, the supervisor holds the election.
         drop(self.0.host.campaign(GroupId::from(queue)).await);
@@ -239,8 +241,8 @@ impl LocalReplicas {
                 let synced = replica.log.sync().await;
                 this.0.salvageable.lock().insert(queue, replica);
                 restored.and(synced)
-            } else if let Some(stream) = this.0.host.stream(GroupId::from(queue)) {
-                Box::pin(sources.restore_running(stream, |_| true, None)).await
+            } else if let Some(keyspace) = this.0.host.keyspace(GroupId::from(queue)) {
+                Box::pin(sources.restore_running(keyspace, |_| true, None)).await
             } else {
                 Ok(())
             };
@@ -256,19 +258,20 @@ impl LocalReplicas {
         (vhost, name): (Arc<str>, Arc<str>),
         responder: Responder,
     ) {
-        let RecordRequest { queue, stream, record } = request;
+        let RecordRequest { queue, keyspace, record } = request;
         let this = self.clone();
         self.spawn_ordered(queue, async move {
             let (host, group) = (&this.0.host, GroupId::from(queue));
-            let found = if host.stream(group) == Some(stream) {
+            let found = if host.keyspace(group) == Some(keyspace) {
                 record.find_running(host, group)
             } else {
                 let stored = this.0.salvageable.lock();
-                let replica = stored.get(&queue).filter(|replica| replica.log.stream() == stream);
+                let replica =
+                    stored.get(&queue).filter(|replica| replica.log.keyspace() == keyspace);
                 replica.and_then(|replica| record.find_stored(&replica.log))
             };
             let Some((header, position)) = found else { return responder.send(Bytes::new()) };
-            match host.read_record(stream, position).await {
+            match host.read_record(keyspace, position).await {
                 Ok(Some(payload)) => responder.send(encode_response(header, &payload)),
                 Ok(None) => responder.send(Bytes::new()),
                 Err(error) => tracing::warn!(
@@ -311,8 +314,8 @@ impl LocalReplicas {
         }
     }
 
-    /// Stops a replica and drops its journal stream.
-    pub fn delete(&self, queue: QueueId, stream: StreamId) {
+    /// Stops a replica and drops its keyspace.
+    pub fn delete(&self, queue: QueueId, keyspace: KeyspaceId) {
         let this = self.clone();
         self.spawn_ordered(queue, async move {
             let group = GroupId::from(queue);
@@ -322,8 +325,8 @@ impl LocalReplicas {
             if host.role(group).is_some() {
                 host.delete(group).await;
             } else {
-                recovered.lock().remove(&stream);
-                journal.submit(vec![Op::Drop { stream }]);
+                recovered.lock().remove(&keyspace);
+                journal.submit(vec![Op::Drop { keyspace }]);
             }
         });
     }
@@ -343,7 +346,7 @@ impl LocalReplicas {
             "local quorum queue member is lost; it neither votes nor serves until it is replaced"
         );
         self.0.lost.lock().insert(queue, reason);
-        self.0.host.damaged_streams().insert(spec.stream);
+        self.0.host.damaged_keyspaces().insert(spec.keyspace);
     }
 
     fn spawn_ordered(&self, queue: QueueId, work: impl Future<Output = ()> + Send + 'static) {

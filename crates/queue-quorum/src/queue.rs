@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use client_api::request::Flow;
 use metadata::objects::member::{Member, initial_members};
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::queue::Queue;
@@ -43,13 +43,13 @@ use crate::stream::StreamEvent;
 /// The [`QueueOp::Internal`] events of a quorum queue or stream.
 #[derive(Debug)]
 pub enum QuorumEvent {
-    /// Input from the Raft host for the local replica identified by `stream`.
-    Raft { stream: StreamId, input: RaftEvent },
+    /// Input from the Raft host for the local replica identified by `keyspace`.
+    Raft { keyspace: KeyspaceId, input: RaftEvent },
     /// A node has announced that it leads the queue.
     LeaderAnnounced { leader: Leader },
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
-    BodiesRead { stream: StreamId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
+    BodiesRead { keyspace: KeyspaceId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
     /// The deduplication window must shrink to `keep` keys.
     KeyQuotaExceeded { keep: u32 },
     /// Some bodies of a browsed batch could not be read locally.
@@ -58,7 +58,7 @@ pub enum QuorumEvent {
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
     BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
-    /// Handled by the stream that wraps the queue.
+    /// Handled by the keyspace that wraps the queue.
     Stream(StreamEvent),
 }
 
@@ -150,7 +150,7 @@ impl QuorumQueue {
         Some(ReplicaSpec {
             vhost: Arc::clone(&spec.vhost),
             name: Arc::clone(&spec.name),
-            stream: member.stream,
+            keyspace: member.keyspace,
             stage: member.stage,
             is_only_member: members.len() == 1,
             group: group_id(spec.id, member),
@@ -163,29 +163,29 @@ impl QuorumQueue {
     /// Starts the local replica if this node is a member.
     fn start_replica(&mut self, cx: &ShardContext) {
         let Some(spec) = self.replica_spec() else { return };
-        let (id, stream, body_index) = (self.proxy.spec.id, spec.stream, Arc::default());
+        let (id, keyspace, body_index) = (self.proxy.spec.id, spec.keyspace, Arc::default());
         let shards = Arc::clone(&cx.shards);
         let adapter = RaftAdapter {
             queue: id,
             vhost: Arc::clone(&spec.vhost),
             name: Arc::clone(&spec.name),
-            stream,
+            keyspace,
             is_stream_queue: matches!(spec.settings, TypeSettings::Stream(_)),
             shards,
             body_index: Arc::clone(&body_index),
         };
         self.host.start_replica(id, Arc::new(adapter), spec);
-        let replica = Replica::new(stream, body_index).with_ack_delay(cx.ack_delay);
+        let replica = Replica::new(keyspace, body_index).with_ack_delay(cx.ack_delay);
         self.replica = Some(replica.with_entry_limit(self.host.send_budget().capacity()));
     }
 
     /// Applies changed settings or membership.
     fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
-        let stream = self.replica.as_ref().map(Replica::stream);
+        let keyspace = self.replica.as_ref().map(Replica::keyspace);
         let old_group = self.replica_spec().map(|member| member.group);
         self.proxy.spec = spec;
         let member = self.replica_spec();
-        if stream != member.as_ref().map(|member| member.stream) {
+        if keyspace != member.as_ref().map(|member| member.keyspace) {
             self.remove_replica(cx);
             self.start_replica(cx);
         } else if let Some(member) = member
@@ -208,7 +208,7 @@ impl QuorumQueue {
         if self.proxy.client.leader().is_some_and(|leader| leader.node == local) {
             self.proxy.client.set_leader(cx.now, None);
         }
-        self.host.delete_replica(self.proxy.spec.id, replica.stream());
+        self.host.delete_replica(self.proxy.spec.id, replica.keyspace());
     }
 
     /// Handles command batches addressed to this node as the leader. Their term does not matter,
@@ -297,14 +297,14 @@ impl QuorumQueue {
     /// Handles an event from the Raft host. If this node has just become leader, returns the leader
     /// to announce to all nodes.
     ///
-    /// Events for an earlier replica, identified by `stream`, are ignored.
+    /// Events for an earlier replica, identified by `keyspace`, are ignored.
     fn on_raft_event(
         &mut self,
         cx: &mut ShardContext,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         event: RaftEvent,
     ) -> Option<Leader> {
-        let replica = self.replica.as_mut().filter(|replica| replica.stream() == stream)?;
+        let replica = self.replica.as_mut().filter(|replica| replica.keyspace() == keyspace)?;
         match event {
             RaftEvent::Started(records) => self.records = Some(records),
             RaftEvent::Committed(entries) => {
@@ -391,11 +391,11 @@ impl QuorumQueue {
     fn on_bodies(
         &mut self,
         cx: &mut ShardContext,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         bodies: Vec<(Seq, ReadResult)>,
         for_compaction: bool,
     ) {
-        let current = self.replica.as_mut().filter(|replica| replica.stream() == stream);
+        let current = self.replica.as_mut().filter(|replica| replica.keyspace() == keyspace);
         let Some(replica) = current else { return };
         if !for_compaction {
             replica.on_read(cx, &*self.host, &self.proxy.spec, bodies);
@@ -406,7 +406,7 @@ impl QuorumQueue {
             let (queue, inbox) = (self.proxy.spec.id, Arc::clone(&cx.inbox));
             records.relocate(payloads, move |positions| {
                 let input = RaftEvent::Compacted { compaction, positions };
-                let event = QuorumEvent::Raft { stream, input };
+                let event = QuorumEvent::Raft { keyspace, input };
                 inbox.post(Batch::single(Command::internal(queue, event)));
             });
         }
@@ -579,8 +579,8 @@ impl RpcQueue for QuorumQueue {
     fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
         let spec = &self.proxy.spec;
         match (event, &mut self.replica) {
-            (QuorumEvent::Raft { stream, input }, _) => {
-                if let Some(leader) = self.on_raft_event(cx, stream, input) {
+            (QuorumEvent::Raft { keyspace, input }, _) => {
+                if let Some(leader) = self.on_raft_event(cx, keyspace, input) {
                     self.host.announce_leader(self.proxy.spec.id, leader);
                 }
             }
@@ -592,9 +592,9 @@ impl RpcQueue for QuorumQueue {
             (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
                 key_quota::shrink_window(cx, &mut self.proxy, keep);
             }
-            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
+            (QuorumEvent::BodiesRead { keyspace, bodies, compact }, _) => {
                 cx.bodies_loaded = true;
-                self.on_bodies(cx, stream, bodies, compact);
+                self.on_bodies(cx, keyspace, bodies, compact);
             }
             (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
                 replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);

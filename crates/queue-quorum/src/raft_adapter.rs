@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::objects::Name;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
 use raft::api::{
@@ -29,7 +29,7 @@ pub(crate) struct RaftAdapter {
     pub(crate) vhost: Name,
     pub(crate) name: Name,
     /// Distinguishes this replica from earlier replicas of the same queue on this node.
-    pub(crate) stream: StreamId,
+    pub(crate) keyspace: KeyspaceId,
     /// Whether the queue has the type `stream`.
     pub(crate) is_stream_queue: bool,
     pub(crate) shards: Arc<Shards>,
@@ -39,7 +39,7 @@ pub(crate) struct RaftAdapter {
 
 impl RaftAdapter {
     fn post(&self, input: RaftEvent) {
-        self.shards.post_event(self.queue, QuorumEvent::Raft { stream: self.stream, input });
+        self.shards.post_event(self.queue, QuorumEvent::Raft { keyspace: self.keyspace, input });
     }
 }
 

@@ -32,7 +32,7 @@ use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::Error;
 use model::DecodeError;
-use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
@@ -149,8 +149,8 @@ impl LeaderState {
 /// Applies committed entries and, on the leader, builds proposals and sends deliveries.
 #[derive(Debug)]
 pub(crate) struct Replica {
-    /// The journal stream that holds the replica's records.
-    stream: StreamId,
+    /// The keyspace that holds the replica's records.
+    keyspace: KeyspaceId,
     machine: QueueStateMachine,
     body_index: Arc<Mutex<BodyIndex>>,
     bodies: BodyCache,
@@ -184,10 +184,10 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Creates an empty replica that stores its records in `stream`.
-    pub(crate) fn new(stream: StreamId, body_index: Arc<Mutex<BodyIndex>>) -> Self {
+    /// Creates an empty replica that stores its records in `keyspace`.
+    pub(crate) fn new(keyspace: KeyspaceId, body_index: Arc<Mutex<BodyIndex>>) -> Self {
         Self {
-            stream,
+            keyspace,
             machine: QueueStateMachine::new(version::LATEST),
             body_index,
             bodies: BodyCache::default(),
@@ -221,8 +221,8 @@ impl Replica {
         Self { entry_limit: usize::try_from(bytes).unwrap_or(usize::MAX), ..self }
     }
 
-    pub(crate) fn stream(&self) -> StreamId {
-        self.stream
+    pub(crate) fn keyspace(&self) -> KeyspaceId {
+        self.keyspace
     }
 
     /// Frees cached bodies when the replica is removed or the queue is deleted.

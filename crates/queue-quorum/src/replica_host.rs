@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use metadata::objects::Name;
 use metadata::objects::member::MemberStage;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_shard::rpc::client::Leader;
@@ -81,8 +81,8 @@ pub trait ReplicaHost: QueueTransport {
     /// Drops the state kept for a deleted queue.
     fn forget_queue(&self, queue: QueueId);
 
-    /// Stops the local replica permanently and drops its journal stream.
-    fn delete_replica(&self, queue: QueueId, stream: StreamId);
+    /// Stops the local replica permanently and drops its keyspace.
+    fn delete_replica(&self, queue: QueueId, keyspace: KeyspaceId);
 }
 
 /// Parameters for starting a local replica.
@@ -90,8 +90,8 @@ pub trait ReplicaHost: QueueTransport {
 pub struct ReplicaSpec {
     pub vhost: Name,
     pub name: Name,
-    /// The journal stream that holds the replica's records.
-    pub stream: StreamId,
+    /// The keyspace that holds the replica's records.
+    pub keyspace: KeyspaceId,
     /// Lifecycle stage of the member. A replica that has run before must not start without its
     /// data.
     pub stage: MemberStage,
@@ -133,14 +133,14 @@ mod tests {
     const FIRST: NodeBoot = NodeBoot { node: NodeId(1), boot: 4 };
 
     fn has_initial_leader(initial_leader: Option<NodeBoot>, connected: Option<NodeBoot>) -> bool {
-        let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
+        let (keyspace, group, stage) = (KeyspaceId(9), GroupId(9), MemberStage::Initial);
         let initial_members = vec![NodeId(1), NodeId(2)];
         let replica_spec = ReplicaSpec {
             settings: queue_core::settings::Settings::new(queue_core::settings::Semantics::Quorum)
                 .into(),
             vhost: "/".into(),
             name: "q".into(),
-            stream,
+            keyspace,
             stage,
             is_only_member: false,
             group,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use cluster::{Cluster, channel};
 use model::codec;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use queue_shard::rpc::command;
 use raft::group::GroupId;
 use raft::host::Host;
@@ -42,7 +42,7 @@ pub(crate) enum RecordId {
 pub(crate) struct RecordRequest {
     pub(crate) queue: QueueId,
     /// Excludes a former member on the same node, whose log may have another history.
-    pub(crate) stream: StreamId,
+    pub(crate) keyspace: KeyspaceId,
     pub(crate) record: RecordId,
 }
 
@@ -90,15 +90,15 @@ fn decode_response(mut bytes: Bytes) -> Option<(EntryHeader, Bytes)> {
 pub struct RestoreSources {
     pub cluster: Arc<Cluster>,
     pub queue: QueueId,
-    pub members: Vec<(NodeId, StreamId)>,
+    pub members: Vec<(NodeId, KeyspaceId)>,
 }
 
 impl RestoreSources {
     /// Returns `None` only if every member has responded that it has no readable copy.
     async fn fetch(&self, record: RecordId) -> io::Result<Option<(EntryHeader, Bytes)>> {
         let mut newest: Option<(EntryHeader, Bytes)> = None;
-        for &(node, stream) in &self.members {
-            let request = codec::encode(&RecordRequest { queue: self.queue, stream, record });
+        for &(node, keyspace) in &self.members {
+            let request = codec::encode(&RecordRequest { queue: self.queue, keyspace, record });
             let transport = &self.cluster.transport;
             let response = transport.request(node, channel::BODY_FETCH, request, REQUEST_TIMEOUT);
             let Some(response) = response.await else {
@@ -147,7 +147,7 @@ impl RestoreSources {
         Ok(records)
     }
 
-    /// Restores the records of a replica that runs on `stream`. Checks only those whose position
+    /// Restores the records of a replica that runs on `keyspace`. Checks only those whose position
     /// `is_suspect`. Must not be cancelled, which would leak the records that are being stored.
     ///
     /// # Errors
@@ -155,7 +155,7 @@ impl RestoreSources {
     /// records copied until then are kept, so that the next call gets further.
     pub async fn restore_running(
         &self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         is_suspect: impl Fn(Seq) -> bool,
         deadline: Option<Instant>,
     ) -> io::Result<()> {
@@ -171,7 +171,7 @@ impl RestoreSources {
         for (anchor, position) in host.entries_after_snapshot(group) {
             let record = RecordId::Entry { index: anchor.index, anchor };
             if is_suspect(position)
-                && host.read_record(stream, position).await.ok().flatten().is_none()
+                && host.read_record(keyspace, position).await.ok().flatten().is_none()
                 && let Some(payload) = self.fetch_payload(record).await?
             {
                 host.restore_entry(group, anchor, payload).await?;
@@ -188,7 +188,7 @@ impl RestoreSources {
             let mut seqs = Vec::new();
             for (key, position) in bodies.records {
                 if is_suspect(position)
-                    && host.read_record(stream, position).await.ok().flatten().is_none()
+                    && host.read_record(keyspace, position).await.ok().flatten().is_none()
                 {
                     let (first, is_container) = decode_body_key(key);
                     let count = if is_container { u64::from(span.count) } else { 1 };
@@ -319,8 +319,11 @@ mod tests {
             RecordId::Entry { index: 3, anchor: LogEnd { term: 4, index: 5 } },
             RecordId::Body { index: 3, key: 6 },
         ];
-        let samples =
-            records.map(|record| RecordRequest { queue: QueueId(1), stream: StreamId(2), record });
+        let samples = records.map(|record| RecordRequest {
+            queue: QueueId(1),
+            keyspace: KeyspaceId(2),
+            record,
+        });
         golden::assert_values("record-requests", &samples, codec::encode, |bytes| {
             codec::decode(&bytes).unwrap()
         });

@@ -283,7 +283,7 @@ mod tests {
     use journal::error::ReadError;
     use journal::handle::JournalHandle;
     use journal::op::{Lsn, Op, Payload};
-    use model::id::{NodeId, StreamId};
+    use model::id::{KeyspaceId, NodeId};
     use parking_lot::Mutex;
     use queue_core::settings::{Semantics, Settings};
     use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
@@ -306,7 +306,7 @@ mod tests {
             Lsn(0)
         }
 
-        fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        fn read(&self, _: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
             let records = self.0.lock();
             out.extend(seqs.iter().map(|seq| records.get(seq).cloned().ok_or(ReadError::Missing)));
         }
@@ -340,7 +340,7 @@ mod tests {
         let backend = Arc::new(StubBackend::default());
         let journal = Arc::clone(&backend) as Arc<dyn JournalHandle>;
         let host = Host::new(Options::new(NodeId(1)), journal, Arc::default(), backend);
-        let mut log = StoredLog::new(host, StreamId(9), RecoveredLog::default());
+        let mut log = StoredLog::new(host, KeyspaceId(9), RecoveredLog::default());
         // This writes a snapshot whose last sequence number is `SEQ_GAP`.
         let settings = Settings::new(Semantics::Quorum).into();
         assert_eq!(salvage(&mut log, &settings).await.unwrap(), 0);

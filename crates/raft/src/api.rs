@@ -35,7 +35,7 @@ pub struct CommittedEntry {
     pub index: u64,
     /// The term in which the entry was proposed.
     pub term: u64,
-    /// Position in the group's journal stream of the record that holds `payload`.
+    /// Position in the group's keyspace of the record that holds `payload`.
     pub position: Seq,
     /// The proposed bytes. Empty for a leader's no-op entry and for membership changes.
     pub payload: Bytes,

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::group::GroupId;
@@ -14,9 +14,9 @@ use crate::host::{GroupError, Host};
 
 const VERIFY_BATCH_BYTES: u64 = 1 << 20;
 
-/// The journal streams that have damaged records, or whose replica has failed or cannot start.
+/// The keyspaces that have damaged records, or whose replica has failed or cannot start.
 #[derive(Debug, Default)]
-pub struct DamagedStreams(Mutex<BTreeMap<StreamId, Condition>>);
+pub struct DamagedKeyspaces(Mutex<BTreeMap<KeyspaceId, Condition>>);
 
 #[derive(Debug, PartialEq, Eq)]
 enum Condition {
@@ -27,70 +27,71 @@ enum Condition {
     NeedsUpgrade,
 }
 
-impl DamagedStreams {
-    /// Marks a stream until it is removed.
-    pub fn insert(&self, stream: StreamId) {
-        let mut streams = self.0.lock();
-        if streams.get(&stream) != Some(&Condition::NeedsUpgrade) {
-            streams.insert(stream, Condition::Failed);
+impl DamagedKeyspaces {
+    /// Marks a keyspace until it is removed.
+    pub fn insert(&self, keyspace: KeyspaceId) {
+        let mut keyspaces = self.0.lock();
+        if keyspaces.get(&keyspace) != Some(&Condition::NeedsUpgrade) {
+            keyspaces.insert(keyspace, Condition::Failed);
         }
     }
 
-    /// Marks a stream until the record at `position` is released.
-    pub fn insert_record(&self, stream: StreamId, position: Seq) {
-        let mut streams = self.0.lock();
-        let condition = streams.entry(stream).or_insert(Condition::Records(BTreeSet::new()));
+    /// Marks a keyspace until the record at `position` is released.
+    pub fn insert_record(&self, keyspace: KeyspaceId, position: Seq) {
+        let mut keyspaces = self.0.lock();
+        let condition = keyspaces.entry(keyspace).or_insert(Condition::Records(BTreeSet::new()));
         if let Condition::Records(positions) = condition {
             positions.insert(position);
         }
     }
 
-    pub(crate) fn mark_needs_upgrade(&self, stream: StreamId) {
-        self.0.lock().insert(stream, Condition::NeedsUpgrade);
+    pub(crate) fn mark_needs_upgrade(&self, keyspace: KeyspaceId) {
+        self.0.lock().insert(keyspace, Condition::NeedsUpgrade);
     }
 
-    pub fn remove(&self, stream: StreamId) {
-        self.0.lock().remove(&stream);
+    pub fn remove(&self, keyspace: KeyspaceId) {
+        self.0.lock().remove(&keyspace);
     }
 
-    pub fn contains(&self, stream: StreamId) -> bool {
-        self.0.lock().get(&stream).is_some_and(|condition| *condition != Condition::NeedsUpgrade)
+    pub fn contains(&self, keyspace: KeyspaceId) -> bool {
+        self.0.lock().get(&keyspace).is_some_and(|condition| *condition != Condition::NeedsUpgrade)
     }
 
-    pub fn contains_record(&self, stream: StreamId, position: Seq) -> bool {
-        let streams = self.0.lock();
-        matches!(streams.get(&stream), Some(Condition::Records(known)) if known.contains(&position))
+    pub fn contains_record(&self, keyspace: KeyspaceId, position: Seq) -> bool {
+        let keyspaces = self.0.lock();
+        let condition = keyspaces.get(&keyspace);
+        matches!(condition, Some(Condition::Records(known)) if known.contains(&position))
     }
 
-    pub fn to_set(&self) -> BTreeSet<StreamId> {
-        let streams = self.0.lock();
+    pub fn to_set(&self) -> BTreeSet<KeyspaceId> {
+        let keyspaces = self.0.lock();
         let damaged =
-            streams.iter().filter(|(_, condition)| **condition != Condition::NeedsUpgrade);
-        damaged.map(|(stream, _)| *stream).collect()
+            keyspaces.iter().filter(|(_, condition)| **condition != Condition::NeedsUpgrade);
+        damaged.map(|(keyspace, _)| *keyspace).collect()
     }
 
-    fn clear_released(&self, stream: StreamId, is_released: impl Fn(Seq) -> bool) {
-        let mut streams = self.0.lock();
-        let Some(Condition::Records(positions)) = streams.get_mut(&stream) else { return };
+    fn clear_released(&self, keyspace: KeyspaceId, is_released: impl Fn(Seq) -> bool) {
+        let mut keyspaces = self.0.lock();
+        let Some(Condition::Records(positions)) = keyspaces.get_mut(&keyspace) else { return };
         while positions.first().is_some_and(|position| is_released(*position)) {
             positions.pop_first();
         }
         if positions.is_empty() {
-            streams.remove(&stream);
+            keyspaces.remove(&keyspace);
         }
     }
 }
 
 impl Host {
-    /// Clears the mark of `stream` if its damaged records have been released. Returns whether the
-    /// stream still needs repair.
-    pub fn recheck_damage(&self, stream: StreamId) -> bool {
-        let (damaged, journal) = (self.damaged_streams(), &self.shared.storage.log);
-        damaged.clear_released(stream, |position| journal.is_released(stream, position));
-        damaged.contains(stream)
+    /// Clears the mark of `keyspace` if its damaged records have been released. Returns whether the
+    /// keyspace still needs repair.
+    pub fn recheck_damage(&self, keyspace: KeyspaceId) -> bool {
+        let (damaged, journal) = (self.damaged_keyspaces(), &self.shared.storage.log);
+        damaged.clear_released(keyspace, |position| journal.is_released(keyspace, position));
+        damaged.contains(keyspace)
     }
 
-    pub fn damaged_streams(&self) -> &DamagedStreams {
+    pub fn damaged_keyspaces(&self) -> &DamagedKeyspaces {
         &self.shared.storage.watermark.damaged
     }
 
@@ -140,24 +141,24 @@ mod tests {
 
     #[test]
     fn mark_ends_with_the_last_damaged_record_unless_the_replica_has_failed() {
-        let (damaged, stream) = (DamagedStreams::default(), StreamId(9));
-        damaged.insert_record(stream, Seq(1));
-        damaged.insert_record(stream, Seq(2));
-        damaged.clear_released(stream, |position| position == Seq(1));
-        assert!(damaged.contains(stream));
-        damaged.clear_released(stream, |_| true);
-        assert!(!damaged.contains(stream));
-        damaged.insert(stream);
-        damaged.insert_record(stream, Seq(3));
-        damaged.clear_released(stream, |_| true);
-        assert!(damaged.contains(stream));
+        let (damaged, keyspace) = (DamagedKeyspaces::default(), KeyspaceId(9));
+        damaged.insert_record(keyspace, Seq(1));
+        damaged.insert_record(keyspace, Seq(2));
+        damaged.clear_released(keyspace, |position| position == Seq(1));
+        assert!(damaged.contains(keyspace));
+        damaged.clear_released(keyspace, |_| true);
+        assert!(!damaged.contains(keyspace));
+        damaged.insert(keyspace);
+        damaged.insert_record(keyspace, Seq(3));
+        damaged.clear_released(keyspace, |_| true);
+        assert!(damaged.contains(keyspace));
     }
 
     #[test]
     fn outdated_replica_is_not_repaired() {
-        let (damaged, stream) = (DamagedStreams::default(), StreamId(9));
-        damaged.mark_needs_upgrade(stream);
-        damaged.insert(stream);
-        assert!(!damaged.contains(stream) && damaged.to_set().is_empty());
+        let (damaged, keyspace) = (DamagedKeyspaces::default(), KeyspaceId(9));
+        damaged.mark_needs_upgrade(keyspace);
+        damaged.insert(keyspace);
+        assert!(!damaged.contains(keyspace) && damaged.to_set().is_empty());
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use model::id::{QueueId, StreamId};
+use model::id::{KeyspaceId, QueueId};
 use serde::{Deserialize, Serialize};
 
 /// Identifies a Raft group; never reused. For a quorum queue the value equals the queue ID.
@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 pub struct GroupId(pub u64);
 
 impl GroupId {
-    /// The journal stream used by the initial members. Members added later use other streams.
-    pub fn stream(self) -> StreamId {
-        StreamId(self.0)
+    /// The keyspace used by the initial members. Members added later use other keyspaces.
+    pub fn keyspace(self) -> KeyspaceId {
+        KeyspaceId(self.0)
     }
 }
 

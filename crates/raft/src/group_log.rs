@@ -21,7 +21,7 @@ use bytes::Bytes;
 use journal::handle::JournalHandle;
 use journal::op::{self, Lsn, Op, PutClass};
 use model::DecodeError;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
@@ -71,7 +71,7 @@ pub(crate) struct LogLimits {
 
 /// The Raft log, vote and snapshot of one group.
 pub(crate) struct GroupLog {
-    stream: StreamId,
+    keyspace: KeyspaceId,
     /// Whether log or reserved puts store log entries while the disk is not full.
     class: PutClass,
     storage: SharedStorage,
@@ -104,7 +104,7 @@ struct State {
     /// Index at which a snapshot was last requested.
     snapshot_request_index: u64,
     bytes_since_request: u64,
-    /// The stream has been dropped and must not be written again.
+    /// The keyspace has been dropped and must not be written again.
     deleted: bool,
     /// See [`GroupRecords::set_early_commit`](crate::records::GroupRecords::set_early_commit).
     commits_early: bool,
@@ -171,7 +171,7 @@ const SLOT_BYTES: usize = size_of::<EntrySlot>();
 
 impl fmt::Debug for GroupLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupLog").field("stream", &self.stream).finish_non_exhaustive()
+        f.debug_struct("GroupLog").field("keyspace", &self.keyspace).finish_non_exhaustive()
     }
 }
 
@@ -215,7 +215,7 @@ impl State {
 impl GroupLog {
     /// Builds the log from recovered records (possibly none) and releases stale records.
     pub(crate) fn new(
-        stream: StreamId,
+        keyspace: KeyspaceId,
         class: PutClass,
         storage: SharedStorage,
         state_machine: Arc<StateMachineHandle>,
@@ -269,7 +269,7 @@ impl GroupLog {
             ..State::default()
         };
         let (state, submitted_lsn) = (Mutex::new(state), AtomicU64::new(0));
-        let log = Self { stream, class, storage, state_machine, state, submitted_lsn };
+        let log = Self { keyspace, class, storage, state_machine, state, submitted_lsn };
         log.release(&stale);
         log
     }
@@ -300,7 +300,7 @@ impl GroupLog {
             bytes: u32::try_from(bytes.len()).expect("the membership size fits in u32"),
             cached: Some(payload),
         });
-        let old = old.map(|(_, at)| Op::Release { stream: self.stream, first: at, last: at });
+        let old = old.map(|(_, at)| Op::Release { keyspace: self.keyspace, first: at, last: at });
         state.bootstrap_ops = [vote_op, membership_op].into_iter().chain(old).collect();
     }
 
@@ -330,7 +330,7 @@ impl GroupLog {
             && let Some((id, seq)) = state.committed
         {
             let meta = RecordHeader::Committed(id).encode();
-            ops.insert(0, Op::UpdateMeta { stream: self.stream, seq, meta });
+            ops.insert(0, Op::UpdateMeta { keyspace: self.keyspace, seq, meta });
         }
         let has_bootstrap_ops = !state.bootstrap_ops.is_empty();
         if has_bootstrap_ops {
@@ -564,7 +564,7 @@ impl GroupLog {
         let end = state.next_index();
         state.cached_from = state.cached_from.min(end);
         removed.reverse();
-        let ops = release_ops(self.stream, &removed);
+        let ops = release_ops(self.keyspace, &removed);
         if !ops.is_empty() {
             self.submit(&mut state, ops);
         }
@@ -599,7 +599,7 @@ impl GroupLog {
         old: Option<Seq>,
     ) -> Lsn {
         let mut ops = vec![self.put_op(position, PutClass::Reserved, header, Bytes::new())];
-        ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
+        ops.extend(old.map(|at| Op::Release { keyspace: self.keyspace, first: at, last: at }));
         self.submit(state, ops)
     }
 
@@ -620,19 +620,19 @@ impl GroupLog {
 
     /// Requests the repair of this replica.
     pub(crate) fn mark_damaged(&self) {
-        self.storage.watermark.damaged.insert(self.stream);
+        self.storage.watermark.damaged.insert(self.keyspace);
     }
 
     /// Requests the repair of this replica for as long as it stores entry `index`.
     fn mark_entry_damaged(&self, index: u64) {
         let position = self.state.lock().slot(index).map(|slot| slot.position);
         if let Some(position) = position {
-            self.storage.watermark.damaged.insert_record(self.stream, position);
+            self.storage.watermark.damaged.insert_record(self.keyspace, position);
         }
     }
 
     pub(crate) fn mark_needs_upgrade(&self) {
-        self.storage.watermark.damaged.mark_needs_upgrade(self.stream);
+        self.storage.watermark.damaged.mark_needs_upgrade(self.keyspace);
     }
 
     /// Stores the vote and the commit index in new records.
@@ -773,7 +773,7 @@ impl GroupLog {
     ) -> io::Result<Vec<io::Result<Bytes>>> {
         let (sender, receiver) = oneshot::channel();
         let callback = Box::new(move |payloads| drop(sender.send(payloads)));
-        Arc::clone(&self.storage.log).read_in_background(self.stream, positions, callback);
+        Arc::clone(&self.storage.log).read_in_background(self.keyspace, positions, callback);
         let payloads: Vec<_> = receiver.await.map_err(|_| io::ErrorKind::Interrupted)?;
         Ok(payloads.into_iter().map(|result| result.map_err(io::Error::other)).collect())
     }
@@ -790,7 +790,7 @@ impl GroupLog {
             let header = RecordHeader::Body { key };
             let seq = state.allocate_position();
             positions.push(seq);
-            Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
+            Op::Put { keyspace: self.keyspace, seq, class, meta: header.encode(), payload }
         };
         let ops = bodies.into_iter().map(put).collect();
         let lsn = self.submit(&mut state, ops);
@@ -808,7 +808,7 @@ impl GroupLog {
 
     /// Releases records, coalescing consecutive positions into ranges.
     pub(crate) fn release(&self, positions: &[Seq]) {
-        let ops = release_ops(self.stream, positions);
+        let ops = release_ops(self.keyspace, positions);
         let mut state = self.state.lock();
         if !ops.is_empty() {
             self.submit(&mut state, ops);
@@ -885,7 +885,7 @@ impl GroupLog {
 
     fn put_op(&self, seq: Seq, class: PutClass, header: &RecordHeader, payload: Bytes) -> Op {
         let (meta, payload) = (header.encode(), op::Payload::Bytes(payload));
-        Op::Put { stream: self.stream, seq, class, meta, payload }
+        Op::Put { keyspace: self.keyspace, seq, class, meta, payload }
     }
 
     /// Reads the latest snapshot from the journal.
@@ -924,11 +924,11 @@ impl GroupLog {
         bodies
     }
 
-    /// Drops the group's stream from the journal.
+    /// Drops the group's keyspace from the journal.
     pub(crate) fn delete(&self) -> Lsn {
         let mut state = self.state.lock();
         state.bootstrap_ops.clear();
-        let lsn = self.submit(&mut state, vec![Op::Drop { stream: self.stream }]);
+        let lsn = self.submit(&mut state, vec![Op::Drop { keyspace: self.keyspace }]);
         state.deleted = true;
         self.release_reserve(&mut state);
         lsn
@@ -994,7 +994,7 @@ pub(crate) fn decode_payload(kind: EntryKind, bytes: Bytes) -> Result<Payload, D
 }
 
 /// Builds release operations, coalescing consecutive positions.
-fn release_ops(stream: StreamId, positions: &[Seq]) -> Vec<Op> {
+fn release_ops(keyspace: KeyspaceId, positions: &[Seq]) -> Vec<Op> {
     let mut ops: Vec<Op> = Vec::new();
     for &position in positions {
         if let Some(Op::Release { last, .. }) = ops.last_mut()
@@ -1002,7 +1002,7 @@ fn release_ops(stream: StreamId, positions: &[Seq]) -> Vec<Op> {
         {
             *last = position;
         } else {
-            ops.push(Op::Release { stream, first: position, last: position });
+            ops.push(Op::Release { keyspace, first: position, last: position });
         }
     }
     ops

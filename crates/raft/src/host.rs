@@ -302,9 +302,9 @@ impl Host {
             FailureDetection::Heartbeats => PutClass::Reserved,
         };
         let (storage, handle) = (shared.storage.clone(), Arc::clone(&state_machine));
-        let stream = recovered.stream.unwrap_or_else(|| id.stream());
+        let keyspace = recovered.keyspace.unwrap_or_else(|| id.keyspace());
         let address = GroupAddress::new(recovered.address.unwrap_or(id));
-        let log = Arc::new(GroupLog::new(stream, class, storage, handle, recovered));
+        let log = Arc::new(GroupLog::new(keyspace, class, storage, handle, recovered));
         state_machine.call(|machine| machine.on_open(GroupRecords { log: Arc::clone(&log) }));
         let to_error = |error: &dyn fmt::Display| StartError::Failed(id, error.to_string());
         let applied_state = Arc::<Mutex<AppliedState>>::default();
@@ -470,7 +470,7 @@ impl Host {
         stream::iter(groups).map(stop).buffer_unordered(MAX_CONCURRENT_STOPS).collect::<()>().await;
     }
 
-    /// Stops a group on this node and deletes its journal stream.
+    /// Stops a group on this node and deletes its keyspace.
     pub async fn delete(&self, id: GroupId) {
         let group = self.shared.group(id);
         self.stop(id).await;

@@ -1,14 +1,14 @@
 //! Hosts the Raft groups of a node.
 //!
-//! Each group is replicated by openraft and stores its log as one stream in the node's shared
+//! Each group is replicated by openraft and stores its log as one keyspace in the node's shared
 //! journal. Committed entries are applied to an [`api::StateMachine`], and other nodes are reached
 //! through an [`api::Transport`]. Proposals are opaque to this crate. Typical use:
 //!
 //! ```text
 //! // The journal listener calls advance(lsn) and fail(error).
 //! let watermark = Arc::new(Watermark::default());
-//! // During journal recovery, collect the records of each group by stream:
-//! recovered.entry(stream).or_insert_with(|| RecoveredLog::new(highest_position))
+//! // During journal recovery, collect the records of each group by keyspace:
+//! recovered.entry(keyspace).or_insert_with(|| RecoveredLog::new(highest_position))
 //!          .add_record(seq, header, bytes);
 //! let host = Host::new(Options::new(local_id), journal, watermark, transport);
 //! // The link handler calls on_up, on_down, on_messages and on_request.

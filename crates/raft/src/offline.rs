@@ -18,7 +18,7 @@ use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::op::{Op, Payload, PutClass};
 use model::DecodeError;
-use model::id::{NodeId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::api::CommittedEntry;
@@ -33,7 +33,7 @@ const READ_BATCH_ENTRIES: usize = 256;
 /// The log of a group that is not running.
 #[derive(Debug)]
 pub struct OfflineLog {
-    stream: StreamId,
+    keyspace: KeyspaceId,
     recovered: RecoveredLog,
 }
 
@@ -70,13 +70,13 @@ pub enum OfflineError {
 }
 
 impl OfflineLog {
-    /// Opens the log recovered from `stream`. Fails if the log is corrupt or empty.
-    pub fn new(stream: StreamId, mut recovered: RecoveredLog) -> Result<Self, OfflineError> {
+    /// Opens the log recovered from `keyspace`. Fails if the log is corrupt or empty.
+    pub fn new(keyspace: KeyspaceId, mut recovered: RecoveredLog) -> Result<Self, OfflineError> {
         recovered.validate();
         if let Some(corruption) = recovered.corruption() {
             return Err(OfflineError::Corrupt(corruption.to_owned()));
         }
-        let log = Self { stream, recovered };
+        let log = Self { keyspace, recovered };
         log.last().ok_or(OfflineError::Empty)?;
         Ok(log)
     }
@@ -137,7 +137,7 @@ impl OfflineLog {
 
     fn read(&self, log: &dyn JournalHandle, positions: &[Seq]) -> Result<Vec<Bytes>, OfflineError> {
         let mut results = Vec::with_capacity(positions.len());
-        log.read(self.stream, positions, &mut results);
+        log.read(self.keyspace, positions, &mut results);
         let to_payload = |(position, result): (&Seq, Result<Bytes, _>)| {
             result.map_err(|error| OfflineError::Read(*position, error))
         };
@@ -165,10 +165,10 @@ impl OfflineLog {
             let (kind, id) = (EntryKind::Normal, log_id(term, index + 2));
             records.push((RecordHeader::Entry { kind, id }, first_entry));
         }
-        let stream = self.stream;
+        let keyspace = self.keyspace;
         let positions = self.recovered.highest + 1..;
         let put = |(position, (header, payload)): (u64, (RecordHeader, Bytes))| Op::Put {
-            stream,
+            keyspace,
             seq: Seq(position),
             class: PutClass::Reserved,
             meta: header.encode(),
@@ -176,7 +176,11 @@ impl OfflineLog {
         };
         let mut ops: Vec<Op> = positions.zip(records).map(put).collect();
         // Release the superseded vote.
-        ops.extend(self.recovered.vote.map(|(_, at)| Op::Release { stream, first: at, last: at }));
+        ops.extend(self.recovered.vote.map(|(_, at)| Op::Release {
+            keyspace,
+            first: at,
+            last: at,
+        }));
         ops
     }
 }
@@ -213,7 +217,7 @@ impl RecoveredLog {
     /// Fails if entries after `applied` are missing from the middle of the log.
     pub fn replace_prefix(
         &mut self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         local_id: NodeId,
         applied: LogEnd,
         state: &Bytes,
@@ -232,7 +236,7 @@ impl RecoveredLog {
             let (seq, meta) = (Seq(self.highest + 1), header.encode());
             self.add_record(seq, meta.as_slice(), 0);
             let (class, payload) = (PutClass::Reserved, Payload::Bytes(payload));
-            ops.push(Op::Put { stream, seq, class, meta, payload });
+            ops.push(Op::Put { keyspace, seq, class, meta, payload });
         }
         self.validate();
         self.corruption().map_or(Ok(ops), |reason| Err(OfflineError::Corrupt(reason.to_owned())))

@@ -1,6 +1,6 @@
 //! Headers of a group's journal records.
 //!
-//! A group occupies one stream. Positions only increase, and later records take precedence:
+//! A group occupies one keyspace. Positions only increase, and later records take precedence:
 //!
 //! ```text
 //! Entry(index)        A log entry with its proposed payload. Supersedes (truncates) every

@@ -3,7 +3,7 @@
 //! Records must be added in position order, as recovery visits them. Only a few bytes are kept per
 //! record.
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::bootstrap::Bootstrap;
 use crate::group::GroupId;
@@ -28,8 +28,8 @@ pub struct RecoveredLog {
     /// The highest position seen.
     pub(crate) highest: u64,
     pub(crate) corruption: Option<String>,
-    /// Overrides the stream derived from the group ID.
-    pub(crate) stream: Option<StreamId>,
+    /// Overrides the keyspace derived from the group ID.
+    pub(crate) keyspace: Option<KeyspaceId>,
     /// Overrides the group ID as the address.
     pub(crate) address: Option<GroupId>,
     /// The initial configuration, used if the journal has no records of the group.
@@ -46,15 +46,15 @@ pub(crate) struct RecoveredEntry {
 }
 
 impl RecoveredLog {
-    /// Creates an empty log. `highest` is the highest position the stream has ever used.
+    /// Creates an empty log. `highest` is the highest position the keyspace has ever used.
     pub fn new(highest: Seq) -> Self {
         Self { highest: highest.0, ..Self::default() }
     }
 
-    /// Sets the journal stream, for a member that does not use [`GroupId::stream`].
+    /// Sets the keyspace, for a member that does not use [`GroupId::keyspace`].
     #[must_use]
-    pub fn with_stream(self, stream: StreamId) -> Self {
-        Self { stream: Some(stream), ..self }
+    pub fn with_keyspace(self, keyspace: KeyspaceId) -> Self {
+        Self { keyspace: Some(keyspace), ..self }
     }
 
     /// Sets the address of a group that has been force-shrunk.

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use journal::op::{Payload, PutClass};
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::api::{BodySpan, EntryBodies};
@@ -49,9 +49,9 @@ pub(crate) fn find_matching(
 }
 
 impl Host {
-    /// The journal stream of a started group.
-    pub fn stream(&self, id: GroupId) -> Option<StreamId> {
-        Some(self.group(id).ok()?.log.stream())
+    /// The keyspace of a started group.
+    pub fn keyspace(&self, id: GroupId) -> Option<KeyspaceId> {
+        Some(self.group(id).ok()?.log.keyspace())
     }
 
     /// Locates entry `index` if it provably belongs to the same log as `anchor`.

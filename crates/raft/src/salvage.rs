@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::{Lsn, Op, Payload as RecordPayload, PutClass};
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use tokio::sync::oneshot;
 
 use crate::api::BodyRecord;
@@ -30,7 +30,7 @@ const BATCH_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub struct StoredLog {
     host: Host,
-    stream: StreamId,
+    keyspace: KeyspaceId,
     recovered: RecoveredLog,
     unsynced_bytes: usize,
     stored_lsn: Lsn,
@@ -50,19 +50,23 @@ impl Host {
     /// Returns no results if the journal is closing.
     async fn read_batch(
         &self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         positions: Vec<Seq>,
     ) -> Vec<Result<Bytes, ReadError>> {
         let (sender, receiver) = oneshot::channel();
         let callback = Box::new(move |payloads| drop(sender.send(payloads)));
         let journal = Arc::clone(&self.shared.storage.log);
-        journal.read_in_background(stream, positions, callback);
+        journal.read_in_background(keyspace, positions, callback);
         receiver.await.unwrap_or_default()
     }
 
     /// Returns the payload of a record, or `None` if it is damaged.
-    pub async fn read_record(&self, stream: StreamId, position: Seq) -> io::Result<Option<Bytes>> {
-        match self.read_batch(stream, vec![position]).await.pop() {
+    pub async fn read_record(
+        &self,
+        keyspace: KeyspaceId,
+        position: Seq,
+    ) -> io::Result<Option<Bytes>> {
+        match self.read_batch(keyspace, vec![position]).await.pop() {
             Some(Ok(payload)) => Ok(Some(payload)),
             Some(Err(error)) if error.is_damage() => Ok(None),
             Some(Err(error)) => Err(io::Error::other(error)),
@@ -72,8 +76,8 @@ impl Host {
 }
 
 impl StoredLog {
-    pub fn new(host: Host, stream: StreamId, recovered: RecoveredLog) -> Self {
-        Self { host, stream, recovered, unsynced_bytes: 0, stored_lsn: Lsn(0) }
+    pub fn new(host: Host, keyspace: KeyspaceId, recovered: RecoveredLog) -> Self {
+        Self { host, keyspace, recovered, unsynced_bytes: 0, stored_lsn: Lsn(0) }
     }
 
     pub fn into_recovered(self) -> RecoveredLog {
@@ -101,7 +105,7 @@ impl StoredLog {
         }
         batches.retain(|batch| !batch.is_empty());
         for batch in batches {
-            let results = self.host.read_batch(self.stream, batch).await;
+            let results = self.host.read_batch(self.keyspace, batch).await;
             if results.iter().any(|result| result.as_ref().is_err_and(ReadError::is_damage)) {
                 return Some("a record is damaged on disk".to_owned());
             }
@@ -146,11 +150,11 @@ impl StoredLog {
 
     /// See [`Host::read_record`].
     pub async fn read(&self, position: Seq) -> io::Result<Option<Bytes>> {
-        self.host.read_record(self.stream, position).await
+        self.host.read_record(self.keyspace, position).await
     }
 
-    pub fn stream(&self) -> StreamId {
-        self.stream
+    pub fn keyspace(&self) -> KeyspaceId {
+        self.keyspace
     }
 
     /// The index after the purged entries.
@@ -271,7 +275,7 @@ impl StoredLog {
         // The snapshot must not survive a crash without its bodies and the vote of its term.
         self.write_durably(ops).await?;
         self.recovered.corruption = None;
-        let ops = self.recovered.replace_prefix(self.stream, local_id, end, state);
+        let ops = self.recovered.replace_prefix(self.keyspace, local_id, end, state);
         let ops = ops.map_err(io::Error::other)?;
         self.write_durably(ops).await
     }
@@ -280,7 +284,7 @@ impl StoredLog {
         let (seq, meta) = (Seq(self.recovered.highest + 1), header.encode());
         self.recovered.add_record(seq, meta.as_slice(), 0);
         let (class, payload) = (PutClass::Log, RecordPayload::Bytes(payload));
-        Op::Put { stream: self.stream, seq, class, meta, payload }
+        Op::Put { keyspace: self.keyspace, seq, class, meta, payload }
     }
 
     async fn write_durably(&mut self, ops: Vec<Op>) -> io::Result<()> {

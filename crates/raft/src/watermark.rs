@@ -10,7 +10,7 @@ use journal::listener::Listener;
 use journal::op::{Lsn, PutClass};
 use parking_lot::Mutex;
 
-use crate::damage::DamagedStreams;
+use crate::damage::DamagedKeyspaces;
 
 type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
@@ -21,8 +21,8 @@ type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// reserved watermark covers all except blocked log puts, and is never lower.
 #[derive(Default)]
 pub struct Watermark {
-    /// The journal listener adds the streams in which it finds damage.
-    pub damaged: DamagedStreams,
+    /// The journal listener adds the keyspaces in which it finds damage.
+    pub damaged: DamagedKeyspaces,
     is_full: AtomicBool,
     /// Total size of the queue entries that were allowed to use the reserve and are not purged.
     pub(crate) reserved_bytes: AtomicU64,

@@ -1,6 +1,6 @@
 //! Previews reconciliation, assuming that every step succeeds and nothing else changes.
 
-use model::id::{NodeId, StreamId};
+use model::id::{KeyspaceId, NodeId};
 
 use crate::desired::DesiredState;
 use crate::observed::{Member, MemberRecord, MemberStage, ObservedState};
@@ -52,7 +52,7 @@ fn add_voter(observed: &mut ObservedState, node: NodeId) {
     let match_index = Some(observed.last_index);
     observed.members.push(Member { node, name: None, is_voter: true, match_index });
     observed.members.sort_unstable_by_key(|member| member.node);
-    let record = MemberRecord::unstarted(StreamId(0), node);
+    let record = MemberRecord::unstarted(KeyspaceId(0), node);
     observed.records.push(MemberRecord { stage: MemberStage::Started, replaces, ..record });
 }
 

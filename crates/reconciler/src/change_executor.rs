@@ -5,7 +5,7 @@
 //!  replace  node was wiped:     record new member ─► remove old member and its record
 //!                                 ─► add learner ─► …
 //!           replica lost data:  record as lost ─► remove from group
-//!                                 ─► record as unstarted (new stream) ─► add learner ─► …
+//!                                 ─► record as unstarted (new keyspace) ─► add learner ─► …
 //!  relocate add, recording the member that is replaced ─► delete that member
 //!  delete   remove from group ─► remove record
 //! ```
@@ -17,9 +17,9 @@
 //!
 //! Raft identifies a member only by its node, and a node with outdated metadata may still run the
 //! replica of an earlier member, which it is about to delete. A learner is therefore added only
-//! once its node runs the new stream, and promoted only once that stream has the log. The node then
-//! cannot restart with outdated metadata, because its journal has synced the metadata's commit index
-//! before the first vote of the new replica.
+//! once its node runs the new keyspace, and promoted only once that keyspace has the log. The node
+//! then cannot restart with outdated metadata, because its journal has synced the metadata's commit
+//! index before the first vote of the new replica.
 //!
 //! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
 //! publishers. One that replaces a member on its own node is kept: it takes the space that its
@@ -522,7 +522,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let started = Command::MembersStarted(started);
         self.backend.submit(started).await.map_err(unavailable_error)?;
         let is_same_member = |current: &Member| {
-            current.stream == member.stream && current.stage == MemberStage::Started
+            current.keyspace == member.keyspace && current.stage == MemberStage::Started
         };
         if !self.queue(id)?.member(node).is_some_and(is_same_member) {
             // The member was removed concurrently, and its node is deleting the log.
@@ -665,7 +665,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             self.remove_record(id, member).await.map_err(|_| MemberError::TimedOut)?;
             // A member that has reported its start in the meantime can no longer be withdrawn.
             if let Some(current) = self.queue(id)?.member(node).copied()
-                && current.stream == member.stream
+                && current.keyspace == member.keyspace
                 && current.stage != member.stage
             {
                 self.remove_record(id, &current).await.map_err(|_| MemberError::TimedOut)?;
@@ -674,7 +674,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let changed = is_member || recorded.is_some();
         let queue = self.queue(id)?;
         let is_same_member =
-            |current: &Member| recorded.is_some_and(|member| member.stream == current.stream);
+            |current: &Member| recorded.is_some_and(|member| member.keyspace == current.keyspace);
         if queue.member(node).is_some_and(is_same_member) {
             return Err(MemberError::TimedOut);
         }

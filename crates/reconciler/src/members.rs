@@ -16,7 +16,7 @@
 //! the queue without a running majority, unless forced.
 //!
 //! Both operations are idempotent and return `changed: false` if there is nothing to do. A member
-//! that is added again gets a new stream, which isolates it from the data of its predecessor.
+//! that is added again gets a new keyspace, which isolates it from the data of its predecessor.
 //!
 //! [`change_executor`]: crate::change_executor
 
@@ -34,7 +34,7 @@ use metadata::command::Command;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId};
 use parking_lot::Mutex;
 use queue_quorum::handle::NodeClusterHandle;
 use raft::api::Role;
@@ -68,7 +68,7 @@ pub struct MembershipService {
     pub(super) triggers: Arc<Triggers>,
     pub(super) executor: ChangeExecutor<NodeBackend>,
     /// See [`Self::is_blocked`].
-    pub(super) blocked: Mutex<BTreeSet<StreamId>>,
+    pub(super) blocked: Mutex<BTreeSet<KeyspaceId>>,
     drain_lock: tokio::sync::Mutex<()>,
 }
 
@@ -362,10 +362,10 @@ impl MembershipService {
         }
     }
 
-    /// Returns whether the local member on `stream` must be replaced because it cannot catch up on
-    /// a full disk.
-    pub fn is_blocked(&self, stream: StreamId) -> bool {
-        self.blocked.lock().contains(&stream)
+    /// Returns whether the local member on `keyspace` must be replaced because it cannot catch up
+    /// on a full disk.
+    pub fn is_blocked(&self, keyspace: KeyspaceId) -> bool {
+        self.blocked.lock().contains(&keyspace)
     }
 
     /// Returns whether the peer `node` promptly reports that its member of `queue` must be replaced.

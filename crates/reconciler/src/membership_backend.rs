@@ -100,7 +100,7 @@ pub trait MembershipBackend: Send + Sync + 'static {
     ) -> impl Future<Output = bool> + Send;
 
     /// Asks the node of `member` for the last log index of its replica, which is 0 for an empty
-    /// log. Returns `None` unless the node responds that it runs the replica with that stream.
+    /// log. Returns `None` unless the node responds that it runs the replica with that keyspace.
     fn fetch_last_index(
         &self,
         queue: QueueId,
@@ -188,7 +188,7 @@ impl MembershipBackend for NodeBackend {
     async fn restore_replica(&self, queue: QueueId) -> io::Result<()> {
         let mut members: Vec<(NodeId, _)> = Vec::new();
         if let Some(record) = self.state().queue_by_id(queue) {
-            members = record.members.iter().map(|member| (member.node, member.stream)).collect();
+            members = record.members.iter().map(|member| (member.node, member.keyspace)).collect();
         }
         members.retain(|&(node, _)| node != self.local_id() && self.is_up(node));
         if members.is_empty() {
@@ -202,7 +202,7 @@ impl MembershipBackend for NodeBackend {
         let (host, local_id) = (&self.cluster.host, self.local_id());
         let member =
             self.state().queue_by_id(queue).and_then(|record| record.member(local_id).copied());
-        if member.is_some_and(|member| host.damaged_streams().contains(member.stream)) {
+        if member.is_some_and(|member| host.damaged_keyspaces().contains(member.keyspace)) {
             return Err(io::Error::other("the replica has damaged records"));
         }
         host.verify_replica(GroupId::from(queue)).await
@@ -220,7 +220,7 @@ impl MembershipBackend for NodeBackend {
 
     async fn fetch_last_index(&self, queue: QueueId, member: &Member) -> Option<u64> {
         let replica = fetch_member(&self.cluster, queue, member.node).await?;
-        (replica.stream == Some(member.stream.0)).then_some(replica.last_index)
+        (replica.keyspace == Some(member.keyspace.0)).then_some(replica.last_index)
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {

@@ -98,7 +98,8 @@ async fn find_blocked(members: &MembershipService) {
         let mut replaceable = BTreeSet::new();
         for group in blocked.intersection(&previous) {
             let Some(queue) = state.queue_by_id(QueueId(group.0)) else { continue };
-            let (Some(stream), Some(local)) = (queue.stream(local_id), host.status(*group)) else {
+            let (Some(keyspace), Some(local)) = (queue.keyspace(local_id), host.status(*group))
+            else {
                 continue;
             };
             let others = fetch_members(&members.cluster, queue.id, queue.nodes().collect()).await;
@@ -108,7 +109,7 @@ async fn find_blocked(members: &MembershipService) {
                     && Some(other.commit_index) >= local.last
                     && other.body_bytes * 2 <= local.body_bytes.max(local.log_bytes)
             };
-            replaceable.extend(others.values().any(is_replacement).then_some(stream));
+            replaceable.extend(others.values().any(is_replacement).then_some(keyspace));
         }
         *members.blocked.lock() = replaceable;
         previous = blocked;
@@ -116,22 +117,23 @@ async fn find_blocked(members: &MembershipService) {
 }
 
 async fn repair_replicas(members: &MembershipService) {
-    let (damaged, local_id) = (members.cluster.host.damaged_streams(), members.cluster.local.node);
+    let (damaged, local_id) =
+        (members.cluster.host.damaged_keyspaces(), members.cluster.local.node);
     let mut last_steps: BTreeMap<QueueId, RepairStep> = BTreeMap::new();
     let mut replaced_at: BTreeMap<QueueId, Instant> = BTreeMap::new();
     let mut snapshot_at: BTreeMap<QueueId, Instant> = BTreeMap::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let previous = std::mem::take(&mut last_steps);
-        let mut streams = damaged.to_set();
-        streams.extend(members.blocked.lock().iter());
-        if streams.is_empty() {
+        let mut keyspaces = damaged.to_set();
+        keyspaces.extend(members.blocked.lock().iter());
+        if keyspaces.is_empty() {
             continue;
         }
-        if streams.remove(&METADATA_GROUP.stream()) {
-            damaged.remove(METADATA_GROUP.stream());
+        if keyspaces.remove(&METADATA_GROUP.keyspace()) {
+            damaged.remove(METADATA_GROUP.keyspace());
             if timeout(REPAIR_TIMEOUT, repair_metadata(members)).await != Ok(true) {
-                damaged.insert(METADATA_GROUP.stream());
+                damaged.insert(METADATA_GROUP.keyspace());
             }
         }
         replaced_at.retain(|_, at| at.elapsed() < REPLACEMENT_BACKOFF);
@@ -141,15 +143,18 @@ async fn repair_replicas(members: &MembershipService) {
             match queue.member(local_id) {
                 // The leader's reconciler replaces a member that is recorded as lost.
                 Some(member)
-                    if streams.remove(&member.stream)
-                        && (members.cluster.host.recheck_damage(member.stream)
-                            || members.is_blocked(member.stream))
+                    if keyspaces.remove(&member.keyspace)
+                        && (members.cluster.host.recheck_damage(member.keyspace)
+                            || members.is_blocked(member.keyspace))
                         && member.stage != MemberStage::Lost
                         && !replaced_at.contains_key(&queue.id) =>
                 {
                     pending.push((Arc::clone(queue), *member));
                 }
-                None if queue.stream(local_id).is_some_and(|stream| streams.contains(&stream)) => {
+                None if queue
+                    .keyspace(local_id)
+                    .is_some_and(|keyspace| keyspaces.contains(&keyspace)) =>
+                {
                     tracing::error!(
                         vhost = %queue.vhost, queue = %queue.name,
                         "stored messages of a classic queue are damaged and have no other copy; \
@@ -160,8 +165,8 @@ async fn repair_replicas(members: &MembershipService) {
             }
         }
         // These belong to no member, or to a member that has been replaced.
-        for stream in streams {
-            damaged.remove(stream);
+        for keyspace in keyspaces {
+            damaged.remove(keyspace);
         }
         for chunk in pending.chunks(MAX_CONCURRENT_REPAIRS) {
             let mut repairs = Vec::new();
@@ -213,7 +218,7 @@ async fn repair_member(
     let (host, group) = (&members.cluster.host, GroupId::from(queue.id));
     let status = host.status(group).filter(|status| !status.has_failed);
     let role = status.as_ref().map(|status| status.role);
-    let is_damaged = host.damaged_streams().contains(member.stream);
+    let is_damaged = host.damaged_keyspaces().contains(member.keyspace);
     let mut others = fetch_members(&members.cluster, queue.id, queue.nodes().collect()).await;
     if let (Some(Role::Leader { .. }), Some(status)) = (role, &status) {
         // A follower that is stuck behind the damage cannot win an election.
@@ -278,12 +283,12 @@ async fn repair_in_place(
     let sources = RestoreSources {
         cluster: Arc::clone(cluster),
         queue: queue.id,
-        members: reachable.map(|other| (other.node, other.stream)).collect(),
+        members: reachable.map(|other| (other.node, other.keyspace)).collect(),
     };
     let is_damaged =
-        |position| cluster.host.damaged_streams().contains_record(member.stream, position);
+        |position| cluster.host.damaged_keyspaces().contains_record(member.keyspace, position);
     let deadline = Some(Instant::now() + REPAIR_TIMEOUT);
-    if let Err(error) = sources.restore_running(member.stream, is_damaged, deadline).await {
+    if let Err(error) = sources.restore_running(member.keyspace, is_damaged, deadline).await {
         tracing::warn!(
             vhost = %queue.vhost, queue = %queue.name, %error,
             "failed to copy damaged records from the other members; retrying"
@@ -437,7 +442,7 @@ mod tests {
             damaged,
             blocked: false,
             machine_version: None,
-            stream: None,
+            keyspace: None,
         };
         let leader = Some(Role::Leader { term: 1 });
         let follower = Some(Role::Follower { term: 1, leader: None });

@@ -31,10 +31,10 @@ pub struct RaftMember {
     pub blocked: bool,
     /// The effective state machine version. Only set in the status of a single queue.
     pub machine_version: Option<u8>,
-    /// The journal stream of the running replica, which distinguishes it from earlier members on
+    /// The keyspace of the running replica, which distinguishes it from earlier members on
     /// the same node. Only set in the status of a single queue.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stream: Option<u64>,
+    pub keyspace: Option<u64>,
 }
 
 impl RaftMember {

@@ -179,7 +179,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         damaged: false,
         blocked: false,
         machine_version: None,
-        stream: None,
+        keyspace: None,
     })
 }
 
@@ -191,16 +191,18 @@ pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMem
         tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().and_then(Result::ok).flatten();
     let machine_version = view.and_then(|view| view.machine_version);
     let state = node.router.state();
-    let stream = state.queue_by_id(queue).and_then(|queue| queue.stream(node.cluster.local.node));
-    let damaged = stream.is_some_and(|stream| node.cluster.host.damaged_streams().contains(stream));
-    let blocked = stream.is_some_and(|stream| node.members.is_blocked(stream));
-    // Read before the status, so that a new stream is never reported with its predecessor's log.
-    let stream = node.cluster.host.stream(GroupId::from(queue)).map(|stream| stream.0);
+    let keyspace =
+        state.queue_by_id(queue).and_then(|queue| queue.keyspace(node.cluster.local.node));
+    let damaged =
+        keyspace.is_some_and(|keyspace| node.cluster.host.damaged_keyspaces().contains(keyspace));
+    let blocked = keyspace.is_some_and(|keyspace| node.members.is_blocked(keyspace));
+    // Read before the status, so that a new keyspace is never reported with its predecessor's log.
+    let keyspace = node.cluster.host.keyspace(GroupId::from(queue)).map(|keyspace| keyspace.0);
     Some(RaftMember {
         damaged,
         blocked,
         machine_version,
-        stream,
+        keyspace,
         ..local_raft_member(node, queue)?
     })
 }
@@ -228,7 +230,7 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
         damaged: false,
         blocked: false,
         machine_version: None,
-        stream: None,
+        keyspace: None,
     }
 }
 

@@ -283,13 +283,13 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
 
 /// Returns the IDs of the quorum queues whose local member needs repair.
 fn damaged_queues(node: &Node) -> BTreeSet<u64> {
-    let streams = node.cluster.host.damaged_streams().to_set();
-    if streams.is_empty() {
+    let keyspaces = node.cluster.host.damaged_keyspaces().to_set();
+    if keyspaces.is_empty() {
         return BTreeSet::new();
     }
     let (state, local_id) = (node.router.state(), node.cluster.local.node);
     let queues = state.all_queues().filter(|queue| {
-        queue.member(local_id).is_some_and(|member| streams.contains(&member.stream))
+        queue.member(local_id).is_some_and(|member| keyspaces.contains(&member.keyspace))
     });
     queues.map(|queue| queue.id.0).collect()
 }

@@ -12,7 +12,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use harness::{TestCluster, TestNode, wait_until};
 use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
-use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::settings::{Deduplication, DeduplicationWindow};
 use queue_core::settings::{Semantics, Settings};
@@ -416,11 +416,11 @@ async fn classic_queue_is_unavailable_without_home_node() {
     assert!(matches!(b.events(1).await[..], [Event::Confirmed { number: 1, accepted: false, .. }]));
 }
 
-/// Builds started members from `(node, stream)` pairs.
+/// Builds started members from `(node, keyspace)` pairs.
 fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
-    let member = |(node, stream): &(u64, u64)| Member {
+    let member = |(node, keyspace): &(u64, u64)| Member {
         node: NodeId(*node),
-        stream: StreamId(*stream),
+        keyspace: KeyspaceId(*keyspace),
         stage: MemberStage::Started,
         group: 0,
         replaces: None,
@@ -431,7 +431,7 @@ fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
 
 /// The new member must not see records left by the earlier member on the same node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_member_rejoins_with_new_stream() {
+async fn removed_member_rejoins_with_new_keyspace() {
     let mut cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;
     let leader = cluster.leader(QUEUE).await.local.node;
@@ -439,26 +439,26 @@ async fn removed_member_rejoins_with_new_stream() {
     let removed = cluster.nodes()[index].local.node;
     publish(&cluster.nodes()[index], 0..50).await;
     cluster.wait_caught_up(QUEUE, removed).await;
-    let initial_stream = QUEUE.0;
+    let initial_keyspace = QUEUE.0;
     cluster.change(QUEUE, MembershipChange::Remove(removed)).await;
     let rest: Vec<(u64, u64)> =
-        (1..=3).filter(|node| *node != removed.0).map(|node| (node, initial_stream)).collect();
+        (1..=3).filter(|node| *node != removed.0).map(|node| (node, initial_keyspace)).collect();
     cluster.set_members(QUEUE, &started_members(&rest));
     cluster.nodes()[index].wait_for_replica(QUEUE, false).await;
-    cluster.nodes()[index].wait_for_stream(StreamId(initial_stream), false).await;
+    cluster.nodes()[index].wait_for_keyspace(KeyspaceId(initial_keyspace), false).await;
     // Clients can still use the queue through the removed node.
     publish(&cluster.nodes()[index], 50..60).await;
 
-    let stream = StreamId(500);
+    let keyspace = KeyspaceId(500);
     let mut members = started_members(&rest);
-    members.push(Member::unstarted(stream, removed));
+    members.push(Member::unstarted(keyspace, removed));
     cluster.set_members(QUEUE, &members);
     cluster.change(QUEUE, MembershipChange::AddLearner(removed)).await;
     cluster.wait_caught_up(QUEUE, removed).await;
     cluster.set_members(QUEUE, &started_members(&[&rest[..], &[(removed.0, 500)]].concat()));
     cluster.change(QUEUE, MembershipChange::Promote(removed)).await;
-    cluster.nodes()[index].wait_for_stream(stream, true).await;
-    // The replica recovers from its new stream, and its vote counts.
+    cluster.nodes()[index].wait_for_keyspace(keyspace, true).await;
+    // The replica recovers from its new keyspace, and its vote counts.
     cluster.restart(index).await;
     let other = rest.iter().map(|(node, _)| NodeId(*node)).find(|node| *node != leader).unwrap();
     cluster.kill(other).await;
@@ -488,10 +488,10 @@ async fn wiped_replica_does_not_start_and_is_replaced() {
     let leader = cluster.leader(QUEUE).await.local.node;
     let index = cluster.nodes().iter().position(|node| node.local.node != leader).unwrap();
     let wiped = cluster.nodes()[index].local.node;
-    let initial_stream = QUEUE.0;
+    let initial_keyspace = QUEUE.0;
     cluster.set_members(
         QUEUE,
-        &started_members(&[(1, initial_stream), (2, initial_stream), (3, initial_stream)]),
+        &started_members(&[(1, initial_keyspace), (2, initial_keyspace), (3, initial_keyspace)]),
     );
     cluster.wipe(index).await;
     cluster.nodes()[index].wait_for_lost_replica(QUEUE).await;
@@ -499,9 +499,9 @@ async fn wiped_replica_does_not_start_and_is_replaced() {
 
     cluster.change(QUEUE, MembershipChange::Remove(wiped)).await;
     let rest: Vec<(u64, u64)> =
-        (1..=3).filter(|node| *node != wiped.0).map(|node| (node, initial_stream)).collect();
+        (1..=3).filter(|node| *node != wiped.0).map(|node| (node, initial_keyspace)).collect();
     let mut members = started_members(&rest);
-    members.push(Member::unstarted(StreamId(500), wiped));
+    members.push(Member::unstarted(KeyspaceId(500), wiped));
     cluster.set_members(QUEUE, &members);
     cluster.change(QUEUE, MembershipChange::AddLearner(wiped)).await;
     cluster.wait_caught_up(QUEUE, wiped).await;
@@ -524,8 +524,9 @@ async fn force_shrunk_queue_ignores_former_members() {
     let index = cluster.nodes().iter().position(|node| node.local.node != first).unwrap();
     let sole = cluster.nodes()[index].local.node;
     cluster.wait_caught_up(QUEUE, sole).await;
-    let initial_stream = QUEUE.0;
-    let all = started_members(&[(1, initial_stream), (2, initial_stream), (3, initial_stream)]);
+    let initial_keyspace = QUEUE.0;
+    let all =
+        started_members(&[(1, initial_keyspace), (2, initial_keyspace), (3, initial_keyspace)]);
     cluster.set_members(QUEUE, &all);
     let removed: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != sole).collect();
     for node in &removed {
@@ -533,7 +534,7 @@ async fn force_shrunk_queue_ignores_former_members() {
     }
     let sole_member = |stage| Member {
         node: sole,
-        stream: StreamId(initial_stream),
+        keyspace: KeyspaceId(initial_keyspace),
         stage,
         group: 700,
         replaces: None,
@@ -564,10 +565,10 @@ async fn force_shrunk_queue_ignores_former_members() {
         let position =
             cluster.nodes().iter().position(|candidate| candidate.local.node == *node).unwrap();
         cluster.nodes()[position].wait_for_replica(QUEUE, false).await;
-        cluster.nodes()[position].wait_for_stream(StreamId(initial_stream), false).await;
+        cluster.nodes()[position].wait_for_keyspace(KeyspaceId(initial_keyspace), false).await;
     }
     // A former member rejoins as a new replica.
-    let fresh = Member { group: 700, ..Member::unstarted(StreamId(701), removed[0]) };
+    let fresh = Member { group: 700, ..Member::unstarted(KeyspaceId(701), removed[0]) };
     cluster.set_members(QUEUE, &[sole_member(MemberStage::Started), fresh]);
     cluster.change(QUEUE, MembershipChange::AddLearner(removed[0])).await;
     cluster.wait_caught_up(QUEUE, removed[0]).await;

@@ -83,7 +83,7 @@ pub(super) async fn withdraw_repaired_loss(data_dir: &Path, state: &State, local
 fn unreplicated_queues(state: &State, local_id: NodeId) -> Vec<String> {
     state
         .all_queues()
-        .filter(|queue| queue.durable && queue.stream(local_id).is_some())
+        .filter(|queue| queue.durable && queue.keyspace(local_id).is_some())
         .filter(|queue| {
             if queue.has_raft_group() {
                 !queue

@@ -115,17 +115,17 @@ fn rename_to_damaged(dir: &Path) -> io::Result<()> {
 
 /// Collects the records of the metadata Raft group from the journal.
 pub(super) fn recover_log(opened: &OpenedStorage) -> Result<RecoveredLog, StartError> {
-    let (recovery, stream) = (&opened.recovery, METADATA_GROUP.stream());
-    let mut recovered = RecoveredLog::new(highest_seq(recovery, stream));
+    let (recovery, keyspace) = (&opened.recovery, METADATA_GROUP.keyspace());
+    let mut recovered = RecoveredLog::new(highest_seq(recovery, keyspace));
     recovery
-        .for_each_in_stream(stream, |seq, meta, bytes| recovered.add_record(seq, meta, bytes))
+        .for_each_in_keyspace(keyspace, |seq, meta, bytes| recovered.add_record(seq, meta, bytes))
         .map_err(|error| StartError(format!("journal: {error}")))?;
     Ok(recovered)
 }
 
 /// Reads all records that a start needs and returns the last entry.
 fn verify_log(opened: &OpenedStorage, log: &RecoveredLog) -> Result<LogEnd, OfflineError> {
-    let log = OfflineLog::new(METADATA_GROUP.stream(), log.clone())?;
+    let log = OfflineLog::new(METADATA_GROUP.keyspace(), log.clone())?;
     log.replay(&*opened.journal, |_| Ok::<_, Infallible>(()))?;
     Ok(log.end())
 }
@@ -143,8 +143,8 @@ pub(super) fn plan_offline_repair(opened: &OpenedStorage) -> Result<Vec<Op>, Sta
     if verify_log(opened, &log).is_ok_and(|end| end >= stored.last) {
         return Ok(Vec::new());
     }
-    let stream = METADATA_GROUP.stream();
-    log.replace_prefix(stream, opened.local.node, stored.last, &stored.to_snapshot())
+    let keyspace = METADATA_GROUP.keyspace();
+    log.replace_prefix(keyspace, opened.local.node, stored.last, &stored.to_snapshot())
         .map_err(StartError::new)
 }
 
@@ -176,7 +176,7 @@ async fn recover_sole_log(
     };
     let stored = stored.map_err(|error| unrepairable(error.to_string()))?;
     let ops = log
-        .replace_prefix(METADATA_GROUP.stream(), local_id, stored.last, &stored.to_snapshot())
+        .replace_prefix(METADATA_GROUP.keyspace(), local_id, stored.last, &stored.to_snapshot())
         .map_err(|error| unrepairable(error.to_string()))?;
     tracing::warn!(%damage, "repairing the metadata log from the metadata store");
     let lsn = opened.journal.submit(ops);

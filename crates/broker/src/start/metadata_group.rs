@@ -154,7 +154,7 @@ pub(super) async fn join(
             runtime::sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
         let mut failed = opened.failed.clone();
         let has_lost_data = opened.identity.resync;
-        let highest = highest_seq(&opened.recovery, METADATA_GROUP.stream());
+        let highest = highest_seq(&opened.recovery, METADATA_GROUP.keyspace());
         let unavailable = crate::listeners::serve_unavailable(
             config,
             opened.platform,

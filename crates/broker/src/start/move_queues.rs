@@ -1,8 +1,8 @@
 //! Moves the classic queues of this node into the named journals that their policies select,
 //! so that they can be given a backup.
 //!
-//! The records are copied, the metadata assigns the queues to the journal, and the old streams are
-//! dropped when the queues are restored. The next start repeats an interrupted move.
+//! The records are copied, the metadata assigns the queues to the journal, and the old keyspaces
+//! are dropped when the queues are restored. The next start repeats an interrupted move.
 //!
 //! A running queue must not be moved, so a node that may have proposed a move starts no queue until
 //! it knows the outcome. Once this boot is recorded in the metadata, a move that an earlier boot
@@ -37,7 +37,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Returns the index of the last entry that moves queues. If the log cannot be replayed, returns
 /// its last index, because any entry may be a move.
 pub(super) fn find_last_move(opened: &OpenedStorage, log: &RecoveredLog) -> Option<u64> {
-    let log = OfflineLog::new(METADATA_GROUP.stream(), log.clone()).ok()?;
+    let log = OfflineLog::new(METADATA_GROUP.keyspace(), log.clone()).ok()?;
     let mut last = None;
     let replayed = log.replay(&*opened.journal, |item| {
         if let ReplayItem::Entries(entries) = item {

@@ -27,13 +27,13 @@ use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use metadata::store::MemoryStore;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
 use crate::config::Config;
 use crate::node::cluster_name;
-use crate::start::{OpenedStorage, StartError, has_stream, local_metadata};
+use crate::start::{OpenedStorage, StartError, has_keyspace, local_metadata};
 
 /// Maximum number of lost queues that the summary lists by name.
 const MAX_LISTED_QUEUES: usize = 20;
@@ -87,26 +87,27 @@ pub(crate) fn recover(
     let cluster = cluster_name(&state, &opened.config);
 
     let OpenedStorage { journal, recovery, .. } = opened;
-    let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
+    let mut groups: BTreeMap<KeyspaceId, RecoveredLog> = BTreeMap::new();
     let members = state.all_queues().filter(|queue| queue.has_raft_group());
-    let local_streams: BTreeSet<StreamId> =
-        members.filter_map(|queue| queue.stream(local.node)).collect();
-    for info in recovery.streams().iter().filter(|info| local_streams.contains(&info.stream)) {
-        groups.insert(info.stream, RecoveredLog::new(info.highest_seq));
+    let local_keyspaces: BTreeSet<KeyspaceId> =
+        members.filter_map(|queue| queue.keyspace(local.node)).collect();
+    for info in recovery.keyspaces().iter().filter(|info| local_keyspaces.contains(&info.keyspace))
+    {
+        groups.insert(info.keyspace, RecoveredLog::new(info.highest_seq));
     }
-    let on_record = |stream, seq: Seq, meta: &[u8], bytes| {
-        if let Some(group) = groups.get_mut(&stream) {
+    let on_record = |keyspace, seq: Seq, meta: &[u8], bytes| {
+        if let Some(group) = groups.get_mut(&keyspace) {
             group.add_record(seq, meta, bytes);
         }
     };
     recovery.for_each(on_record).map_err(|error| StartError(format!("journal: {error}")))?;
     let mut queue_logs: BTreeMap<QueueId, Result<OfflineLog, OfflineError>> = BTreeMap::new();
     for queue in state.all_queues() {
-        if let Some(stream) =
-            queue.stream(local.node).filter(|stream| local_streams.contains(stream))
+        if let Some(keyspace) =
+            queue.keyspace(local.node).filter(|keyspace| local_keyspaces.contains(keyspace))
         {
-            let recovered = groups.remove(&stream).unwrap_or_default();
-            queue_logs.insert(queue.id, OfflineLog::new(stream, recovered));
+            let recovered = groups.remove(&keyspace).unwrap_or_default();
+            queue_logs.insert(queue.id, OfflineLog::new(keyspace, recovered));
         }
     }
 
@@ -211,14 +212,14 @@ impl OfflineMetadata {
     /// entries.
     pub(super) fn read(opened: OpenedStorage) -> Result<Self, StartError> {
         let directory = opened.config.data_dir.display();
-        if !has_stream(&opened.recovery, METADATA_GROUP.stream()) {
+        if !has_keyspace(&opened.recovery, METADATA_GROUP.keyspace()) {
             return Err(StartError(format!("data_dir {directory} contains no cluster metadata")));
         }
         let load_error = |error: OfflineError| {
             StartError(format!("failed to load metadata from data_dir {directory}: {error}"))
         };
         let offline_log =
-            OfflineLog::new(METADATA_GROUP.stream(), local_metadata::recover_log(&opened)?)
+            OfflineLog::new(METADATA_GROUP.keyspace(), local_metadata::recover_log(&opened)?)
                 .map_err(load_error)?;
         let (metadata_store, router) = opened.metadata_store(Arc::new(MemoryStore::new()), None);
         let log: &dyn JournalHandle = &*opened.journal;

@@ -116,7 +116,8 @@ fn report_losses(
     print(&format!("Quorum queue members that will have to be replaced: {members}."));
     let mut messages = 0;
     for queue in state.all_queues().filter(|queue| queue.durable && queue.is_local_to(local_id)) {
-        let records = opened.recovery.streams().iter().find(|info| info.stream == queue.id.into());
+        let records =
+            opened.recovery.keyspaces().iter().find(|info| info.keyspace == queue.id.into());
         let count = records.map_or(0, |info| info.records);
         messages += count;
         print(&format!(

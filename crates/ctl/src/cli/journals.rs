@@ -90,7 +90,7 @@ pub enum JournalCommand {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Prints the segments and streams.
+    /// Prints the segments and keyspaces.
     Inspect {
         /// Journal directory, data directory or named journal directory. For a named journal, the
         /// activation sequence and saved copies are also printed.

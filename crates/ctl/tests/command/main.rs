@@ -362,7 +362,7 @@ fn inspect_and_verify_report_records() {
     let (exit, out, ..) = run_ctl(&["journal", "inspect", path, "--formatter", "json"], &[]);
     assert_eq!(exit, Exit::Success);
     let report: serde_json::Value = serde_json::from_str(&out).expect("JSON");
-    assert_eq!(report["streams"][0]["records"], 3);
+    assert_eq!(report["keyspaces"][0]["records"], 3);
     let (_, out, ..) = run_ctl(&["journal", "inspect", path], &[]);
     assert!(out.contains("closed properly\tyes\n"), "{out}");
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use model::codec;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::file::JournalUid;
@@ -52,9 +52,9 @@ pub type Digest = u128;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lookup {
     /// Requests a payload that the active node cannot read.
-    Fetch(StreamId, Seq),
+    Fetch(KeyspaceId, Seq),
     /// Asks which of these payloads are in the backup's previous copy. The next chunk omits them.
-    Compare(StreamId, Vec<(Seq, Digest)>),
+    Compare(KeyspaceId, Vec<(Seq, Digest)>),
 }
 
 /// The response to a [`Lookup`].
@@ -67,7 +67,7 @@ pub enum LookupResult {
     Failed,
     /// The response to [`Lookup::Compare`].
     Compared {
-        /// The previous copy has no later record in this stream.
+        /// The previous copy has no later record in this keyspace.
         highest: Seq,
         /// Whether the backup has each payload, in the order of the lookup.
         matches: Vec<bool>,
@@ -79,9 +79,9 @@ pub enum LookupResult {
 pub enum Request {
     /// A chunk of the initial sync.
     Chunk {
-        /// The journal stream that the chunk belongs to.
-        stream: u64,
-        /// The start of the chunk within the stream.
+        /// The keyspace that the chunk belongs to.
+        keyspace: u64,
+        /// The start of the chunk within the keyspace.
         offset: u64,
         /// Encoded journal operations.
         #[serde(with = "codec::byte_string")]

@@ -163,7 +163,7 @@ impl Sender {
         sender
     }
 
-    /// Completes [`Effect::ReadChunk`] with `(stream, offset, bytes)`, or `None` if no chunks
+    /// Completes [`Effect::ReadChunk`] with `(keyspace, offset, bytes)`, or `None` if no chunks
     /// remain.
     ///
     /// # Panics
@@ -184,8 +184,8 @@ impl Sender {
                 panic!("no chunk was requested")
             }
         }
-        if let Some((stream, offset, bytes)) = chunk {
-            self.send_request(now, Request::Chunk { stream, offset, bytes }, out);
+        if let Some((keyspace, offset, bytes)) = chunk {
+            self.send_request(now, Request::Chunk { keyspace, offset, bytes }, out);
         }
         self.advance_sync(out);
     }

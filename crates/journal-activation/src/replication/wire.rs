@@ -55,7 +55,7 @@ fn decode<T: DeserializeOwned>(kind: u8, mut bytes: Bytes) -> Result<T, DecodeEr
 
 #[cfg(test)]
 mod tests {
-    use model::id::{Seq, StreamId};
+    use model::id::{KeyspaceId, Seq};
 
     use super::*;
     use crate::file::JournalUid;
@@ -108,11 +108,11 @@ mod tests {
             M::Refused,
             M::Stopping,
             M::SwitchedOver,
-            request(Request::Chunk { stream: 8, offset: 9, bytes: Bytes::from_static(b"xyz") }),
+            request(Request::Chunk { keyspace: 8, offset: 9, bytes: Bytes::from_static(b"xyz") }),
             request(Request::Batch { position: 9, bytes: Bytes::from_static(b"xyz") }),
             request(Request::SyncDone { sequence: ActivationSequence::new(9).unwrap() }),
-            M::Lookup(1, Lookup::Fetch(StreamId(2), Seq(3))),
-            M::Lookup(1, Lookup::Compare(StreamId(2), vec![(Seq(3), 4), (Seq(5), u128::MAX)])),
+            M::Lookup(1, Lookup::Fetch(KeyspaceId(2), Seq(3))),
+            M::Lookup(1, Lookup::Compare(KeyspaceId(2), vec![(Seq(3), 4), (Seq(5), u128::MAX)])),
         ];
         golden::assert_covers! { messages;
             M::Accepted, M::Refused, M::Stopping, M::SwitchedOver,

@@ -13,7 +13,7 @@ use journal_activation::sequence::ActivationSequence;
 use metadata::command::{Command, JournalChange, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
@@ -171,7 +171,7 @@ impl JournalStore for SteppedStore {
 
     fn request_sync(&self) {}
 
-    fn read(&self, _: StreamId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+    fn read(&self, _: KeyspaceId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
 
     fn close(self: Box<Self>) -> io::Result<()> {
         self.steps.send(Step::Close).unwrap();

@@ -4,44 +4,47 @@ use proptest::prelude::*;
 
 use super::*;
 
-const STREAMS: u64 = 3;
+const KEYSPACES: u64 = 3;
 
 /// An in-memory journal that panics on out-of-order puts.
 #[derive(Debug, Default, Clone, PartialEq)]
 struct JournalModel {
-    records: BTreeMap<(StreamId, Seq), (Vec<u8>, Vec<u8>)>,
-    highest: BTreeMap<StreamId, Seq>,
+    records: BTreeMap<(KeyspaceId, Seq), (Vec<u8>, Vec<u8>)>,
+    highest: BTreeMap<KeyspaceId, Seq>,
 }
 
 impl JournalModel {
     fn apply(&mut self, op: &Op) {
         match op {
-            Op::Put { stream, seq, meta, payload: Payload::Bytes(bytes), .. } => {
-                let highest = self.highest.entry(*stream).or_insert(Seq(0));
+            Op::Put { keyspace, seq, meta, payload: Payload::Bytes(bytes), .. } => {
+                let highest = self.highest.entry(*keyspace).or_insert(Seq(0));
                 assert!(*seq > *highest, "{seq} after {highest}");
                 *highest = *seq;
                 let record = (meta.as_slice().to_vec(), bytes.to_vec());
-                self.records.insert((*stream, *seq), record);
+                self.records.insert((*keyspace, *seq), record);
             }
             Op::Put { .. } => panic!("the model supports only byte payloads"),
-            Op::UpdateMeta { stream, seq, meta: bytes } => {
-                if let Some((meta, _)) = self.records.get_mut(&(*stream, *seq)) {
+            Op::UpdateMeta { keyspace, seq, meta: bytes } => {
+                if let Some((meta, _)) = self.records.get_mut(&(*keyspace, *seq)) {
                     *meta = bytes.as_slice().to_vec();
                 }
             }
-            Op::Release { stream, first, last } => {
-                self.records
-                    .retain(|(stream_id, seq), _| stream_id != stream || seq < first || seq > last);
+            Op::Release { keyspace, first, last } => {
+                self.records.retain(|(keyspace_id, seq), _| {
+                    keyspace_id != keyspace || seq < first || seq > last
+                });
             }
-            Op::Drop { stream } => self.records.retain(|(stream_id, _), _| stream_id != stream),
+            Op::Drop { keyspace } => {
+                self.records.retain(|(id, _), _| id != keyspace);
+            }
         }
     }
 
-    fn scan(&self, stream: StreamId, from: Seq, limit: usize) -> MessageScan {
-        let all = self.records.range((stream, from)..=(stream, Seq(u64::MAX)));
+    fn scan(&self, keyspace: KeyspaceId, from: Seq, limit: usize) -> MessageScan {
+        let all = self.records.range((keyspace, from)..=(keyspace, Seq(u64::MAX)));
         let records: Vec<(Seq, RecordMeta)> =
             all.take(limit).map(|((_, seq), (meta, _))| (*seq, RecordMeta::new(meta))).collect();
-        let highest = self.highest.get(&stream).copied().unwrap_or(Seq(0));
+        let highest = self.highest.get(&keyspace).copied().unwrap_or(Seq(0));
         let is_last = records.len() < limit;
         let last_scanned = match records.last() {
             Some((last, _)) if !is_last => *last,
@@ -63,12 +66,12 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let stream = || 0..STREAMS;
+    let keyspace = || 0..KEYSPACES;
     prop_oneof![
-        4 => stream().prop_map(Step::Put),
-        2 => (stream(), 1..20_u64).prop_map(|(stream, seq)| Step::UpdateMeta(stream, seq)),
-        2 => (stream(), 1..20_u64, 0..4_u64).prop_map(|(stream, first, span)| Step::Release(stream, first, first + span)),
-        1 => stream().prop_map(Step::Drop),
+        4 => keyspace().prop_map(Step::Put),
+        2 => (keyspace(), 1..20_u64).prop_map(|(keyspace, seq)| Step::UpdateMeta(keyspace, seq)),
+        2 => (keyspace(), 1..20_u64, 0..4_u64).prop_map(|(keyspace, first, span)| Step::Release(keyspace, first, first + span)),
+        1 => keyspace().prop_map(Step::Drop),
         3 => Just(Step::Scan),
         3 => (1..4_usize).prop_map(Step::Read),
     ]
@@ -79,8 +82,8 @@ struct Fixture {
     backup: JournalModel,
     initial_sync: Option<InitialSync>,
     /// Records that were scanned but not yet read.
-    pending: Option<(StreamId, Vec<Seq>)>,
-    dropped: Vec<StreamId>,
+    pending: Option<(KeyspaceId, Vec<Seq>)>,
+    dropped: Vec<KeyspaceId>,
     count: u64,
 }
 
@@ -99,19 +102,19 @@ impl Fixture {
         if self.pending.is_some() {
             return false;
         }
-        let Some((stream, from)) = initial_sync.next_scan() else { return false };
-        let scan = self.active.scan(stream, from, 3);
-        let to_read = initial_sync.on_scanned(stream, scan);
-        self.pending = Some((stream, to_read.into_iter().map(|(seq, _)| seq).collect()));
+        let Some((keyspace, from)) = initial_sync.next_scan() else { return false };
+        let scan = self.active.scan(keyspace, from, 3);
+        let to_read = initial_sync.on_scanned(keyspace, scan);
+        self.pending = Some((keyspace, to_read.into_iter().map(|(seq, _)| seq).collect()));
         true
     }
 
     fn read(&mut self, limit: usize) {
         let Some(initial_sync) = &mut self.initial_sync else { return };
-        let Some((stream, seqs)) = self.pending.take() else { return };
+        let Some((keyspace, seqs)) = self.pending.take() else { return };
         let up_to = seqs.get(limit.max(1) - 1).copied();
         let payloads = seqs.into_iter().take(limit).filter_map(|seq| {
-            let (_, payload) = self.active.records.get(&(stream, seq))?;
+            let (_, payload) = self.active.records.get(&(keyspace, seq))?;
             Some((seq, Bytes::copy_from_slice(payload)))
         });
         for op in initial_sync.on_read(payloads.collect(), up_to) {
@@ -124,24 +127,24 @@ impl Fixture {
         let meta = RecordMeta::new(&self.count.to_le_bytes());
         match *step {
             Step::Put(number) => {
-                let stream = StreamId(number);
-                if self.dropped.contains(&stream) {
+                let keyspace = KeyspaceId(number);
+                if self.dropped.contains(&keyspace) {
                     return;
                 }
-                let seq = self.active.highest.get(&stream).copied().unwrap_or(Seq(0)).next();
+                let seq = self.active.highest.get(&keyspace).copied().unwrap_or(Seq(0)).next();
                 let payload = Payload::Bytes(Bytes::copy_from_slice(&self.count.to_be_bytes()));
-                self.submit(Op::Put { stream, seq, class: PutClass::Bulk, meta, payload });
+                self.submit(Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload });
             }
-            Step::UpdateMeta(stream, seq) => {
-                self.submit(Op::UpdateMeta { stream: StreamId(stream), seq: Seq(seq), meta });
+            Step::UpdateMeta(keyspace, seq) => {
+                self.submit(Op::UpdateMeta { keyspace: KeyspaceId(keyspace), seq: Seq(seq), meta });
             }
-            Step::Release(stream, first, last) => {
-                let stream = StreamId(stream);
-                self.submit(Op::Release { stream, first: Seq(first), last: Seq(last) });
+            Step::Release(keyspace, first, last) => {
+                let keyspace = KeyspaceId(keyspace);
+                self.submit(Op::Release { keyspace, first: Seq(first), last: Seq(last) });
             }
-            Step::Drop(stream) => {
-                self.dropped.push(StreamId(stream));
-                self.submit(Op::Drop { stream: StreamId(stream) });
+            Step::Drop(keyspace) => {
+                self.dropped.push(KeyspaceId(keyspace));
+                self.submit(Op::Drop { keyspace: KeyspaceId(keyspace) });
             }
             Step::Scan => drop(self.scan()),
             Step::Read(limit) => self.read(limit),
@@ -169,8 +172,8 @@ proptest! {
         for step in &before {
  fixture.apply(step);
 }
-        let streams = (0..STREAMS).map(StreamId).filter(|stream| !fixture.dropped.contains(stream));
-        fixture.initial_sync = Some(InitialSync::new(streams));
+        let keyspaces = (0..KEYSPACES).map(KeyspaceId).filter(|keyspace| !fixture.dropped.contains(keyspace));
+        fixture.initial_sync = Some(InitialSync::new(keyspaces));
         for step in &during {
  fixture.apply(step);
 }
@@ -184,9 +187,9 @@ proptest! {
  fixture.apply(step);
 }
         prop_assert_eq!(&fixture.active.records, &fixture.backup.records);
-        for (stream, highest) in &fixture.active.highest {
-            if !fixture.dropped.contains(stream) {
-                prop_assert_eq!(Some(highest), fixture.backup.highest.get(stream));
+        for (keyspace, highest) in &fixture.active.highest {
+            if !fixture.dropped.contains(keyspace) {
+                prop_assert_eq!(Some(highest), fixture.backup.highest.get(keyspace));
             }
         }
     }

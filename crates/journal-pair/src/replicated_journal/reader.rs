@@ -10,7 +10,7 @@ use journal::error::ReadError;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal_activation::replication::message::{ActiveMessage, Lookup, LookupResult};
 use journal_activation::replication::sender::LossReason;
-use model::id::{QueueId, Seq, StreamId};
+use model::id::{KeyspaceId, QueueId, Seq};
 use queue_classic::local_queues::{ClassicEvent, ScanCallback};
 use queue_classic::persistence::MessageScan;
 use queue_core::meta::MessageMeta;
@@ -48,28 +48,28 @@ impl Reader {
     /// Reads payloads and repairs the unreadable records. `timeout` applies to each fetch.
     pub(crate) async fn read(
         &self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seqs: &[Seq],
         timeout: Option<Duration>,
     ) -> Vec<ReadResult> {
-        let Some(mut results) = self.read_local(stream, seqs.to_vec()).await else {
+        let Some(mut results) = self.read_local(keyspace, seqs.to_vec()).await else {
             return vec![Err(ReadError::Unavailable); seqs.len()];
         };
-        self.repair(stream, seqs, &mut results, timeout).await;
+        self.repair(keyspace, seqs, &mut results, timeout).await;
         results
     }
 
-    async fn read_local(&self, stream: StreamId, seqs: Vec<Seq>) -> Option<Vec<ReadResult>> {
+    async fn read_local(&self, keyspace: KeyspaceId, seqs: Vec<Seq>) -> Option<Vec<ReadResult>> {
         let replicated = self.replicated.upgrade()?;
         let read = task::spawn_blocking(move || {
             let durable = *replicated.durable.borrow();
             let mut results = Vec::with_capacity(seqs.len());
-            replicated.journal.read(stream, &seqs, &mut results);
+            replicated.journal.read(keyspace, &seqs, &mut results);
             // Adjacent records share one read, so an error may belong to another record.
             for (seq, result) in seqs.iter().zip(&mut results) {
                 if seqs.len() > 1 && matches!(result, Err(ReadError::Io(_))) {
                     let mut single = Vec::with_capacity(1);
-                    replicated.journal.read(stream, &[*seq], &mut single);
+                    replicated.journal.read(keyspace, &[*seq], &mut single);
                     *result = single.remove(0);
                 }
             }
@@ -90,7 +90,7 @@ impl Reader {
     /// the record.
     async fn repair(
         &self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seqs: &[Seq],
         results: &mut [ReadResult],
         timeout: Option<Duration>,
@@ -100,7 +100,7 @@ impl Reader {
             if !matches!(result, Err(ReadError::Corrupt | ReadError::Io(_))) {
                 continue;
             }
-            let fetch = self.fetch(stream, *seq);
+            let fetch = self.fetch(keyspace, *seq);
             let fetched = match timeout {
                 _ if !is_reachable => None,
                 Some(timeout) => tokio::time::timeout(timeout, fetch).await.ok().flatten(),
@@ -109,7 +109,7 @@ impl Reader {
             is_reachable = fetched.is_some();
             match fetched {
                 Some(LookupResult::Payload(payload)) => {
-                    drop(self.rewrite(stream, *seq, payload.clone()));
+                    drop(self.rewrite(keyspace, *seq, payload.clone()));
                     *result = Ok(payload);
                 }
                 Some(LookupResult::Absent) => {}
@@ -120,11 +120,11 @@ impl Reader {
 
     /// Repairs records that are known to be damaged. Stops if no backup is attached, because the
     /// next initial sync reads and repairs every record.
-    pub(crate) async fn repair_all(mut self, records: BTreeSet<(StreamId, Seq)>) -> Option<()> {
-        for (stream, seq) in records {
-            if let LookupResult::Payload(payload) = self.fetch(stream, seq).await? {
+    pub(crate) async fn repair_all(mut self, records: BTreeSet<(KeyspaceId, Seq)>) -> Option<()> {
+        for (keyspace, seq) in records {
+            if let LookupResult::Payload(payload) = self.fetch(keyspace, seq).await? {
                 // Payloads must not accumulate in the inbox of a paused shard.
-                self.rewrite(stream, seq, payload)?.closed().await;
+                self.rewrite(keyspace, seq, payload)?.closed().await;
             }
             // Do not fetch faster than the disk writes.
             let last_repair = self.replicated.upgrade()?.state.lock().last_repair;
@@ -133,7 +133,7 @@ impl Reader {
         Some(())
     }
 
-    async fn fetch(&self, stream: StreamId, seq: Seq) -> Option<LookupResult> {
+    async fn fetch(&self, keyspace: KeyspaceId, seq: Seq) -> Option<LookupResult> {
         let response = {
             let replicated = self.replicated.upgrade()?;
             let mut state = replicated.state.lock();
@@ -142,7 +142,7 @@ impl Reader {
             }
             let backup =
                 state.backup.as_mut().filter(|backup| backup.lookups.len() < MAX_LOOKUPS)?;
-            replicated.send_lookup(backup, Lookup::Fetch(stream, seq))
+            replicated.send_lookup(backup, Lookup::Fetch(keyspace, seq))
         };
         response.await.ok()
     }
@@ -150,7 +150,12 @@ impl Reader {
     /// Stores a payload again. The put is made between two batches of the shard, so that it has the
     /// current metadata and cannot revive a released record. The returned channel closes once the
     /// put has been submitted or discarded.
-    fn rewrite(&self, stream: StreamId, seq: Seq, payload: Bytes) -> Option<oneshot::Sender<()>> {
+    fn rewrite(
+        &self,
+        keyspace: KeyspaceId,
+        seq: Seq,
+        payload: Bytes,
+    ) -> Option<oneshot::Sender<()>> {
         let (done, guard) = oneshot::channel::<()>();
         let replicated = Weak::clone(&self.replicated);
         let put = move |scan: MessageScan| {
@@ -165,20 +170,25 @@ impl Reader {
             state.pending_repairs.retain(|_, lsn| *lsn > durable);
             // On a full disk, a release cancels only one blocked put of a key. A second put would
             // revive the record.
-            if state.gate.is_open() && !state.pending_repairs.contains_key(&(stream, seq)) {
-                let lsn =
-                    replicated.journal.submit(vec![Op::Put { stream, seq, class, meta, payload }]);
+            if state.gate.is_open() && !state.pending_repairs.contains_key(&(keyspace, seq)) {
+                let lsn = replicated.journal.submit(vec![Op::Put {
+                    keyspace,
+                    seq,
+                    class,
+                    meta,
+                    payload,
+                }]);
                 state.last_repair = lsn;
-                state.pending_repairs.insert((stream, seq), lsn);
+                state.pending_repairs.insert((keyspace, seq), lsn);
             }
         };
         let replicated = self.replicated.upgrade()?;
         if let Some(session) = replicated.session() {
-            replicated.notify_driver(ReplicationEvent::Fetched(QueueId(stream.0), seq), session);
+            replicated.notify_driver(ReplicationEvent::Fetched(QueueId(keyspace.0), seq), session);
         }
         let scan =
             ClassicEvent::Scan { from: seq, max_records: 1, callback: ScanCallback(Box::new(put)) };
-        replicated.inbox.post(Batch::single(Command::internal(QueueId(stream.0), scan)));
+        replicated.inbox.post(Batch::single(Command::internal(QueueId(keyspace.0), scan)));
         Some(done)
     }
 
@@ -186,7 +196,7 @@ impl Reader {
     pub(super) async fn sync_chunk(
         mut self,
         session: PairSession,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         records: Vec<(Seq, RecordMeta)>,
         mut last_lsn: Lsn,
     ) -> Option<()> {
@@ -195,14 +205,14 @@ impl Reader {
         let up_to = seqs.last().copied().filter(|_| seqs.len() < records.len());
         let mut results = loop {
             self.durable.wait_for(|durable| *durable >= last_lsn).await.ok()?;
-            let results = self.read_local(stream, seqs.clone()).await?;
+            let results = self.read_local(keyspace, seqs.clone()).await?;
             if !results.iter().any(|result| matches!(result, Err(ReadError::Unavailable))) {
                 break results;
             }
             last_lsn = self.replicated.upgrade()?.state.lock().last_repair;
         };
-        self.repair(stream, &seqs, &mut results, None).await;
-        self.replicated.upgrade()?.track_media_errors(stream, &seqs, &mut results);
+        self.repair(keyspace, &seqs, &mut results, None).await;
+        self.replicated.upgrade()?.track_media_errors(keyspace, &seqs, &mut results);
         let mut payloads = Vec::with_capacity(seqs.len());
         for (seq, result) in seqs.into_iter().zip(results) {
             match result {
@@ -211,17 +221,17 @@ impl Reader {
                 Err(ReadError::Missing) => {}
                 // Failing the sync would leave all other messages with a single copy.
                 Err(ReadError::Corrupt) => {
-                    let lost = ReplicationEvent::Lost(QueueId(stream.0), seq);
+                    let lost = ReplicationEvent::Lost(QueueId(keyspace.0), seq);
                     self.replicated.upgrade()?.notify_driver(lost, session);
                 }
                 Err(ReadError::Io(_) | ReadError::Unavailable) => {
-                    self.replicated.upgrade()?.on_read_failed(session, stream, seq);
+                    self.replicated.upgrade()?.on_read_failed(session, keyspace, seq);
                     return None;
                 }
             }
         }
-        let compared = self.compare(session, stream, &payloads).await?;
-        self.replicated.upgrade()?.send_chunk(session, stream, payloads, up_to, &compared);
+        let compared = self.compare(session, keyspace, &payloads).await?;
+        self.replicated.upgrade()?.send_chunk(session, keyspace, payloads, up_to, &compared);
         Some(())
     }
 
@@ -229,12 +239,12 @@ impl Reader {
     async fn compare(
         &self,
         session: PairSession,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         payloads: &[(Seq, Bytes)],
     ) -> Option<BTreeSet<Seq>> {
         let end = self.replicated.upgrade()?.state.lock().backup_of(session)?.previous_end;
         let may_match = |(seq, _): &&(Seq, Bytes)| {
-            end.is_none_or(|(compared, highest)| compared != stream || *seq <= highest)
+            end.is_none_or(|(compared, highest)| compared != keyspace || *seq <= highest)
         };
         let candidates: Vec<_> = payloads.iter().take_while(may_match).cloned().collect();
         if candidates.is_empty() {
@@ -242,7 +252,7 @@ impl Reader {
         }
         let hash =
             move || candidates.iter().map(|(seq, payload)| (*seq, digest(payload))).collect();
-        let lookup = Lookup::Compare(stream, task::spawn_blocking(hash).await.ok()?);
+        let lookup = Lookup::Compare(keyspace, task::spawn_blocking(hash).await.ok()?);
         let response = {
             let replicated = self.replicated.upgrade()?;
             let mut state = replicated.state.lock();
@@ -252,7 +262,7 @@ impl Reader {
             return Some(BTreeSet::new());
         };
         self.replicated.upgrade()?.state.lock().backup_of(session)?.previous_end =
-            Some((stream, highest));
+            Some((keyspace, highest));
         let matching = payloads.iter().zip(matches).filter(|(_, is_match)| *is_match);
         Some(matching.map(|((seq, _), _)| *seq).collect())
     }
@@ -261,12 +271,12 @@ impl Reader {
 impl ReplicatedJournal {
     /// Treats a record as corrupt if its media error also occurred in the previous initial sync. A
     /// transient error must not leave an in-sync backup without the record.
-    fn track_media_errors(&self, stream: StreamId, seqs: &[Seq], results: &mut [ReadResult]) {
+    fn track_media_errors(&self, keyspace: KeyspaceId, seqs: &[Seq], results: &mut [ReadResult]) {
         let mut state = self.state.lock();
         for (seq, result) in seqs.iter().zip(results) {
             if !matches!(&*result, Err(error @ ReadError::Io(_)) if error.is_damage()) {
-                state.media_errors.remove(&(stream, *seq));
-            } else if !state.media_errors.insert((stream, *seq)) {
+                state.media_errors.remove(&(keyspace, *seq));
+            } else if !state.media_errors.insert((keyspace, *seq)) {
                 *result = Err(ReadError::Corrupt);
             }
         }

@@ -287,7 +287,7 @@ impl Directory<'_> {
             };
             let Some(header) = header else {
                 let range =
-                    CorruptRange { file: name.clone(), offset: 0, bytes: length, stream: None };
+                    CorruptRange { file: name.clone(), offset: 0, bytes: length, keyspace: None };
                 report.quarantined.push(range);
                 if segment_bytes.is_some() {
                     // Keep the file for diagnosis, under a name that the journal ignores.
@@ -365,13 +365,13 @@ impl Directory<'_> {
                 RecordFields::MetaUpdate { key, .. } => {
                     index.insert_meta_update(key, slot, entry.offset, length);
                 }
-                RecordFields::Release { stream, ranges } => {
+                RecordFields::Release { keyspace, ranges } => {
                     for (first, last) in ranges {
-                        index.release(stream, first, last, slot);
+                        index.release(keyspace, first, last, slot);
                     }
                 }
-                RecordFields::Drop { stream } => {
-                    index.drop_stream(stream, slot);
+                RecordFields::Drop { keyspace } => {
+                    index.drop_keyspace(keyspace, slot);
                 }
                 RecordFields::SyncMark { .. } => {}
             }
@@ -391,12 +391,12 @@ impl Directory<'_> {
             };
             if !scanned.corruptions.iter().any(overlaps) {
                 let (file, bytes) = (file.clone(), to - from);
-                report.quarantined.push(CorruptRange { file, offset: from, bytes, stream: None });
+                report.quarantined.push(CorruptRange { file, offset: from, bytes, keyspace: None });
             }
         }
-        for (offset, length, stream) in orphans {
-            let (offset, bytes, stream) = (offset.into(), length.into(), Some(stream.0));
-            report.quarantined.push(CorruptRange { file: file.clone(), offset, bytes, stream });
+        for (offset, length, keyspace) in orphans {
+            let (offset, bytes, keyspace) = (offset.into(), length.into(), Some(keyspace.0));
+            report.quarantined.push(CorruptRange { file: file.clone(), offset, bytes, keyspace });
         }
         report.scanned += u64::from(!scanned.indexed);
         if last {

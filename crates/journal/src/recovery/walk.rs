@@ -1,9 +1,9 @@
-//! Iteration over recovered records in per-stream sequence order.
+//! Iteration over recovered records in per-keyspace sequence order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
 use crate::format::{Entry, RecordFields};
@@ -18,8 +18,8 @@ use crate::segment_worker::read_meta_update;
 pub(super) struct RecordWalker<'a> {
     index: &'a Mutex<Index>,
     sources: &'a [SegmentSource],
-    /// The next sequence number to visit, by stream index. Concurrent reuse of a stream index is
-    /// harmless because new puts are not visited.
+    /// The next sequence number to visit, by keyspace index. Concurrent reuse of a keyspace index
+    /// is harmless because new puts are not visited.
     cursors: Vec<u64>,
     /// Cache for out-of-order lookups, oldest first.
     tables: VecDeque<(Slot, SegmentTable)>,
@@ -44,13 +44,13 @@ impl<'a> RecordWalker<'a> {
         Self { index, sources, cursors: Vec::new(), tables: VecDeque::new(), update_run: (0, 0) }
     }
 
-    /// If `entry` is live, visits its unvisited predecessors in the stream and then the entry
+    /// If `entry` is live, visits its unvisited predecessors in the keyspace and then the entry
     /// itself.
     pub(super) fn on_entry(
         &mut self,
         source: &SegmentSource,
         entry: &Entry<'_>,
-        visit: &mut impl FnMut(StreamId, Seq, &[u8], u32),
+        visit: &mut impl FnMut(KeyspaceId, Seq, &[u8], u32),
     ) -> io::Result<()> {
         let (key, meta, offset, payload_len) = match entry.fields {
             RecordFields::Put { key, meta, payload_len, .. } => {
@@ -61,7 +61,7 @@ impl<'a> RecordWalker<'a> {
             }
             _ => return Ok(()),
         };
-        let Some((stream_index, meta_update, cursor, is_next)) =
+        let Some((keyspace_index, meta_update, cursor, is_next)) =
             self.find_unvisited(key, source.slot, offset)
         else {
             return Ok(());
@@ -69,15 +69,15 @@ impl<'a> RecordWalker<'a> {
         if !is_next {
             self.visit_range(key.0, cursor, key.1.0, visit)?;
         }
-        self.cursors[stream_index as usize] = key.1.0.saturating_add(1);
+        self.cursors[keyspace_index as usize] = key.1.0.saturating_add(1);
         let latest_meta = self.latest_meta(key, meta_update)?;
         visit(key.0, key.1, latest_meta.as_ref().map_or(meta, RecordMeta::as_slice), payload_len);
         Ok(())
     }
 
-    /// Checks that the record is live at `offset` and unvisited. Returns the stream index, the
-    /// location of the metadata update, the stream's cursor, and whether the record is next in its
-    /// stream.
+    /// Checks that the record is live at `offset` and unvisited. Returns the keyspace index, the
+    /// location of the metadata update, the keyspace's cursor, and whether the record is next in
+    /// its keyspace.
     fn find_unvisited(
         &mut self,
         key: Key,
@@ -85,46 +85,46 @@ impl<'a> RecordWalker<'a> {
         offset: u32,
     ) -> Option<(u32, Location, u64, bool)> {
         let mut index = self.index.lock();
-        let stream_index = index.find_stream(key.0)?;
-        let stream = index.stream(stream_index);
-        if self.cursors.len() <= stream_index as usize {
-            self.cursors.resize(stream_index as usize + 1, 0);
+        let keyspace_index = index.find_keyspace(key.0)?;
+        let keyspace = index.keyspace(keyspace_index);
+        if self.cursors.len() <= keyspace_index as usize {
+            self.cursors.resize(keyspace_index as usize + 1, 0);
         }
-        let cursor = self.cursors[stream_index as usize];
-        let location = stream.location(key.1.0);
+        let cursor = self.cursors[keyspace_index as usize];
+        let location = keyspace.location(key.1.0);
         if key.1.0 < cursor || location.is_none() || !location.is_at(slot, offset) {
             return None;
         }
-        let is_next = stream.first_from(cursor).is_some_and(|(seq, _)| seq == key.1.0);
-        Some((stream_index, stream.meta_update_location(key.1.0), cursor, is_next))
+        let is_next = keyspace.first_from(cursor).is_some_and(|(seq, _)| seq == key.1.0);
+        Some((keyspace_index, keyspace.meta_update_location(key.1.0), cursor, is_next))
     }
 
-    /// Visits the records of `stream` in `from..to`, in whichever segments they are.
+    /// Visits the records of `keyspace` in `from..to`, in whichever segments they are.
     fn visit_range(
         &mut self,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         mut from: u64,
         to: u64,
-        visit: &mut impl FnMut(StreamId, Seq, &[u8], u32),
+        visit: &mut impl FnMut(KeyspaceId, Seq, &[u8], u32),
     ) -> io::Result<()> {
         loop {
             let (seq, location, meta_update) = {
                 let mut index = self.index.lock();
-                let Some(stream_index) = index.find_stream(stream) else { return Ok(()) };
-                let stream = index.stream(stream_index);
-                match stream.first_from(from) {
+                let Some(keyspace_index) = index.find_keyspace(keyspace) else { return Ok(()) };
+                let keyspace = index.keyspace(keyspace_index);
+                match keyspace.first_from(from) {
                     Some((seq, location)) if seq < to => {
-                        (seq, location, stream.meta_update_location(seq))
+                        (seq, location, keyspace.meta_update_location(seq))
                     }
                     _ => return Ok(()),
                 }
             };
-            let key = (stream, Seq(seq));
+            let key = (keyspace, Seq(seq));
             let record =
                 self.load_table(location.slot())?.and_then(|table| table.records.get(&key));
             if let Some(&(meta, payload_len)) = record {
                 let latest_meta = self.latest_meta(key, meta_update)?;
-                visit(stream, Seq(seq), latest_meta.unwrap_or(meta).as_slice(), payload_len);
+                visit(keyspace, Seq(seq), latest_meta.unwrap_or(meta).as_slice(), payload_len);
             }
             from = seq + 1;
         }

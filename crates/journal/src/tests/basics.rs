@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use super::support::{
     SEGMENT_BYTES, apply, on_both_disks, open, open_only, put, put_shared, read, read_body,
@@ -16,7 +16,7 @@ fn puts_are_readable_and_recovered() {
     on_both_disks(|disk, dir| {
         let (mut journal, recovery) = open(disk, dir);
         assert!(recovery.is_clean());
-        assert!(recovery.streams().is_empty());
+        assert!(recovery.keyspaces().is_empty());
         drop(recovery);
         let mut now = Duration::ZERO;
         let ops = vec![put(1, 1, b"one"), put(1, 2, b"two"), put(2, 7, b"")];
@@ -32,9 +32,12 @@ fn puts_are_readable_and_recovered() {
         let (journal, recovery) = open(disk, dir);
         assert!(recovery.is_clean(), "{:?}", recovery.report());
         assert_eq!(recovery.report().records, 2);
-        let streams: Vec<_> =
-            recovery.streams().iter().map(|k| (k.stream.0, k.records, k.highest_seq.0)).collect();
-        assert_eq!(streams, [(1, 1, 2), (2, 1, 7)]);
+        let keyspaces: Vec<_> = recovery
+            .keyspaces()
+            .iter()
+            .map(|k| (k.keyspace.0, k.records, k.highest_seq.0))
+            .collect();
+        assert_eq!(keyspaces, [(1, 1, 2), (2, 1, 7)]);
         let records = recovered_records(recovery);
         let meta = |seq: u64| seq.to_le_bytes().to_vec();
         assert_eq!(records, [(1, 2, meta(2), 3), (2, 7, meta(7), 0)]);
@@ -91,8 +94,8 @@ fn meta_updates_are_recovered_across_segments() {
     on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
-        for stream in [1, 2] {
-            apply(&mut journal, &mut now, (1..=400).map(|seq| put(stream, seq, b"x")).collect());
+        for keyspace in [1, 2] {
+            apply(&mut journal, &mut now, (1..=400).map(|seq| put(keyspace, seq, b"x")).collect());
         }
         for round in 0..8 {
             let seqs = (1..=400).filter(|seq| seq % 8 == round);
@@ -114,16 +117,16 @@ fn meta_updates_are_recovered_across_segments() {
 }
 
 #[test]
-fn dropped_stream_is_not_recovered() {
+fn dropped_keyspace_is_not_recovered() {
     on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
         apply(&mut journal, &mut now, vec![put(1, 1, b"one"), put(2, 1, b"two")]);
-        apply(&mut journal, &mut now, vec![Op::Drop { stream: StreamId(1) }]);
+        apply(&mut journal, &mut now, vec![Op::Drop { keyspace: KeyspaceId(1) }]);
         assert!(matches!(read(&journal, 1, 1), Err(ReadError::Missing)));
         drop(journal);
         let (_, recovery) = open(disk, dir);
-        assert_eq!(recovery.streams().len(), 1);
+        assert_eq!(recovery.keyspaces().len(), 1);
         assert_eq!(recovered_records(recovery).len(), 1);
     });
 }
@@ -135,13 +138,13 @@ fn shared_body_is_stored_once_and_outlives_first_ref() {
         let mut journal = open_only(disk, dir);
         let body = vec![9; 10_000];
         let message = shared_message(&body);
-        let ops = (1..=10).map(|stream| put_shared(stream, 1, &message)).collect();
+        let ops = (1..=10).map(|keyspace| put_shared(keyspace, 1, &message)).collect();
         apply(&mut journal, &mut now, ops);
         let live = journal.stats().live_bytes;
         assert!(live < 12_000, "{live} live bytes");
         apply(&mut journal, &mut now, vec![release(1, 1, 1)]);
-        for stream in 2..=10 {
-            assert_eq!(read_body(&journal, stream, 1), body);
+        for keyspace in 2..=10 {
+            assert_eq!(read_body(&journal, keyspace, 1), body);
         }
         drop(journal);
         let (mut journal, recovery) = open(disk, dir);
@@ -150,7 +153,7 @@ fn shared_body_is_stored_once_and_outlives_first_ref() {
         assert_eq!(records.len(), 9);
         assert!(records.iter().all(|&(_, _, _, payload)| payload == length));
         assert_eq!(read_body(&journal, 10, 1), body);
-        let ops = (2..=10).map(|stream| release(stream, 1, 1)).collect();
+        let ops = (2..=10).map(|keyspace| release(keyspace, 1, 1)).collect();
         apply(&mut journal, &mut now, ops);
         assert_eq!(journal.stats().live_bytes, 0);
     });
@@ -193,9 +196,9 @@ fn compaction_bounds_disk_usage_and_preserves_order() {
 
         let (journal, recovery) = open(disk, dir);
         let records: Vec<_> = recovered_records(recovery);
-        let seqs_in = |stream| {
-            let in_stream = records.iter().filter(move |record| record.0 == stream);
-            in_stream.map(|record| record.1).collect::<Vec<_>>()
+        let seqs_in = |keyspace| {
+            let in_keyspace = records.iter().filter(move |record| record.0 == keyspace);
+            in_keyspace.map(|record| record.1).collect::<Vec<_>>()
         };
         assert_eq!(seqs_in(1), [1, 2, 3, 9000]);
         assert_eq!(seqs_in(2), [2, 3]);
@@ -233,7 +236,7 @@ fn batch_read_returns_adjacent_records() {
         apply(&mut journal, &mut now, ops);
         let seqs: Vec<_> = (0..=301).map(Seq).collect();
         let mut out = Vec::new();
-        journal.read(StreamId(1), &seqs, &mut out);
+        journal.read(KeyspaceId(1), &seqs, &mut out);
         assert!(matches!(out[0], Err(ReadError::Missing)));
         assert!(matches!(out[301], Err(ReadError::Missing)));
         for (seq, bytes) in out.iter().enumerate().skip(1).take(300) {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::message::Message;
 
 use crate::inline::InlineJournal;
@@ -25,7 +25,7 @@ use crate::options::Options;
 use crate::recovery::Recovery;
 use crate::sim::{Fault, SimDisk, SimRng};
 
-type RecordKey = (StreamId, Seq);
+type RecordKey = (KeyspaceId, Seq);
 
 /// The history of a record, with the LSN of each operation.
 #[derive(Debug, Clone)]
@@ -70,7 +70,7 @@ struct Oracle {
 impl Oracle {
     fn apply(&mut self, lsn: u64, op: &Op) {
         match op {
-            Op::Put { stream, seq, class, meta, payload } => {
+            Op::Put { keyspace, seq, class, meta, payload } => {
                 let payload = match payload {
                     Payload::Bytes(bytes) => bytes.clone(),
                     Payload::Message(message) => encode_message(message),
@@ -78,22 +78,22 @@ impl Oracle {
                 };
                 let metas = vec![(lsn, *meta)];
                 let record = Record { put_lsn: lsn, class: *class, payload, metas, released: None };
-                self.records.insert((*stream, *seq), record);
+                self.records.insert((*keyspace, *seq), record);
             }
-            Op::UpdateMeta { stream, seq, meta } => {
-                if let Some(record) = self.records.get_mut(&(*stream, *seq))
+            Op::UpdateMeta { keyspace, seq, meta } => {
+                if let Some(record) = self.records.get_mut(&(*keyspace, *seq))
                     && record.released.is_none()
                 {
                     record.metas.push((lsn, *meta));
                 }
             }
-            Op::Release { stream, first, last } => self.release(lsn, *stream, *first, *last),
-            Op::Drop { stream } => self.release(lsn, *stream, Seq(0), Seq(u64::MAX)),
+            Op::Release { keyspace, first, last } => self.release(lsn, *keyspace, *first, *last),
+            Op::Drop { keyspace } => self.release(lsn, *keyspace, Seq(0), Seq(u64::MAX)),
         }
     }
 
-    fn release(&mut self, lsn: u64, stream: StreamId, first: Seq, last: Seq) {
-        for (_, record) in self.records.range_mut((stream, first)..=(stream, last)) {
+    fn release(&mut self, lsn: u64, keyspace: KeyspaceId, first: Seq, last: Seq) {
+        for (_, record) in self.records.range_mut((keyspace, first)..=(keyspace, last)) {
             record.released.get_or_insert(lsn);
         }
     }
@@ -106,18 +106,18 @@ impl Oracle {
     /// Checks the recovered records, then takes them as the expected state.
     fn check(&mut self, watermarks: Watermarks, recovery: Recovery, journal: &InlineJournal) {
         assert!(recovery.report().quarantined.is_empty(), "{:?}", recovery.report());
-        let recovered: BTreeMap<StreamId, Seq> = recovery
-            .streams()
+        let recovered: BTreeMap<KeyspaceId, Seq> = recovery
+            .keyspaces()
             .iter()
-            .map(|recovered| (recovered.stream, recovered.highest_seq))
+            .map(|recovered| (recovered.keyspace, recovered.highest_seq))
             .collect();
         let mut found: BTreeMap<RecordKey, (RecordMeta, u32)> = BTreeMap::new();
-        let mut last: BTreeMap<StreamId, Seq> = BTreeMap::new();
+        let mut last: BTreeMap<KeyspaceId, Seq> = BTreeMap::new();
         recovery
-            .for_each(|stream, seq, meta, payload| {
-                let before = last.insert(stream, seq);
-                assert!(before.is_none_or(|before| before < seq), "order in {stream}");
-                found.insert((stream, seq), (RecordMeta::new(meta), payload));
+            .for_each(|keyspace, seq, meta, payload| {
+                let before = last.insert(keyspace, seq);
+                assert!(before.is_none_or(|before| before < seq), "order in {keyspace}");
+                found.insert((keyspace, seq), (RecordMeta::new(meta), payload));
             })
             .unwrap();
         let mut last_put = watermarks;
@@ -174,7 +174,7 @@ struct Simulation {
     rng: SimRng,
     oracle: Oracle,
     next_seq: BTreeMap<u64, u64>,
-    next_stream: u64,
+    next_keyspace: u64,
     shared: Option<Arc<SharedMessage>>,
     now: Duration,
     torn: u64,
@@ -185,7 +185,7 @@ struct Simulation {
 
 impl Simulation {
     fn new(seed: u64, segments: Option<u64>) -> Self {
-        let next_seq = (1..5).map(|stream| (stream, 1)).collect();
+        let next_seq = (1..5).map(|keyspace| (keyspace, 1)).collect();
         let disk = SimDisk::new(seed);
         if let Some(segments) = segments {
             // One more for the log reserve.
@@ -197,7 +197,7 @@ impl Simulation {
             rng: SimRng(seed ^ 0x5eed),
             oracle: Oracle::default(),
             next_seq,
-            next_stream: 5,
+            next_keyspace: 5,
             shared: None,
             now: Duration::ZERO,
             torn: 0,
@@ -230,8 +230,8 @@ impl Simulation {
         RecordMeta::new(&self.rng.next_u64().to_le_bytes().repeat(3)[..length])
     }
 
-    fn put(&mut self, stream: u64, payload: Payload) -> Op {
-        let seq = self.next_seq.get_mut(&stream).unwrap();
+    fn put(&mut self, keyspace: u64, payload: Payload) -> Op {
+        let seq = self.next_seq.get_mut(&keyspace).unwrap();
         // Leave occasional gaps in the sequence numbers.
         *seq += 1 + if self.rng.one_in(20) { self.rng.below(1000) } else { 0 };
         let seq = *seq;
@@ -243,7 +243,7 @@ impl Simulation {
             PutClass::Bulk
         };
         Op::Put {
-            stream: StreamId(stream),
+            keyspace: KeyspaceId(keyspace),
             seq: Seq(seq),
             class,
             meta: self.random_meta(),
@@ -251,9 +251,9 @@ impl Simulation {
         }
     }
 
-    fn random_stream(&mut self) -> u64 {
-        let streams: Vec<_> = self.next_seq.keys().copied().collect();
-        streams[self.rng.below(streams.len() as u64) as usize]
+    fn random_keyspace(&mut self) -> u64 {
+        let keyspaces: Vec<_> = self.next_seq.keys().copied().collect();
+        keyspaces[self.rng.below(keyspaces.len() as u64) as usize]
     }
 
     fn random_ops(&mut self) -> Vec<Op> {
@@ -262,12 +262,12 @@ impl Simulation {
         // Long phases of growing and of shrinking.
         let shrinks = live.len() > 300 || self.now.as_millis() / 1000 % 2 == 1;
         for _ in 0..self.rng.below(12) {
-            let stream = self.random_stream();
+            let keyspace = self.random_keyspace();
             let pick = |rng: &mut SimRng| live[rng.below(live.len() as u64) as usize];
             match self.rng.below(if shrinks { 300 } else { 100 }) {
                 0..45 => {
                     let payload = Payload::Bytes(self.random_bytes());
-                    ops.push(self.put(stream, payload));
+                    ops.push(self.put(keyspace, payload));
                 }
                 45..60 => {
                     if self.shared.is_none() || self.rng.one_in(3) {
@@ -276,38 +276,38 @@ impl Simulation {
                         self.shared = Some(Arc::new(SharedMessage::new(message)));
                     }
                     let shared = self.shared.clone().unwrap();
-                    let streams: Vec<_> = self.next_seq.keys().copied().collect();
-                    for stream in streams {
+                    let keyspaces: Vec<_> = self.next_seq.keys().copied().collect();
+                    for keyspace in keyspaces {
                         if self.rng.one_in(2) {
-                            ops.push(self.put(stream, Payload::Shared(Arc::clone(&shared))));
+                            ops.push(self.put(keyspace, Payload::Shared(Arc::clone(&shared))));
                         }
                     }
                 }
                 60..64 => {
                     let message = Message::from_parts("", "q", &[0, 0], &self.random_bytes());
-                    ops.push(self.put(stream, Payload::Message(message)));
+                    ops.push(self.put(keyspace, Payload::Message(message)));
                 }
                 64..75 if !live.is_empty() => {
-                    let (stream, seq) = pick(&mut self.rng);
-                    ops.push(Op::UpdateMeta { stream, seq, meta: self.random_meta() });
+                    let (keyspace, seq) = pick(&mut self.rng);
+                    ops.push(Op::UpdateMeta { keyspace, seq, meta: self.random_meta() });
                 }
                 75..76 if self.rng.one_in(8) && self.next_seq.len() > 2 => {
-                    self.next_seq.remove(&stream);
-                    self.next_seq.insert(self.next_stream, 0);
-                    self.next_stream += 1;
-                    ops.push(Op::Drop { stream: StreamId(stream) });
+                    self.next_seq.remove(&keyspace);
+                    self.next_seq.insert(self.next_keyspace, 0);
+                    self.next_keyspace += 1;
+                    ops.push(Op::Drop { keyspace: KeyspaceId(keyspace) });
                 }
                 76..80 => {
-                    let last = Seq(self.next_seq[&stream].saturating_sub(self.rng.below(300)));
+                    let last = Seq(self.next_seq[&keyspace].saturating_sub(self.rng.below(300)));
                     let first = Seq(last.0.saturating_sub(self.rng.below(100)));
-                    ops.push(Op::Release { stream: StreamId(stream), first, last });
+                    ops.push(Op::Release { keyspace: KeyspaceId(keyspace), first, last });
                 }
                 _ if !live.is_empty() => {
                     // Keep the first few records live for a long time.
                     let pos = self.rng.below(live.len() as u64) as usize;
                     if pos > 3 || self.rng.one_in(50) {
-                        let (stream, seq) = live[pos];
-                        ops.push(Op::Release { stream, first: seq, last: seq });
+                        let (keyspace, seq) = live[pos];
+                        ops.push(Op::Release { keyspace, first: seq, last: seq });
                     }
                 }
                 _ => {}
@@ -329,9 +329,9 @@ impl Simulation {
                     self.disk.clear_faults();
                     self.torn += u64::from(recovery.report().torn.is_some());
                     self.resumed += u64::from(recovery.resumed.is_some());
-                    for recovered in recovery.streams() {
+                    for recovered in recovery.keyspaces() {
                         // Sequence numbers that left no trace on disk may be reused.
-                        if let Some(next_seq) = self.next_seq.get_mut(&recovered.stream.0) {
+                        if let Some(next_seq) = self.next_seq.get_mut(&recovered.keyspace.0) {
                             *next_seq = recovered.highest_seq.0;
                         }
                     }
@@ -505,14 +505,14 @@ fn stale_records_are_ignored_after_header_loss() {
     for seed in 0..400 {
         let disk = SimDisk::new(seed);
         let open = || InlineJournal::open(Simulation::options(), Arc::new(disk.clone())).unwrap();
-        let put = |stream, seq| {
+        let put = |keyspace, seq| {
             let payload = Payload::Bytes(Bytes::from_static(&[7; 100]));
-            let (stream, seq) = (StreamId(stream), Seq(seq));
-            Op::Put { stream, seq, class: PutClass::Bulk, meta: RecordMeta::default(), payload }
+            let (keyspace, seq) = (KeyspaceId(keyspace), Seq(seq));
+            Op::Put { keyspace, seq, class: PutClass::Bulk, meta: RecordMeta::default(), payload }
         };
         let found = |recovery: Recovery| {
             let mut keys = Vec::new();
-            recovery.for_each(|stream, seq, _, _| keys.push((stream.0, seq.0))).unwrap();
+            recovery.for_each(|keyspace, seq, _, _| keys.push((keyspace.0, seq.0))).unwrap();
             keys
         };
         let mut journal = open().0;
@@ -542,8 +542,8 @@ fn torn_tail_stays_discarded_after_killed_recovery() {
         let open = || InlineJournal::open(Simulation::options(), Arc::new(disk.clone()));
         let put = |seq| {
             let payload = Payload::Bytes(Bytes::from_static(&[7; 100]));
-            let (stream, seq) = (StreamId(1), Seq(seq));
-            Op::Put { stream, seq, class: PutClass::Bulk, meta: RecordMeta::default(), payload }
+            let (keyspace, seq) = (KeyspaceId(1), Seq(seq));
+            Op::Put { keyspace, seq, class: PutClass::Bulk, meta: RecordMeta::default(), payload }
         };
         let mut journal = open().unwrap().0;
         journal.submit(vec![put(1)]);

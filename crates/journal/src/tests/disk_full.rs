@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::id::StreamId;
+use model::id::KeyspaceId;
 
 use super::support::{
     SEGMENT_BYTES, open, options, put, put_reserved, read, recovered_records, release,
@@ -20,8 +20,8 @@ use crate::sim::SimDisk;
 const DIR: &str = "/journal";
 const PAYLOAD: [u8; 1500] = [7; 1500];
 
-fn put_log(stream: u64, seq: u64, bytes: u64) -> Op {
-    let mut op = put(stream, seq, &vec![7; bytes as usize]);
+fn put_log(keyspace: u64, seq: u64, bytes: u64) -> Op {
+    let mut op = put(keyspace, seq, &vec![7; bytes as usize]);
     if let Op::Put { class, .. } = &mut op {
         *class = PutClass::Log;
     }
@@ -177,7 +177,7 @@ fn reserved_puts_and_drops_overtake_blocked_puts() {
         assert_eq!((journal.durable().0, journal.reserved_durable()), (durable_seq, lsn));
         assert!(journal.is_full());
         assert_eq!(read(&journal, 2, 1).unwrap(), "delete 3");
-        // A reserved put also overtakes blocked bulk puts of its own stream.
+        // A reserved put also overtakes blocked bulk puts of its own keyspace.
         let lsn = journal.submit(vec![put_reserved(1, 700, b"past them")]);
         now = journal.run_until_idle(now, 5).unwrap();
         assert_eq!((journal.durable().0, journal.reserved_durable()), (durable_seq, lsn));
@@ -186,11 +186,11 @@ fn reserved_puts_and_drops_overtake_blocked_puts() {
             drop(journal);
             let (_, recovery) = open(&disk, Path::new(DIR));
             assert_eq!(recovery.report().quarantined, []);
-            let seqs = |stream| {
+            let seqs = |keyspace| {
                 let records = recovered_records(open(&disk, Path::new(DIR)).1);
                 records
                     .iter()
-                    .filter(|record| record.0 == stream)
+                    .filter(|record| record.0 == keyspace)
                     .map(|record| record.1)
                     .collect::<Vec<_>>()
             };
@@ -200,7 +200,7 @@ fn reserved_puts_and_drops_overtake_blocked_puts() {
             continue;
         }
         // The drop cancels the blocked puts, so the remaining operations become durable.
-        journal.submit(vec![Op::Drop { stream: StreamId(1) }, put(4, 1, &PAYLOAD)]);
+        journal.submit(vec![Op::Drop { keyspace: KeyspaceId(1) }, put(4, 1, &PAYLOAD)]);
         now = journal.run_until_idle(now, 300).unwrap();
         assert_eq!(journal.durable(), journal.submitted(), "{:?}", journal.stats());
         assert_eq!(journal.stats().live_records, 2);
@@ -262,7 +262,7 @@ fn full_journal_compacts_even_if_no_put_is_blocked() {
 /// When a reserved put and a release replace a record, either the old or the new record must
 /// survive a crash.
 #[test]
-fn blocked_reserved_put_blocks_its_stream() {
+fn blocked_reserved_put_blocks_its_keyspace() {
     let mut now = Duration::ZERO;
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
@@ -281,7 +281,7 @@ fn blocked_reserved_put_blocks_its_stream() {
     now = journal.run_until_idle(now, 5).unwrap();
     assert!(
         matches!(read(&journal, 1, 1), Err(ReadError::Missing)),
-        "other streams should not be blocked"
+        "other keyspaces should not be blocked"
     );
     assert_eq!(journal.reserved_durable(), before);
     assert_eq!(read(&journal, 2, newest - 1).unwrap(), &[1; 2000][..]);
@@ -294,7 +294,7 @@ fn blocked_reserved_put_blocks_its_stream() {
         .map(|record| record.1)
         .collect();
     assert_eq!(seqs, [newest - 1]);
-    // Block many operations on one stream, then free space. They must apply in order.
+    // Block many operations on one keyspace, then free space. They must apply in order.
     journal.submit((newest..newest + 50).map(|seq| put_reserved(2, seq, &[1; 2000])).collect());
     journal.submit(vec![
         release(2, 1, newest + 48),
@@ -406,7 +406,7 @@ fn assert_writer_sleeps(journal: &mut InlineJournal, start: Duration, runs_jobs:
 fn writer_sleeps_while_segments_are_being_freed() {
     let mut now = Duration::ZERO;
     let (mut journal, _) = fill_disk(&SimDisk::new(1), &mut now);
-    journal.submit(vec![Op::Drop { stream: StreamId(1) }]);
+    journal.submit(vec![Op::Drop { keyspace: KeyspaceId(1) }]);
     assert_writer_sleeps(&mut journal, now, false);
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use super::support::{SEGMENT_BYTES, apply, open, options, put, read, release, update_meta};
 use crate::disk::Disk;
@@ -248,13 +248,13 @@ fn bit_flips_never_yield_wrong_payloads() {
         loss::accept(&sim, Path::new(DIR)).unwrap();
         let (journal, recovery) = open(&disk, Path::new(DIR));
         let mut keys = Vec::new();
-        recovery.for_each(|stream, seq, _, _| keys.push((stream, seq))).unwrap();
+        recovery.for_each(|keyspace, seq, _, _| keys.push((keyspace, seq))).unwrap();
         let mut out = Vec::new();
-        for (stream, seq) in keys {
+        for (keyspace, seq) in keys {
             out.clear();
-            journal.read(stream, &[seq], &mut out);
+            journal.read(keyspace, &[seq], &mut out);
             match &out[0] {
-                Ok(bytes) if stream == StreamId(1) => assert_eq!(bytes, &payload(seq.0)),
+                Ok(bytes) if keyspace == KeyspaceId(1) => assert_eq!(bytes, &payload(seq.0)),
                 Ok(bytes) => assert_eq!(bytes, "tiny"),
                 Err(ReadError::Corrupt) => damaged += 1,
                 Err(error) => panic!("seed {seed}: {error}"),
@@ -271,13 +271,13 @@ fn corruption_affects_one_record_and_fails_verify() {
         sim.kill();
         let found = verify(&sim, Path::new(DIR), false).unwrap();
         assert!(found.is_intact(), "{found:?}");
-        // Corrupt the payload of record 4 of stream 1, in the first segment.
+        // Corrupt the payload of record 4 of keyspace 1, in the first segment.
         let (path, offset) = find_bytes(&sim, &payload(4));
         sim.flip_bit(&path, offset + 700, 3);
         let found = verify(&sim, Path::new(DIR), false).unwrap();
         assert_eq!(found.live_damaged, 1, "{found:?}");
         assert_eq!(found.damage.len(), 1);
-        assert_eq!(found.damage[0].stream, Some(1));
+        assert_eq!(found.damage[0].keyspace, Some(1));
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
         let (mut journal, recovery) = open(&disk, Path::new(DIR));
         drop(recovery);
@@ -335,7 +335,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, false), "{report:?}");
     assert_eq!(report.quarantined.len(), 1);
-    assert_eq!(report.quarantined[0].stream, Some(1));
+    assert_eq!(report.quarantined[0].keyspace, Some(1));
     drop(recovery);
     assert_eq!(read(&journal, 1, 3).unwrap(), payload(3));
     assert_eq!(read(&journal, 1, 5).unwrap(), payload(5));
@@ -364,7 +364,7 @@ fn failed_read_returns_io_error() {
     // Invalidate the open files.
     sim.kill();
     let mut out = Vec::new();
-    journal.read(StreamId(1), &[Seq(4), Seq(5)], &mut out);
+    journal.read(KeyspaceId(1), &[Seq(4), Seq(5)], &mut out);
     let is_io = |result: &Result<_, _>| matches!(result, Err(ReadError::Io(_)));
     assert!(out.len() == 2 && out.iter().all(is_io));
 }
@@ -590,7 +590,7 @@ fn bad_sector_does_not_fail_the_adjacent_records_of_a_read() {
         sim.add_bad_sector(&path, 16 << 10);
     }
     let mut together = Vec::new();
-    journal.read(StreamId(1), &(1..=8).map(Seq).collect::<Vec<_>>(), &mut together);
+    journal.read(KeyspaceId(1), &(1..=8).map(Seq).collect::<Vec<_>>(), &mut together);
     let alone: Vec<bool> = (1..=8).map(|seq| read(&journal, 1, seq).is_ok()).collect();
     assert!(alone.contains(&true) && alone.contains(&false), "{alone:?}");
     assert_eq!(together.iter().map(Result::is_ok).collect::<Vec<_>>(), alone);

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::id::StreamId;
+use model::id::KeyspaceId;
 
 use super::support::{
     apply, open, open_only, put, put_shared, read, read_body, recovered_records, release,
@@ -44,7 +44,7 @@ fn write_fixture(dir: &Path, close: bool) {
     let ops = vec![
         update_meta(1, 1, b"noted"),
         release(1, 2, 2),
-        Op::Drop { stream: StreamId(3) },
+        Op::Drop { keyspace: KeyspaceId(3) },
         put(4, 2, &[4; 30_000]),
         update_meta(4, 1, b""),
         release(2, 1, 1),

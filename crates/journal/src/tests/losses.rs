@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use super::support::{
     SEGMENT_BYTES, apply, open, open_only, options, put, read, recovered_records, release,
@@ -78,8 +78,8 @@ fn accept(sim: &SimDisk) -> u64 {
     assert!(verify(sim, dir(), false).unwrap().is_intact());
     let (journal, recovery) = open(&as_disk(sim), dir());
     let records = recovered_records(recovery);
-    for (stream, seq, ..) in &records {
-        assert_eq!(read(&journal, *stream, *seq).unwrap(), vec![7; 1500]);
+    for (keyspace, seq, ..) in &records {
+        assert_eq!(read(&journal, *keyspace, *seq).unwrap(), vec![7; 1500]);
     }
     records.len() as u64
 }
@@ -257,7 +257,7 @@ fn records_after_damage_in_the_last_write_can_be_salvaged() {
     let copy = ReadOnlyJournal::open(&sim, dir()).unwrap();
     assert!(copy.records().unwrap().iter().map(|record| record.1.0).eq([4, 5]));
     let released = copy.released().unwrap();
-    assert!((1..=5).filter(|seq| released.contains(StreamId(1), Seq(*seq))).eq([1, 2]));
+    assert!((1..=5).filter(|seq| released.contains(KeyspaceId(1), Seq(*seq))).eq([1, 2]));
 
     loss::seal_last_segment(&sim, dir()).unwrap();
     loss::accept(&sim, dir()).unwrap();

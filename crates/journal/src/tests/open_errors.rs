@@ -135,7 +135,7 @@ fn segment_size_can_change_between_runs() {
 }
 
 #[test]
-fn inspect_reports_segments_and_streams() {
+fn inspect_reports_segments_and_keyspaces() {
     on_both_disks(|disk, dir| {
         let mut now = Duration::ZERO;
         let mut journal = open_only(disk, dir);
@@ -147,9 +147,9 @@ fn inspect_reports_segments_and_streams() {
             (inspection.version, inspection.report.clean, inspection.report.records),
             (2, true, 71)
         );
-        let streams: Vec<_> =
-            inspection.streams.iter().map(|s| (s.stream, s.records, s.highest)).collect();
-        assert_eq!(streams, [(3, 70, 100), (4, 1, 1)]);
+        let keyspaces: Vec<_> =
+            inspection.keyspaces.iter().map(|s| (s.keyspace, s.records, s.highest)).collect();
+        assert_eq!(keyspaces, [(3, 70, 100), (4, 1, 1)]);
         let states: Vec<_> = inspection.segments.iter().map(|segment| segment.state).collect();
         assert_eq!(states, ["free", "free", "free", "sealed", "sealed"]);
         assert_eq!(inspection.segments[4].waits_for, [inspection.segments[3].file.clone()]);

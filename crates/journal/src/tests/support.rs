@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::message::Message;
 
 use crate::disk::Disk;
@@ -41,9 +41,9 @@ pub(super) fn open_only(disk: &Arc<dyn Disk>, dir: &Path) -> InlineJournal {
     open(disk, dir).0
 }
 
-pub(super) fn put(stream: u64, seq: u64, payload: &[u8]) -> Op {
+pub(super) fn put(keyspace: u64, seq: u64, payload: &[u8]) -> Op {
     Op::Put {
-        stream: StreamId(stream),
+        keyspace: KeyspaceId(keyspace),
         seq: Seq(seq),
         class: PutClass::Bulk,
         meta: RecordMeta::new(&seq.to_le_bytes()),
@@ -51,16 +51,16 @@ pub(super) fn put(stream: u64, seq: u64, payload: &[u8]) -> Op {
     }
 }
 
-pub(super) fn put_reserved(stream: u64, seq: u64, payload: &[u8]) -> Op {
-    let Op::Put { stream, seq, meta, payload, .. } = put(stream, seq, payload) else {
+pub(super) fn put_reserved(keyspace: u64, seq: u64, payload: &[u8]) -> Op {
+    let Op::Put { keyspace, seq, meta, payload, .. } = put(keyspace, seq, payload) else {
         panic!("expected Op::Put");
     };
-    Op::Put { stream, seq, class: PutClass::Reserved, meta, payload }
+    Op::Put { keyspace, seq, class: PutClass::Reserved, meta, payload }
 }
 
-pub(super) fn put_shared(stream: u64, seq: u64, shared: &Arc<SharedMessage>) -> Op {
+pub(super) fn put_shared(keyspace: u64, seq: u64, shared: &Arc<SharedMessage>) -> Op {
     Op::Put {
-        stream: StreamId(stream),
+        keyspace: KeyspaceId(keyspace),
         seq: Seq(seq),
         class: PutClass::Bulk,
         meta: RecordMeta::new(&seq.to_le_bytes()),
@@ -72,30 +72,30 @@ pub(super) fn shared_message(body: &[u8]) -> Arc<SharedMessage> {
     Arc::new(SharedMessage::new(Message::from_parts("exchange", "key", &[0, 0], body)))
 }
 
-pub(super) fn update_meta(stream: u64, seq: u64, meta: &[u8]) -> Op {
-    Op::UpdateMeta { stream: StreamId(stream), seq: Seq(seq), meta: RecordMeta::new(meta) }
+pub(super) fn update_meta(keyspace: u64, seq: u64, meta: &[u8]) -> Op {
+    Op::UpdateMeta { keyspace: KeyspaceId(keyspace), seq: Seq(seq), meta: RecordMeta::new(meta) }
 }
 
-pub(super) fn release(stream: u64, first: u64, last: u64) -> Op {
-    Op::Release { stream: StreamId(stream), first: Seq(first), last: Seq(last) }
+pub(super) fn release(keyspace: u64, first: u64, last: u64) -> Op {
+    Op::Release { keyspace: KeyspaceId(keyspace), first: Seq(first), last: Seq(last) }
 }
 
-pub(super) fn read(journal: &InlineJournal, stream: u64, seq: u64) -> Result<Bytes, ReadError> {
+pub(super) fn read(journal: &InlineJournal, keyspace: u64, seq: u64) -> Result<Bytes, ReadError> {
     let mut out = Vec::new();
-    journal.read(StreamId(stream), &[Seq(seq)], &mut out);
+    journal.read(KeyspaceId(keyspace), &[Seq(seq)], &mut out);
     out.pop().unwrap()
 }
 
 /// Reads a stored message and returns its body.
-pub(super) fn read_body(journal: &InlineJournal, stream: u64, seq: u64) -> Bytes {
-    Message::decode(read(journal, stream, seq).unwrap()).unwrap().body_bytes()
+pub(super) fn read_body(journal: &InlineJournal, keyspace: u64, seq: u64) -> Bytes {
+    Message::decode(read(journal, keyspace, seq).unwrap()).unwrap().body_bytes()
 }
 
 pub(super) fn recovered_records(recovery: Recovery) -> Vec<(u64, u64, Vec<u8>, u32)> {
     let mut records = Vec::new();
     recovery
-        .for_each(|stream, seq, meta, payload| {
-            records.push((stream.0, seq.0, meta.to_vec(), payload));
+        .for_each(|keyspace, seq, meta, payload| {
+            records.push((keyspace.0, seq.0, meta.to_vec(), payload));
         })
         .unwrap();
     records

@@ -3,7 +3,7 @@
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use crate::disk::real::RealDisk;
 use crate::journal::Journal;
@@ -40,9 +40,9 @@ fn puts_become_durable_and_survive_close_and_drop() {
         assert_eq!(recovery.is_clean(), round % 2 == 0, "round {round}");
         let mut seen = 0;
         recovery
-            .for_each(|stream, seq, meta, payload| {
+            .for_each(|keyspace, seq, meta, payload| {
                 seen += 1;
-                assert_eq!((stream, seq), (StreamId(9), Seq(seen)));
+                assert_eq!((keyspace, seq), (KeyspaceId(9), Seq(seen)));
                 assert_eq!((meta, payload), (&seq.0.to_be_bytes()[..], 100));
             })
             .unwrap();
@@ -52,7 +52,7 @@ fn puts_become_durable_and_survive_close_and_drop() {
             let ops = (1..=100).map(|offset| {
                 let seq = round * count + batch * 100 + offset;
                 Op::Put {
-                    stream: StreamId(9),
+                    keyspace: KeyspaceId(9),
                     seq: Seq(seq),
                     class: PutClass::Bulk,
                     meta: RecordMeta::new(&seq.to_be_bytes()),
@@ -65,7 +65,7 @@ fn puts_become_durable_and_survive_close_and_drop() {
         while receiver.recv().unwrap() < last {}
         let seqs: Vec<_> = (1..=(round + 1) * count).map(Seq).collect();
         let mut out = Vec::new();
-        journal.read(StreamId(9), &seqs, &mut out);
+        journal.read(KeyspaceId(9), &seqs, &mut out);
         for (seq, bytes) in seqs.iter().zip(out) {
             assert_eq!(bytes.unwrap(), vec![seq.0 as u8; 100]);
         }
@@ -106,7 +106,7 @@ fn close_on_full_disk_does_not_report_failure() {
     let listener = Arc::new(DiskFullListener(sender));
     let (journal, _) = Journal::open(options.clone(), Arc::new(disk.clone()), listener).unwrap();
     let ops = (1..=12).map(|seq| Op::Put {
-        stream: StreamId(9),
+        keyspace: KeyspaceId(9),
         seq: Seq(seq),
         class: PutClass::Bulk,
         meta: RecordMeta::new(&[]),

@@ -633,7 +633,7 @@ impl Writer {
         step: &mut StepOutput,
     ) -> io::Result<()> {
         let mut tombstone_slots: Vec<Slot> = Vec::new();
-        for (stream, ranges) in &scan.dead {
+        for (keyspace, ranges) in &scan.dead {
             let mut ranges = &ranges[..];
             while !ranges.is_empty() {
                 let mut bytes = Vec::new();
@@ -650,7 +650,7 @@ impl Writer {
                     return self.flush(now);
                 }
                 let (start, _) = self.begin_record();
-                self.encoder().write_release(*stream, count, &bytes);
+                self.encoder().write_release(*keyspace, count, &bytes);
                 self.add_entry(start, length);
                 tombstone_slots.push(self.slot());
             }

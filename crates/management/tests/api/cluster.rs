@@ -33,7 +33,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         damaged: false,
         blocked: false,
         machine_version: Some(1),
-        stream: None,
+        keyspace: None,
     }
 }
 

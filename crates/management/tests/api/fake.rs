@@ -852,8 +852,8 @@ impl AdminApi for FakeNode {
     async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
         let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
         let Some(member) = found.member(node) else { return Err(MemberError::NoLocalMember) };
-        let stream = member.stream.0;
-        let name = MemberRef { queue, node: node.0, stream };
+        let keyspace = member.keyspace.0;
+        let name = MemberRef { queue, node: node.0, keyspace };
         self.apply(Command::MembersStarted(vec![name])).expect("member exists");
         self.apply(Command::ForceShrink(name)).expect("member has started");
         Ok(MemberChangeOutcome { changed: true, size: 1 })
@@ -873,8 +873,8 @@ impl AdminApi for FakeNode {
             2 if !force => return Err(MemberError::WouldLoseQuorum { running: 0, voters: 1 }),
             _ => {}
         }
-        let stream = member.stream.0;
-        let name = MemberRef { queue, node: node.0, stream };
+        let keyspace = member.keyspace.0;
+        let name = MemberRef { queue, node: node.0, keyspace };
         self.apply(Command::RemoveMember(name)).expect("member exists");
         Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
     }

@@ -60,7 +60,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         damaged: false,
         blocked: false,
         machine_version: None,
-        stream: None,
+        keyspace: None,
     });
 }
 

@@ -64,7 +64,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         damaged: false,
         blocked: false,
         machine_version: Some(1),
-        stream: None,
+        keyspace: None,
     }
 }
 

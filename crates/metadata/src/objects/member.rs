@@ -5,14 +5,14 @@
 //!  declared, majority down   Unstarted ─┼───────────────► Started ───────────► Lost
 //!  added or replacement      Unstarted ─┘                                       │
 //!                                ▲                                              │
-//!                                └──── removed, then added with a new stream ───┘
+//!                                └─── removed, then added with a new keyspace ──┘
 //! ```
 //!
-//! A member is identified by (queue, node, stream), and this triple is never reused: a node ID
-//! identifies one incarnation, and every added member gets a new stream. A node can therefore
+//! A member is identified by (queue, node, keyspace), and this triple is never reused: a node ID
+//! identifies one incarnation, and every added member gets a new keyspace. A node can therefore
 //! distinguish a member's data from data left by an earlier member of the same queue.
 
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use crate::ids;
@@ -21,8 +21,8 @@ use crate::ids;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
-    /// The member's stream in the node's journal.
-    pub stream: StreamId,
+    /// The member's keyspace in the node's journal.
+    pub keyspace: KeyspaceId,
     pub stage: MemberStage,
     /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.
     #[serde(default, skip_serializing_if = "ids::is_zero")]
@@ -63,9 +63,9 @@ impl Member {
     }
 
     /// Creates a member that is added later, or is one of the [late members](crate::placement::late_members).
-    pub fn unstarted(stream: StreamId, node: NodeId) -> Self {
+    pub fn unstarted(keyspace: KeyspaceId, node: NodeId) -> Self {
         let stage = MemberStage::Unstarted;
-        Self { node, stream, stage, group: 0, replaces: None, is_addition: false }
+        Self { node, keyspace, stage, group: 0, replaces: None, is_addition: false }
     }
 }
 
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn records_round_trip() {
         let started =
-            Member { stage: MemberStage::Started, ..Member::unstarted(StreamId(21), NodeId(8)) };
+            Member { stage: MemberStage::Started, ..Member::unstarted(KeyspaceId(21), NodeId(8)) };
         let text = serde_json::to_string(&started).unwrap();
         assert_eq!(text, r#"{"node":8,"stream":21,"stage":"started"}"#);
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), started);
@@ -101,7 +101,7 @@ mod tests {
     #[test]
     fn group_is_bootstrapped_only_once() {
         let (a, b) = (NodeId(1), NodeId(2));
-        let mut members = vec![Member::initial(QueueId(9), a), Member::unstarted(StreamId(9), b)];
+        let mut members = vec![Member::initial(QueueId(9), a), Member::unstarted(KeyspaceId(9), b)];
         assert_eq!(initial_members(&members), [a]);
         members[1].stage = MemberStage::Started;
         assert_eq!(initial_members(&members), []);

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use amq_protocol_types::FieldTable;
-use model::id::{ConnectionId, NodeId, QueueId, StreamId};
+use model::id::{ConnectionId, KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
@@ -103,12 +103,14 @@ impl Queue {
         crate::arguments::boolean(&self.arguments, "x-single-active-consumer").unwrap_or(false)
     }
 
-    /// Returns the queue's journal stream on `node`, or `None` if a quorum queue has no member
+    /// Returns the queue's keyspace on `node`, or `None` if a quorum queue has no member
     /// there.
-    pub fn stream(&self, node: NodeId) -> Option<StreamId> {
+    pub fn keyspace(&self, node: NodeId) -> Option<KeyspaceId> {
         match self.kind {
             QueueKind::Classic => Some(self.id.into()),
-            QueueKind::Quorum | QueueKind::Stream => self.member(node).map(|member| member.stream),
+            QueueKind::Quorum | QueueKind::Stream => {
+                self.member(node).map(|member| member.keyspace)
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId};
 
 use crate::command::MemberRef;
 use crate::objects::member::{Member, MemberStage};
@@ -54,15 +54,15 @@ impl State {
             .or_else(|| queue.members.iter().filter(is_predecessor).find_map(|old| old.replaces));
         let is_addition =
             replaces.is_some() || !queue.members.iter().any(|member| is_predecessor(&member));
-        // Queue and stream IDs share a counter, because the initial members use the queue ID as
-        // their stream ID.
+        // Queue and keyspace IDs share a counter, because the initial members use the queue ID as
+        // their keyspace ID.
         self.last_queue_id += 1;
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
         changed.members.retain(|member| member.node != node);
         // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
-        let member = Member::unstarted(StreamId(self.last_queue_id), node);
+        let member = Member::unstarted(KeyspaceId(self.last_queue_id), node);
         changed.members.push(Member { group, replaces, is_addition, ..member });
         out.created = true;
         out.queue = Some(self.change_members(changed, out));
@@ -182,7 +182,7 @@ fn is_starting(member: &Member) -> bool {
 }
 
 fn matches_ref(member: &Member, member_ref: &MemberRef) -> bool {
-    (member.node.0, member.stream.0) == (member_ref.node, member_ref.stream)
+    (member.node.0, member.keyspace.0) == (member_ref.node, member_ref.keyspace)
 }
 
 /// Once the group exists, initial members that have not started must join it instead of
@@ -241,50 +241,52 @@ mod tests {
     fn stages(state: &State, id: QueueId) -> Vec<(u64, u64, MemberStage)> {
         let queue = state.queue_by_id(id).unwrap();
         assert_eq!(state.queue("/", "q").unwrap(), queue, "all indexes agree");
-        let summarize = |member: &Member| (member.node.0, member.stream.0, member.stage);
+        let summarize = |member: &Member| (member.node.0, member.keyspace.0, member.stage);
         queue.members.iter().map(summarize).collect()
     }
 
-    fn member_ref(queue: QueueId, node: u64, stream: u64) -> MemberRef {
-        MemberRef { queue, node, stream }
+    fn member_ref(queue: QueueId, node: u64, keyspace: u64) -> MemberRef {
+        MemberRef { queue, node, keyspace }
     }
 
     #[test]
     fn members_are_added_started_and_removed() {
         let (mut state, id) = cluster();
-        let initial_stream = id.0;
+        let initial_keyspace = id.0;
         assert_eq!(
             stages(&state, id),
             [
-                (1, initial_stream, MemberStage::Initial),
-                (2, initial_stream, MemberStage::Unstarted)
+                (1, initial_keyspace, MemberStage::Initial),
+                (2, initial_keyspace, MemberStage::Unstarted)
             ],
             "an offline member must not bootstrap the group"
         );
         let add = |node| Command::AddMember { queue: id, node };
         let outcome = state.apply(add(3)).unwrap();
         assert!(outcome.created && outcome.queues_changed == [id]);
-        let third = initial_stream + 1;
+        let third = initial_keyspace + 1;
         assert!(!state.apply(add(3)).unwrap().created, "already a member");
-        let started =
-            Command::MembersStarted(vec![member_ref(id, 1, initial_stream), member_ref(id, 9, 9)]);
+        let started = Command::MembersStarted(vec![
+            member_ref(id, 1, initial_keyspace),
+            member_ref(id, 9, 9),
+        ]);
         state.apply(started).unwrap();
         assert_eq!(
             stages(&state, id),
             [
-                (1, initial_stream, MemberStage::Started),
-                (2, initial_stream, MemberStage::Unstarted),
+                (1, initial_keyspace, MemberStage::Started),
+                (2, initial_keyspace, MemberStage::Unstarted),
                 (3, third, MemberStage::Unstarted)
             ]
         );
         // A command for an earlier member does not affect a later member on the same node.
-        let remove = |stream| Command::RemoveMember(member_ref(id, 3, stream));
-        assert!(!state.apply(remove(initial_stream)).unwrap().deleted);
+        let remove = |keyspace| Command::RemoveMember(member_ref(id, 3, keyspace));
+        assert!(!state.apply(remove(initial_keyspace)).unwrap().deleted);
         assert!(state.apply(remove(third)).unwrap().deleted);
         assert!(!state.apply(remove(third)).unwrap().deleted);
         state.apply(add(3)).unwrap();
-        assert_eq!(stages(&state, id)[2], (3, third + 1, MemberStage::Unstarted), "a new stream");
-        // Queue IDs do not collide with stream IDs.
+        assert_eq!(stages(&state, id)[2], (3, third + 1, MemberStage::Unstarted), "a new keyspace");
+        // Queue IDs do not collide with keyspace IDs.
         let next = state.apply(Command::DeclareQueue(queue("next"))).unwrap().queue.unwrap();
         assert_eq!(next.id.0, third + 2);
     }
@@ -292,53 +294,53 @@ mod tests {
     #[test]
     fn started_member_is_not_withdrawn() {
         let (mut state, id) = cluster();
-        let initial_stream = id.0;
-        let withdraw = |node, stream| Command::WithdrawMember(member_ref(id, node, stream));
+        let initial_keyspace = id.0;
+        let withdraw = |node, keyspace| Command::WithdrawMember(member_ref(id, node, keyspace));
         state.apply(Command::AddMember { queue: id, node: 3 }).unwrap();
-        let third = initial_stream + 1;
+        let third = initial_keyspace + 1;
         assert!(
-            !state.apply(withdraw(3, initial_stream)).unwrap().deleted,
-            "the stream ID does not match"
+            !state.apply(withdraw(3, initial_keyspace)).unwrap().deleted,
+            "the keyspace ID does not match"
         );
         let outcome = state.apply(withdraw(3, third)).unwrap();
         assert!(outcome.deleted && outcome.queues_changed == [id]);
         assert!(!state.apply(withdraw(3, third)).unwrap().deleted);
-        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
+        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_keyspace)])).unwrap();
         let before = stages(&state, id);
-        assert!(!state.apply(withdraw(2, initial_stream)).unwrap().deleted);
-        state.apply(Command::MemberLost(member_ref(id, 2, initial_stream))).unwrap();
-        assert!(!state.apply(withdraw(2, initial_stream)).unwrap().deleted);
+        assert!(!state.apply(withdraw(2, initial_keyspace)).unwrap().deleted);
+        state.apply(Command::MemberLost(member_ref(id, 2, initial_keyspace))).unwrap();
+        assert!(!state.apply(withdraw(2, initial_keyspace)).unwrap().deleted);
         assert_eq!(before.len(), stages(&state, id).len());
     }
 
     #[test]
     fn lost_member_is_kept_until_replaced() {
         let (mut state, id) = cluster();
-        let initial_stream = id.0;
-        let lost = |node, stream| Command::MemberLost(member_ref(id, node, stream));
+        let initial_keyspace = id.0;
+        let lost = |node, keyspace| Command::MemberLost(member_ref(id, node, keyspace));
         let mut early = state.clone();
-        early.apply(lost(1, initial_stream)).unwrap();
+        early.apply(lost(1, initial_keyspace)).unwrap();
         assert_eq!(stages(&early, id)[0].2, MemberStage::Lost, "an initial member may have voted");
-        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_stream)])).unwrap();
-        state.apply(lost(1, initial_stream + 9)).unwrap();
-        assert_eq!(stages(&state, id)[0].2, MemberStage::Started, "the stream ID does not match");
-        state.apply(lost(1, initial_stream)).unwrap();
-        assert_eq!(stages(&state, id)[0], (1, initial_stream, MemberStage::Lost));
+        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_keyspace)])).unwrap();
+        state.apply(lost(1, initial_keyspace + 9)).unwrap();
+        assert_eq!(stages(&state, id)[0].2, MemberStage::Started, "the keyspace ID does not match");
+        state.apply(lost(1, initial_keyspace)).unwrap();
+        assert_eq!(stages(&state, id)[0], (1, initial_keyspace, MemberStage::Lost));
         let initial_members =
             crate::objects::member::initial_members(&state.queue_by_id(id).unwrap().members);
         assert_eq!(initial_members, []);
         // A lost member cannot start again, but can be replaced on the same node.
-        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_stream)])).unwrap();
+        state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_keyspace)])).unwrap();
         assert_eq!(stages(&state, id)[0].2, MemberStage::Lost);
         let add = Command::AddMember { queue: id, node: 1 };
         assert!(state.apply(add.clone()).unwrap().created);
-        let next = initial_stream + 1;
+        let next = initial_keyspace + 1;
         assert_eq!(
             stages(&state, id),
-            [(2, initial_stream, MemberStage::Unstarted), (1, next, MemberStage::Unstarted)]
+            [(2, initial_keyspace, MemberStage::Unstarted), (1, next, MemberStage::Unstarted)]
         );
         assert!(!state.apply(add).unwrap().created);
-        state.apply(lost(1, initial_stream)).unwrap();
+        state.apply(lost(1, initial_keyspace)).unwrap();
         assert_eq!(
             stages(&state, id)[1],
             (1, next, MemberStage::Unstarted),
@@ -349,10 +351,10 @@ mod tests {
     #[test]
     fn force_shrink_assigns_new_group_id() {
         let (mut state, id) = cluster();
-        let initial_stream = id.0;
-        let force_shrink = |node, stream| Command::ForceShrink(member_ref(id, node, stream));
+        let initial_keyspace = id.0;
+        let force_shrink = |node, keyspace| Command::ForceShrink(member_ref(id, node, keyspace));
         assert!(
-            state.expect_refusal(force_shrink(3, initial_stream)).text.contains("has no member")
+            state.expect_refusal(force_shrink(3, initial_keyspace)).text.contains("has no member")
         );
         assert!(
             state
@@ -362,41 +364,41 @@ mod tests {
         );
         state
             .apply(Command::MembersStarted(vec![
-                member_ref(id, 1, initial_stream),
-                member_ref(id, 2, initial_stream),
+                member_ref(id, 1, initial_keyspace),
+                member_ref(id, 2, initial_keyspace),
             ]))
             .unwrap();
-        let outcome = state.apply(force_shrink(2, initial_stream)).unwrap();
+        let outcome = state.apply(force_shrink(2, initial_keyspace)).unwrap();
         assert!(outcome.created && outcome.queues_changed == [id]);
-        assert_eq!(stages(&state, id), [(2, initial_stream, MemberStage::SoleSurvivor)]);
+        assert_eq!(stages(&state, id), [(2, initial_keyspace, MemberStage::SoleSurvivor)]);
         let group = |state: &State| -> Vec<u64> {
             state.queue_by_id(id).unwrap().members.iter().map(|member| member.group).collect()
         };
-        assert_eq!(group(&state), [initial_stream + 1]);
-        assert!(!state.apply(force_shrink(2, initial_stream)).unwrap().created, "already shrunk");
+        assert_eq!(group(&state), [initial_keyspace + 1]);
+        assert!(!state.apply(force_shrink(2, initial_keyspace)).unwrap().created, "already shrunk");
         let initial_members =
             crate::objects::member::initial_members(&state.queue_by_id(id).unwrap().members);
         assert_eq!(initial_members, []);
-        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
+        state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_keyspace)])).unwrap();
         // Members added later get the new group address.
         state.apply(Command::AddMember { queue: id, node: 1 }).unwrap();
         assert!(
             state
-                .expect_refusal(force_shrink(1, initial_stream + 2))
+                .expect_refusal(force_shrink(1, initial_keyspace + 2))
                 .text
                 .contains("no data to recover from")
         );
         assert_eq!(
             stages(&state, id),
             [
-                (2, initial_stream, MemberStage::Started),
-                (1, initial_stream + 2, MemberStage::Unstarted)
+                (2, initial_keyspace, MemberStage::Started),
+                (1, initial_keyspace + 2, MemberStage::Unstarted)
             ]
         );
-        assert_eq!(group(&state), [initial_stream + 1, initial_stream + 1]);
+        assert_eq!(group(&state), [initial_keyspace + 1, initial_keyspace + 1]);
         // The group can be shrunk again.
-        state.apply(force_shrink(2, initial_stream)).unwrap();
-        assert_eq!(group(&state), [initial_stream + 3]);
+        state.apply(force_shrink(2, initial_keyspace)).unwrap();
+        assert_eq!(group(&state), [initial_keyspace + 3]);
     }
 
     #[test]

@@ -92,9 +92,9 @@ impl Replica {
         compact: bool,
         memory: Reservation,
     ) {
-        let (inbox, stream) = (Arc::clone(&cx.inbox), self.stream);
+        let (inbox, keyspace) = (Arc::clone(&cx.inbox), self.keyspace);
         self.read_in_background(cx, locations, move |bodies| {
-            let event = QuorumEvent::BodiesRead { stream, bodies, compact };
+            let event = QuorumEvent::BodiesRead { keyspace, bodies, compact };
             inbox.post(Batch::single(Command::internal(queue, event)));
             drop(memory);
         });
@@ -114,7 +114,7 @@ impl Replica {
         let (requested, failed) = (positions.clone(), Arc::clone(&self.failed_records));
         let on_read =
             move |results| callback(extract_bodies(&positions, results, &locations, &failed));
-        Arc::clone(&cx.journal).read_in_background(self.stream, requested, Box::new(on_read));
+        Arc::clone(&cx.journal).read_in_background(self.keyspace, requested, Box::new(on_read));
     }
 }
 

@@ -38,7 +38,7 @@ fn batch(from: NodeBoot, command: &QueueCommand) -> Bytes {
 
 /// Runs `setup` on a leader, applies all its proposals and returns the nodes that have consumers.
 fn holders_after(setup: impl Fn(&mut Replica)) -> BTreeSet<NodeId> {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.leader = Some(leader_state());
     setup(&mut replica);
     let mut machine = QueueStateMachine::new(LATEST);
@@ -79,7 +79,7 @@ fn node_loss_is_ordered_after_pending_commands() {
 
 #[test]
 fn loss_of_uninvolved_node_is_not_proposed() {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.leader = Some(leader_state());
     replica.on_node_lost(LOST_BOOT.node);
     replica.on_node_up(LOST_BOOT);
@@ -88,7 +88,7 @@ fn loss_of_uninvolved_node_is_not_proposed() {
 
 #[test]
 fn node_loss_is_proposed_while_entry_is_in_flight() {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.leader = Some(leader_state());
     replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
     let mut machine = QueueStateMachine::new(LATEST);
@@ -117,7 +117,7 @@ fn new_leader_restarts_queue_expiry() {
     };
     let mut machine = QueueStateMachine::new(LATEST);
     let mut expired = |term: u64, now: u64| {
-        let mut replica = Replica::new(StreamId(1), Arc::default());
+        let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.become_leader(term, &spec);
         replica.tick();
         let entry = replica.next_proposal(Timestamp(now)).expect("a command is pending");
@@ -138,7 +138,7 @@ fn settings_that_are_reverted_before_they_commit_are_restored() {
         let spec = at_least_once_spec();
         let changed =
             QueueSpec { settings: Settings::new(Semantics::Quorum).into(), ..spec.clone() };
-        let mut replica = Replica::new(StreamId(1), Arc::default());
+        let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.leader = Some(leader_state());
         replica.configure(&spec);
         let entry = replica.next_proposal(Timestamp(1)).expect("the settings are proposed");
@@ -181,7 +181,7 @@ fn new_leader_takes_over_pending_dead_letters() {
         settings: Settings { dead_letter: true, ..Settings::new(Semantics::Quorum) }.into(),
         ..at_least_once_spec()
     };
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     let message = Message::from_parts("", "key", &[0, 0], b"body");
     let discarded = SeqRange { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) };
     let commands = [
@@ -223,7 +223,7 @@ fn new_leader_takes_over_pending_dead_letters() {
 
 #[test]
 fn leader_proposes_common_version_once() {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.machine = QueueStateMachine::new(3);
     replica.upgrade_machine_version(3);
     replica.leader = Some(leader_state());
@@ -251,7 +251,7 @@ fn leader_proposes_common_version_once() {
 
 #[test]
 fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.machine = QueueStateMachine::new(2);
     replica.leader = Some(leader_state());
     for common_version in [1, 2] {
@@ -267,7 +267,7 @@ fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
 
 #[test]
 fn stopped_replica_produces_no_snapshot() {
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     assert!(replica.snapshot().is_some());
     replica.stop_reason = Some("unsupported version".into());
     assert_eq!(replica.snapshot(), None);
@@ -279,7 +279,7 @@ fn leader_of_unused_queue_proposes_nothing() {
         settings: Settings { max_length: Some(7), ..Settings::new(Semantics::Quorum) }.into(),
         ..at_least_once_spec()
     };
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.become_leader(1, &plain);
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the queue is unused");
     let shorter = Settings { max_length: Some(5), ..Settings::new(Semantics::Quorum) };
@@ -305,7 +305,7 @@ fn new_leader_proposes_missed_settings() {
             .into(),
         ..at_least_once_spec()
     };
-    let mut replica = Replica::new(StreamId(1), Arc::default());
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     let apply = |replica: &mut Replica| {
         if let Some(entry) = replica.next_proposal(Timestamp(1)) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
@@ -370,7 +370,7 @@ struct DeferringLeader {
 impl DeferringLeader {
     /// Consumer 1, with a prefetch of 1, holds the first of `count` messages.
     fn with_messages(count: usize) -> Self {
-        let mut replica = Replica::new(StreamId(1), Arc::default()).with_ack_delay(Millis(20));
+        let mut replica = Replica::new(KeyspaceId(1), Arc::default()).with_ack_delay(Millis(20));
         replica.leader = Some(leader_state());
         let mut leader = Self { replica, next_number: 1 };
         leader.submit(&consume(LOST_BOOT, 1));

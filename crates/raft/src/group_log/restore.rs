@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 
 use super::{EntrySlot, GroupLog};
 use crate::offline::LogEnd;
@@ -13,8 +13,8 @@ use crate::restore::{EntryHeader, find_matching};
 use crate::types::{LogId, log_id};
 
 impl GroupLog {
-    pub(crate) fn stream(&self) -> StreamId {
-        self.stream
+    pub(crate) fn keyspace(&self) -> KeyspaceId {
+        self.keyspace
     }
 
     pub(crate) fn find_entry(&self, index: u64, anchor: LogEnd) -> Option<(EntryHeader, Seq)> {

@@ -86,7 +86,7 @@ async fn crashed_initial_leader_is_replaced() {
     cluster.wait_for_entries(&[node(2), node(3)], 1).await;
     // Node 1 never flushed its initial vote and membership, so it bootstraps again.
     let log = cluster.crashed_journal(node(1));
-    assert!(log.recovered(GROUP.stream()).is_empty());
+    assert!(log.recovered(GROUP.keyspace()).is_empty());
     cluster.restart(node(1), &std::collections::BTreeSet::new()).await;
     cluster.bootstrap(node(1), false).await;
     cluster.wait_for_entries(&cluster.ids(), 1).await;
@@ -101,7 +101,7 @@ async fn restarted_initial_leader_does_not_resume_term() {
     cluster.propose(node(1), "one");
     cluster.wait_for_entries(&cluster.ids(), 1).await;
     cluster.kill(node(1)).await;
-    assert!(cluster.crashed_journal(node(1)).recovered(GROUP.stream()).is_empty());
+    assert!(cluster.crashed_journal(node(1)).recovered(GROUP.keyspace()).is_empty());
     cluster.restart(node(1), &std::collections::BTreeSet::new()).await;
     cluster.bootstrap(node(1), false).await;
     assert!(cluster.host(node(1)).propose(GROUP, "no".into()).is_err());
@@ -116,7 +116,7 @@ async fn bootstrap_records_are_flushed() {
     tokio::time::sleep(IDLE_TIMEOUT).await;
     for id in cluster.ids() {
         cluster.kill(id).await;
-        let recovered = cluster.crashed_journal(id).recovered(GROUP.stream());
+        let recovered = cluster.crashed_journal(id).recovered(GROUP.keyspace());
         assert!(!recovered.is_empty() && recovered.corruption().is_none());
     }
     for number in 1..=3 {
@@ -240,7 +240,7 @@ async fn leader_receives_responses_sent_during_start() {
     let recorder = Recorder::new();
     let machine: Arc<dyn StateMachine> = Arc::clone(&recorder) as _;
     let recovered =
-        log.recovered(GROUP.stream()).with_bootstrap(Bootstrap { members, has_leader: true });
+        log.recovered(GROUP.keyspace()).with_bootstrap(Bootstrap { members, has_leader: true });
     host.start(GROUP, FailureDetection::Supervised, machine, recovered).await.unwrap();
     host.propose(GROUP, "one".into()).unwrap();
     recorder.wait_until("commit", |recorded| recorded.entries.len() == 1).await;
@@ -256,7 +256,7 @@ async fn partial_bootstrap_is_repeated_after_crash() {
     tokio::time::sleep(IDLE_TIMEOUT).await;
     for id in cluster.ids() {
         cluster.kill(id).await;
-        let recovered = cluster.crashed_journal(id).recovered(GROUP.stream());
+        let recovered = cluster.crashed_journal(id).recovered(GROUP.keyspace());
         assert!(recovered.vote.is_some() && recovered.entries.is_empty());
     }
     for number in 1..=3 {
@@ -268,6 +268,6 @@ async fn partial_bootstrap_is_repeated_after_crash() {
     cluster.wait_for_entries(&cluster.ids(), 1).await;
     tokio::time::sleep(IDLE_TIMEOUT).await;
     cluster.kill(node(1)).await;
-    let recovered = cluster.crashed_journal(node(1)).recovered(GROUP.stream());
+    let recovered = cluster.crashed_journal(node(1)).recovered(GROUP.keyspace());
     assert!(recovered.corruption().is_none() && recovered.stale.is_empty());
 }

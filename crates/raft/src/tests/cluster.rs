@@ -180,13 +180,13 @@ async fn follower_whose_log_went_backwards_catches_up() {
     let leader = cluster.create_group().await;
     cluster.propose(leader, "one");
     cluster.wait_for_entries(&cluster.ids(), 1).await;
-    let stream = GROUP.stream();
-    let first = cluster.nodes[&node(3)].log.positions(stream).pop().unwrap().next();
+    let keyspace = GROUP.keyspace();
+    let first = cluster.nodes[&node(3)].log.positions(keyspace).pop().unwrap().next();
     cluster.propose(leader, "two");
     cluster.wait_for_entries(&cluster.ids(), 2).await;
     cluster.kill(node(3)).await;
     cluster.crashed_journal(node(3)).submit(vec![Op::Release {
-        stream,
+        keyspace,
         first,
         last: Seq(u64::MAX),
     }]);

@@ -24,7 +24,7 @@ use crate::types::{
 const GROUP: GroupId = GroupId(40);
 
 fn open(log: &Arc<MemoryJournal>, budget: usize) -> LogStore {
-    open_recovered(log, budget, log.recovered(GROUP.stream()))
+    open_recovered(log, budget, log.recovered(GROUP.keyspace()))
 }
 
 fn open_recovered(log: &Arc<MemoryJournal>, budget: usize, recovered: RecoveredLog) -> LogStore {
@@ -46,7 +46,7 @@ fn open_with_limits(
     let ballot = Ballot::new(GROUP, Arc::default());
     let state_machine = Arc::new(StateMachineHandle::new(NodeId(1), recorder, 0, ballot));
     LogStore(Arc::new(GroupLog::new(
-        GROUP.stream(),
+        GROUP.keyspace(),
         PutClass::Log,
         storage,
         state_machine,
@@ -82,7 +82,7 @@ async fn snapshot_work_per_entry_is_independent_of_backlog() {
         [(by_entries, 16, 0), (by_entries, 0, 16), (by_bytes, 16, 0), (by_bytes, 0, 16)]
     {
         let (log, recorder) = (MemoryJournal::new(), Recorder::new());
-        let recovered = log.recovered(GROUP.stream());
+        let recovered = log.recovered(GROUP.keyspace());
         let mut store = open_with_limits(&log, 1 << 20, recovered, limits, Arc::clone(&recorder));
         let mut entries_encoded = 0;
         for index in 0..ENTRIES {
@@ -106,14 +106,14 @@ async fn recovery_prefers_newest_snapshot_to_last_written() {
     append(&mut store, 1, 0..6).await;
     store.0.save_received_snapshot(&meta_at(9), &Bytes::from("new"), &[]).await.unwrap();
     store.purge(log_id(1, 9)).await.unwrap();
-    let before = log.positions(GROUP.stream());
+    let before = log.positions(GROUP.keyspace());
     // A local snapshot finishes late, and the node crashes before releasing it.
     log.stop_after(1);
     store.0.save_snapshot(&meta_at(5), &Bytes::from("old")).await.unwrap();
     let log = log.crash();
     let store = open(&log, 1 << 20);
     assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "new");
-    assert_eq!(log.positions(GROUP.stream()), before);
+    assert_eq!(log.positions(GROUP.keyspace()), before);
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn log_state_survives_restart() {
     store.purge(log_id(2, 1)).await.unwrap();
     store.purge(log_id(2, 2)).await.unwrap();
     // All six entry records remain, plus one vote, commit index, snapshot and purge marker.
-    assert_eq!(log.positions(GROUP.stream()).len(), 6 + 4);
+    assert_eq!(log.positions(GROUP.keyspace()).len(), 6 + 4);
     drop(store);
     let mut store = open(&log.crash(), 1 << 20);
     assert_eq!(store.read_vote().await.unwrap(), Some(vote(2, 9, true)));
@@ -148,14 +148,14 @@ async fn log_state_survives_restart() {
 /// A node that ran the replica of a new member must not restart with metadata that predates it.
 #[tokio::test]
 async fn commit_index_of_the_metadata_is_durable_before_a_later_vote_of_another_group() {
-    let (log, stream) = (MemoryJournal::new(), GroupId(1).stream());
+    let (log, keyspace) = (MemoryJournal::new(), GroupId(1).keyspace());
     let budget = Arc::new(EntryCacheBudget::new(1 << 20));
     let (watermark, limits) = (log.watermark(), LIMITS);
     let storage = SharedStorage { log: Arc::clone(&log) as _, watermark, budget, limits };
     let ballot = Ballot::new(GroupId(1), Arc::default());
     let machine = Arc::new(StateMachineHandle::new(NodeId(1), Recorder::new(), 0, ballot));
     let metadata =
-        GroupLog::new(stream, PutClass::Reserved, storage, machine, RecoveredLog::default());
+        GroupLog::new(keyspace, PutClass::Reserved, storage, machine, RecoveredLog::default());
     let mut metadata = LogStore(Arc::new(metadata));
     append(&mut metadata, 1, 0..6).await;
     // A queue would defer the second, because it has later entries.
@@ -163,7 +163,7 @@ async fn commit_index_of_the_metadata_is_durable_before_a_later_vote_of_another_
         metadata.save_committed(Some(log_id(1, index))).await.unwrap();
     }
     open(&log, 1 << 20).save_vote(&vote(1, 9, true)).await.unwrap();
-    assert_eq!(log.crash().recovered(stream).committed.map(|(id, _)| id.index), Some(3));
+    assert_eq!(log.crash().recovered(keyspace).committed.map(|(id, _)| id.index), Some(3));
 }
 
 fn meta_at(index: u64) -> SnapshotMeta {
@@ -177,7 +177,7 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         let mut store = open(&log, 1 << 20);
         append(&mut store, 1, 0..6).await;
         store.0.save_snapshot(&meta_at(2), &Bytes::from("old")).await.unwrap();
-        let before = log.positions(GROUP.stream()).len();
+        let before = log.positions(GROUP.keyspace()).len();
         log.set_full(true);
         let (meta, state) = (meta_at(5), Bytes::from("too large for the reserve".repeat(100)));
         let saved = if is_received {
@@ -190,7 +190,7 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         let mut store = open(&log, 1 << 20);
         assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "old");
         assert_eq!(ids(&mut store).await.len(), 6);
-        assert_eq!(log.positions(GROUP.stream()).len(), before);
+        assert_eq!(log.positions(GROUP.keyspace()).len(), before);
         // With free space the old snapshot is replaced.
         if is_received {
             store.0.save_received_snapshot(&meta_at(9), &state, &[]).await.unwrap();
@@ -198,7 +198,7 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
             store.0.save_snapshot(&meta, &state).await.unwrap();
         }
         assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, state);
-        assert_eq!(log.positions(GROUP.stream()).len(), before);
+        assert_eq!(log.positions(GROUP.keyspace()).len(), before);
     }
 }
 
@@ -347,7 +347,7 @@ async fn index_gap_is_reported_as_corruption() {
     let mut store = open(&log, 1 << 20);
     append(&mut store, 1, 0..10).await;
     let mut recovered = RecoveredLog::new(model::id::Seq(0));
-    let complete = log.recovered(GROUP.stream());
+    let complete = log.recovered(GROUP.keyspace());
     for actual in complete.entries.iter().filter(|actual| actual.id.index != 5) {
         let header =
             crate::record::RecordHeader::Entry { kind: actual.kind, id: actual.id }.encode();
@@ -373,9 +373,9 @@ async fn large_entry_applied_before_sync_is_evicted_after_sync() {
         0,
         Ballot::new(GROUP, Arc::default()),
     ));
-    let recovered = log.recovered(GROUP.stream());
+    let recovered = log.recovered(GROUP.keyspace());
     let mut store = LogStore(Arc::new(GroupLog::new(
-        GROUP.stream(),
+        GROUP.keyspace(),
         PutClass::Log,
         storage,
         state_machine,

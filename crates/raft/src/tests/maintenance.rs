@@ -434,7 +434,7 @@ async fn new_leader_commits_although_it_cannot_read_entries_that_the_followers_h
     cluster.wait_for_leader(node(3)).await;
     cluster.propose(node(3), "more");
     cluster.wait_for_entries(&cluster.ids(), 5).await;
-    assert!(cluster.host(node(3)).damaged_streams().contains(GROUP.stream()));
+    assert!(cluster.host(node(3)).damaged_keyspaces().contains(GROUP.keyspace()));
 }
 
 #[tokio::test(start_paused = true)]

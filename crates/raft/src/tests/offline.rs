@@ -34,7 +34,8 @@ async fn check_force_shrink(snapshot_entries: u64, rounds: usize) {
     let log = cluster.crashed_journal(node(3));
     let mut markers = Vec::new();
     for round in 0..rounds {
-        let offline_log = OfflineLog::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
+        let offline_log =
+            OfflineLog::new(GROUP.keyspace(), log.recovered(GROUP.keyspace())).unwrap();
         let (mut next, mut snapshots) = (None, 0);
         let visit = |item| {
             match item {
@@ -60,7 +61,7 @@ async fn check_force_shrink(snapshot_entries: u64, rounds: usize) {
             offline_log.force_shrink(node(3), markers.last().cloned()),
         );
         log.sync();
-        let reopened = OfflineLog::new(GROUP.stream(), log.recovered(GROUP.stream())).unwrap();
+        let reopened = OfflineLog::new(GROUP.keyspace(), log.recovered(GROUP.keyspace())).unwrap();
         assert!(reopened.end().term > offline_log.end().term, "each shrink starts a new term");
     }
     cluster.restart(node(3), &groups()).await;
@@ -93,19 +94,19 @@ async fn force_shrink_can_be_repeated() {
 fn force_shrink_continues_after_a_snapshot_that_is_ahead_of_the_log() {
     let mut recovered = RecoveredLog::new(Seq(0));
     recovered.add_record(Seq(1), RecordHeader::Snapshot(log_id(2, 9)).encode().as_slice(), 0);
-    let log = OfflineLog::new(GROUP.stream(), recovered.clone()).unwrap();
+    let log = OfflineLog::new(GROUP.keyspace(), recovered.clone()).unwrap();
     for op in log.force_shrink(node(1), None) {
         if let Op::Put { seq, meta, .. } = op {
             recovered.add_record(seq, meta.as_slice(), 0);
         }
     }
-    let end = OfflineLog::new(GROUP.stream(), recovered).unwrap().end();
+    let end = OfflineLog::new(GROUP.keyspace(), recovered).unwrap().end();
     assert_eq!((end.term, end.index), (3, 10));
 }
 
 #[test]
 fn empty_log_is_rejected() {
-    let empty = OfflineLog::new(GROUP.stream(), RecoveredLog::new(Seq(0)));
+    let empty = OfflineLog::new(GROUP.keyspace(), RecoveredLog::new(Seq(0)));
     assert_eq!(empty.unwrap_err().to_string(), "the Raft log has no entries");
 }
 
@@ -115,12 +116,12 @@ async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
     let id = cluster.create_group().await;
     cluster.kill(id).await;
     // The state of a re-added member that has received only the first entries from node 2.
-    let (log, stream) = (cluster.crashed_journal(id), GROUP.stream());
+    let (log, keyspace) = (cluster.crashed_journal(id), GROUP.keyspace());
     let (seq, meta) = (Seq(1000), RecordHeader::Vote(vote(9, 2, true)).encode());
     let (class, payload) = (PutClass::Reserved, Payload::Bytes(Bytes::new()));
     journal::handle::JournalHandle::submit(
         &*log,
-        vec![Op::Put { stream, seq, class, meta, payload }],
+        vec![Op::Put { keyspace, seq, class, meta, payload }],
     );
     log.sync();
     cluster.restart(id, &groups()).await;

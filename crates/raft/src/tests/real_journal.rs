@@ -34,14 +34,14 @@ async fn boot(disk: &SimDisk) -> SingleNode {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let (journal, recovery) = Journal::open(options, disk, Arc::clone(&watermark) as _).unwrap();
     let mut logs: BTreeMap<_, RecoveredLog> = BTreeMap::new();
-    for info in recovery.streams() {
-        logs.insert(info.stream, RecoveredLog::new(info.highest_seq));
+    for info in recovery.keyspaces() {
+        logs.insert(info.keyspace, RecoveredLog::new(info.highest_seq));
     }
-    let add_record = |stream, seq, header: &[u8], bytes| {
-        logs.get_mut(&stream).unwrap().add_record(seq, header, bytes);
+    let add_record = |keyspace, seq, header: &[u8], bytes| {
+        logs.get_mut(&keyspace).unwrap().add_record(seq, header, bytes);
     };
     recovery.for_each(add_record).unwrap();
-    let recovered = logs.remove(&GROUP.stream()).unwrap_or_else(|| RecoveredLog::new(Seq(0)));
+    let recovered = logs.remove(&GROUP.keyspace()).unwrap_or_else(|| RecoveredLog::new(Seq(0)));
     let options = Options {
         snapshot_entries: 200,
         retain_entries: 10,

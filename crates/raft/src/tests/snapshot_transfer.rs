@@ -115,7 +115,7 @@ async fn send_snapshot(
     }
     let recovered = RecoveredLog::new(Seq(0));
     let log = Arc::new(GroupLog::new(
-        GROUP.stream(),
+        GROUP.keyspace(),
         PutClass::Log,
         storage,
         Arc::clone(&state_machine),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
 use journal::op::PutClass;
-use model::id::{NodeId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, Seq};
 use openraft::StorageError;
 use openraft::storage::{EntryResponder, RaftLogStorage, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -94,11 +94,11 @@ impl StoreBuilder<Types, LogStore, AppendingAdapter, ()> for TestStoreBuilder {
             0,
             Ballot::new(GroupId(21), Arc::default()),
         ));
-        // Applied entries go to a second stream so that they do not appear in the log under test.
-        let open = |stream| {
+        // Applied entries go to a second keyspace so that they do not appear in the log under test.
+        let open = |keyspace| {
             let (storage, state_machine) = (storage.clone(), Arc::clone(&state_machine));
             Arc::new(GroupLog::new(
-                StreamId(stream),
+                KeyspaceId(keyspace),
                 PutClass::Log,
                 storage,
                 state_machine,

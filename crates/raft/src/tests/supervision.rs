@@ -144,7 +144,7 @@ async fn heartbeat_group_persists_entries_on_full_disk() {
     cluster.propose(leader, "one");
     cluster.wait_for_entries(&cluster.ids(), 1).await;
     cluster.kill(node(3)).await;
-    let recovered = cluster.crashed_journal(node(3)).recovered(GROUP.stream());
+    let recovered = cluster.crashed_journal(node(3)).recovered(GROUP.keyspace());
     let last = recovered.entries.last().map(|entry| entry.id.index);
     let leader_last = cluster.host(leader).status(GROUP).unwrap().last;
     assert_eq!(last, leader_last);

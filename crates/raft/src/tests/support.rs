@@ -11,7 +11,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::handle::{JournalHandle, ReadCallback};
 use journal::op::{Lsn, Op, Payload, PutClass};
-use model::id::{NodeId, Seq, StreamId};
+use model::id::{KeyspaceId, NodeId, Seq};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -40,8 +40,8 @@ pub(crate) struct MemoryJournal {
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
 struct JournalState {
-    records: BTreeMap<(StreamId, Seq), (Vec<u8>, Bytes)>,
-    highest: BTreeMap<StreamId, Seq>,
+    records: BTreeMap<(KeyspaceId, Seq), (Vec<u8>, Bytes)>,
+    highest: BTreeMap<KeyspaceId, Seq>,
     unsynced: Vec<(Lsn, Vec<Op>)>,
     last_lsn: u64,
     /// Syncs are suspended.
@@ -150,34 +150,34 @@ impl MemoryJournal {
         Arc::new(Self { watermark: Arc::default(), state: Mutex::new(surviving) })
     }
 
-    pub(crate) fn recovered(&self, stream: StreamId) -> RecoveredLog {
+    pub(crate) fn recovered(&self, keyspace: KeyspaceId) -> RecoveredLog {
         let state = self.state.lock();
         let mut recovered =
-            RecoveredLog::new(state.highest.get(&stream).copied().unwrap_or(Seq(0)));
-        for ((_, seq), (header, payload)) in state.stream(stream) {
+            RecoveredLog::new(state.highest.get(&keyspace).copied().unwrap_or(Seq(0)));
+        for ((_, seq), (header, payload)) in state.keyspace(keyspace) {
             recovered.add_record(*seq, header, u32::try_from(payload.len()).unwrap());
         }
         recovered
     }
 
-    /// The positions of a stream's records.
-    pub(crate) fn positions(&self, stream: StreamId) -> Vec<Seq> {
-        self.state.lock().stream(stream).map(|((_, seq), _)| *seq).collect()
+    /// The positions of a keyspace's records.
+    pub(crate) fn positions(&self, keyspace: KeyspaceId) -> Vec<Seq> {
+        self.state.lock().keyspace(keyspace).map(|((_, seq), _)| *seq).collect()
     }
 }
 
 impl JournalState {
-    fn stream(
+    fn keyspace(
         &self,
-        stream: StreamId,
-    ) -> impl Iterator<Item = (&(StreamId, Seq), &(Vec<u8>, Bytes))> {
-        self.records.range((stream, Seq(0))..=(stream, Seq(u64::MAX)))
+        keyspace: KeyspaceId,
+    ) -> impl Iterator<Item = (&(KeyspaceId, Seq), &(Vec<u8>, Bytes))> {
+        self.records.range((keyspace, Seq(0))..=(keyspace, Seq(u64::MAX)))
     }
 
     fn apply(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class, meta, payload } => {
-                let highest = self.highest.entry(stream).or_insert(Seq(0));
+            Op::Put { keyspace, seq, class, meta, payload } => {
+                let highest = self.highest.entry(keyspace).or_insert(Seq(0));
                 let out_of_order = *highest >= seq;
                 assert!(
                     !out_of_order || class == PutClass::Log,
@@ -185,24 +185,24 @@ impl JournalState {
                 );
                 *highest = seq.max(*highest);
                 let Payload::Bytes(bytes) = payload else { panic!("expected a byte payload") };
-                self.records.insert((stream, seq), (meta.as_slice().to_vec(), bytes));
+                self.records.insert((keyspace, seq), (meta.as_slice().to_vec(), bytes));
             }
-            Op::UpdateMeta { stream, seq, meta } => {
-                if let Some((header, _)) = self.records.get_mut(&(stream, seq)) {
+            Op::UpdateMeta { keyspace, seq, meta } => {
+                if let Some((header, _)) = self.records.get_mut(&(keyspace, seq)) {
                     *header = meta.as_slice().to_vec();
                 }
             }
-            Op::Release { stream, first, last } => {
+            Op::Release { keyspace, first, last } => {
                 let released: Vec<_> = self
                     .records
-                    .range((stream, first)..=(stream, last))
+                    .range((keyspace, first)..=(keyspace, last))
                     .map(|(key, _)| *key)
                     .collect();
                 for key in released {
                     self.records.remove(&key);
                 }
             }
-            Op::Drop { stream } => self.records.retain(|(other, _), _| *other != stream),
+            Op::Drop { keyspace } => self.records.retain(|(other, _), _| *other != keyspace),
         }
     }
 }
@@ -224,10 +224,10 @@ impl JournalHandle for MemoryJournal {
         lsn
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         let state = self.state.lock();
         for seq in seqs {
-            let record = state.records.get(&(stream, *seq)).filter(|_| !state.unreadable);
+            let record = state.records.get(&(keyspace, *seq)).filter(|_| !state.unreadable);
             out.push(record.map(|(_, payload)| payload.clone()).ok_or(ReadError::Missing));
         }
     }
@@ -235,12 +235,12 @@ impl JournalHandle for MemoryJournal {
     /// Reads inline, because a paused Tokio clock does not wait for other threads.
     fn read_in_background(
         self: Arc<Self>,
-        stream: StreamId,
+        keyspace: KeyspaceId,
         seqs: Vec<Seq>,
         callback: ReadCallback,
     ) {
         let mut out = Vec::new();
-        self.read(stream, &seqs, &mut out);
+        self.read(keyspace, &seqs, &mut out);
         callback(out);
     }
 }
@@ -761,7 +761,7 @@ impl Cluster {
         let detection = self.detection;
         let node = self.nodes.get_mut(&id).unwrap();
         let recorder = Recorder::new();
-        let mut recovered = node.log.recovered(group.stream());
+        let mut recovered = node.log.recovered(group.keyspace());
         recovered.bootstrap = bootstrap;
         let machine: Arc<dyn StateMachine> = Arc::clone(&recorder) as _;
         node.host.start(group, detection, machine, recovered).await.unwrap();

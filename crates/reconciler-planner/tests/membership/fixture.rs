@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{KeyspaceId, NodeId, QueueId};
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::observed::{Member, MemberRecord, MemberStage, Node, ObservedState};
 use reconciler_planner::plan::{Plan, plan};
@@ -59,7 +59,7 @@ pub(crate) fn member(id: u64) -> Member {
 }
 
 pub(crate) fn record(id: u64, stage: MemberStage) -> MemberRecord {
-    MemberRecord { stage, ..MemberRecord::unstarted(StreamId(1), NodeId(id)) }
+    MemberRecord { stage, ..MemberRecord::unstarted(KeyspaceId(1), NodeId(id)) }
 }
 
 /// Adds or replaces the record of the member on `id`.

@@ -26,7 +26,7 @@ struct Fixture {
     /// Raft members; `true` for voters.
     group: BTreeMap<NodeId, bool>,
     down: BTreeSet<NodeId>,
-    lost_streams: BTreeSet<u64>,
+    lost_keyspaces: BTreeSet<u64>,
     /// Nodes whose replica has failed until the next boot.
     failed: BTreeSet<NodeId>,
     /// Number of steps until the leader crashes, and whether the last step takes effect.
@@ -105,7 +105,8 @@ impl Fixture {
         let is_reachable =
             !self.down.contains(&node) && self.state.node(node).is_some_and(|record| !record.lost);
         let member = self.queue().member(node);
-        is_reachable && member.is_some_and(|member| !self.lost_streams.contains(&member.stream.0))
+        is_reachable
+            && member.is_some_and(|member| !self.lost_keyspaces.contains(&member.keyspace.0))
     }
 
     /// Simulates a new leader that finds the pending member on `node` and promotes it.
@@ -274,7 +275,7 @@ impl MembershipBackend for FakeBackend {
             // An unstarted member starts empty, so it must not inherit its predecessor's vote.
             let is_voter = |member: &&Member| fixture.group.get(&member.node) == Some(&true);
             let voters = fixture.queue().members.iter().filter(is_voter);
-            let mut added = voters.filter(|member| member.stream.0 != fixture.queue.0);
+            let mut added = voters.filter(|member| member.keyspace.0 != fixture.queue.0);
             assert!(added.all(|member| !is_unstarted(member.stage)));
             Ok(outcome)
         })
@@ -306,7 +307,7 @@ impl MembershipBackend for FakeBackend {
         let fixture = self.fixture.lock();
         let member = fixture.queue().member(node);
         fixture.damaged.contains(&node)
-            || member.is_some_and(|member| fixture.lost_streams.contains(&member.stream.0))
+            || member.is_some_and(|member| fixture.lost_keyspaces.contains(&member.keyspace.0))
     }
 
     async fn is_replica_behind(&self, _: QueueId, node: NodeId, _: u64) -> bool {
@@ -394,7 +395,7 @@ fn with_unused_queue() -> Fixture {
         leader: NodeId(1),
         group: members.into_iter().map(|node| (node, true)).collect(),
         down: BTreeSet::new(),
-        lost_streams: BTreeSet::new(),
+        lost_keyspaces: BTreeSet::new(),
         failed: BTreeSet::new(),
         crash_point: None,
         fails_before_promotion: None,
@@ -434,15 +435,15 @@ fn with_wiped_node() -> Fixture {
 /// Node 3 keeps its identity, but its replica has lost its data.
 fn with_lost_replica() -> Fixture {
     let mut fixture = fixture();
-    // Re-add node 3 so that its stream ID differs from that of the other members.
+    // Re-add node 3 so that its keyspace ID differs from that of the other members.
     let id = fixture.queue;
-    let old = MemberRef { queue: id, node: 3, stream: fixture.queue.0 };
+    let old = MemberRef { queue: id, node: 3, keyspace: fixture.queue.0 };
     fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
     fixture.state.apply(Command::AddMember { queue: id, node: 3 }).expect("add member");
-    let stream = fixture.queue().member(NodeId(3)).expect("member is recorded").stream.0;
-    let name = MemberRef { queue: id, node: 3, stream };
+    let keyspace = fixture.queue().member(NodeId(3)).expect("member is recorded").keyspace.0;
+    let name = MemberRef { queue: id, node: 3, keyspace };
     fixture.state.apply(Command::MembersStarted(vec![name])).expect("record member as started");
-    fixture.lost_streams.insert(stream);
+    fixture.lost_keyspaces.insert(keyspace);
     fixture
 }
 
@@ -863,7 +864,7 @@ async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
     for can_salvage in [true, false] {
         let mut fixture = Fixture { can_salvage, down: [NodeId(2), NodeId(3)].into(), ..fixture() };
         let queue = fixture.queue;
-        let old = MemberRef { queue, node: 1, stream: queue.0 };
+        let old = MemberRef { queue, node: 1, keyspace: queue.0 };
         fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
         fixture.state.apply(Command::AddMember { queue, node: 1 }).expect("add member");
         let executor = executor_for(fixture);
@@ -900,7 +901,7 @@ async fn force_shrink_does_not_count_lost_replicas() {
         (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
     );
     let mut fixture = with_lost_replica();
-    let name = MemberRef { queue: fixture.queue, node: 2, stream: fixture.queue.0 };
+    let name = MemberRef { queue: fixture.queue, node: 2, keyspace: fixture.queue.0 };
     fixture.state.apply(Command::MemberLost(name)).expect("record member as lost");
     let (result, stage) = force_shrink(fixture).await;
     assert_eq!(
@@ -1048,7 +1049,7 @@ async fn damaged_member_of_an_unused_queue_is_replaced() {
     let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(fixture), crashed });
     assert!(executor.execute(queue, NodeId(2), MemberChange::Add).await.unwrap().changed);
     let fixture = executor.backend.fixture.lock();
-    assert_ne!(fixture.queue().member(NodeId(2)).unwrap().stream.0, queue.0);
+    assert_ne!(fixture.queue().member(NodeId(2)).unwrap().keyspace.0, queue.0);
     assert_eq!(fixture.voters_by_health(), (vec![1, 2, 3], vec![]));
 }
 

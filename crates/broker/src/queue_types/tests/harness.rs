@@ -17,7 +17,7 @@ use journal::listener::Listener;
 use journal::op::{Lsn, Op};
 use journal_activation::file::JournalUid;
 use metadata::objects::member::Member as MemberRecord;
-use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::id::{ConnectionId, ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::settings::Deduplication;
@@ -305,8 +305,8 @@ impl ReplicaHost for TestClusterHandle {
         self.replicas.set_address(queue, spec);
     }
 
-    fn delete_replica(&self, queue: QueueId, stream: StreamId) {
-        self.replicas.delete(queue, stream);
+    fn delete_replica(&self, queue: QueueId, keyspace: KeyspaceId) {
+        self.replicas.delete(queue, keyspace);
     }
 
     fn forget_queue(&self, _: QueueId) {}
@@ -346,11 +346,11 @@ impl JournalHandle for FaultyStorage {
         JournalHandle::submit(&*self.journal, ops)
     }
 
-    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         let error = self.read_errors.lock().pop();
         match error {
             Some(error) => out.extend(seqs.iter().map(|_| Err(error.clone()))),
-            None => self.journal.read(stream, seqs, out),
+            None => self.journal.read(keyspace, seqs, out),
         }
     }
 }
@@ -625,14 +625,14 @@ impl TestNode {
         let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), Arc::new(listener))
             .expect("open the journal");
         let journal = Arc::new(journal);
-        let mut recovered: BTreeMap<StreamId, RecoveredLog> = recovery
-            .streams()
+        let mut recovered: BTreeMap<KeyspaceId, RecoveredLog> = recovery
+            .keyspaces()
             .iter()
-            .map(|info| (info.stream, RecoveredLog::new(info.highest_seq)))
+            .map(|info| (info.keyspace, RecoveredLog::new(info.highest_seq)))
             .collect();
         recovery
-            .for_each(|stream, seq, meta, bytes| {
-                if let Some(group) = recovered.get_mut(&stream) {
+            .for_each(|keyspace, seq, meta, bytes| {
+                if let Some(group) = recovered.get_mut(&keyspace) {
                     group.add_record(seq, meta, bytes);
                 }
             })
@@ -733,12 +733,12 @@ impl TestNode {
         assert!(self.host.role(queue.into()).is_none(), "a lost replica must not run");
     }
 
-    /// Waits until `stream` has records, or has none if `present` is false.
-    pub(super) async fn wait_for_stream(&self, stream: StreamId, present: bool) {
+    /// Waits until `keyspace` has records, or has none if `present` is false.
+    pub(super) async fn wait_for_keyspace(&self, keyspace: KeyspaceId, present: bool) {
         let positions: Vec<Seq> = (1..500).map(Seq).collect();
         wait_until(|| {
             let mut found = Vec::new();
-            self.journal.read(stream, &positions, &mut found);
+            self.journal.read(keyspace, &positions, &mut found);
             found.iter().any(Result::is_ok) == present
         })
         .await;

@@ -7,7 +7,7 @@ use super::*;
 const JOURNAL: JournalUid = JournalUid(7);
 
 fn chunk(offset: u64) -> Request {
-    Request::Chunk { stream: 1, offset, bytes: Bytes::from_static(b"piece") }
+    Request::Chunk { keyspace: 1, offset, bytes: Bytes::from_static(b"piece") }
 }
 
 fn batch(position: u64) -> Request {

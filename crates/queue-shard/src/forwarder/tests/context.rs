@@ -9,7 +9,7 @@ use journal::op::{Lsn, Op};
 use metadata::boot::{self, DefaultUser};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
-use model::id::{Seq, StreamId};
+use model::id::{KeyspaceId, Seq};
 use model::time::{Millis, Timestamp};
 
 use crate::body_cache::MemoryUsage;
@@ -28,7 +28,7 @@ impl JournalHandle for NoopBackend {
         Lsn(0)
     }
 
-    fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+    fn read(&self, _: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         out.extend(seqs.iter().map(|_| Err(ReadError::Missing)));
     }
 }
