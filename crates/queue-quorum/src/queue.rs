@@ -58,7 +58,7 @@ pub enum QuorumEvent {
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
     BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
-    /// Handled by the keyspace that wraps the queue.
+    /// Handled by the stream that wraps the queue.
     Stream(StreamEvent),
 }
 

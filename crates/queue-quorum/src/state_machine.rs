@@ -136,7 +136,6 @@ pub struct QueueStateMachine {
     /// then, requests find no queue. Publishes are answered with [`DeleteResult::NoQueue`]; the
     /// publisher's node confirms them after the removal.
     is_deleted: bool,
-    #[serde(with = "codec::subscriptions")]
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
     /// The deduplication keys of the queued messages, in a queue without a window.
     keys: MessageKeys,

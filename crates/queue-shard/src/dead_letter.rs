@@ -113,7 +113,8 @@ pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
     // Older versions of Spring AMQP read the header only as a 32-bit integer.
     let value = i32::try_from(negated).map_or(AMQPValue::LongLongInt(negated), AMQPValue::LongInt);
     let mut headers = table::without_key(headers, ID_HEADER);
-    set_field(&mut headers, DELAY_HEADER, value);
+    headers = table::without_key(&headers, DELAY_HEADER);
+    put_field(&mut headers, DELAY_HEADER, value);
     let properties = Properties { headers: Some(&headers), ..properties }.encode();
     DeadLetter { message: message.with_properties(&properties), routing_keys }
 }

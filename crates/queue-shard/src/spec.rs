@@ -5,7 +5,7 @@ use std::sync::Arc;
 use journal_activation::file::JournalUid;
 use metadata::objects::Name;
 use metadata::objects::member::Member;
-use metadata::objects::queue::{Location, Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;

@@ -10,7 +10,7 @@ use admin_api::browse::{
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
-use metadata::objects::queue::{Location, Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use model::message::Message;

@@ -21,6 +21,7 @@ use queue_shard::dead_letter::with_header;
 use queue_shard::rpc::command::{self, LEADER_SENDER, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::version::LATEST;
+use queue_shard::settings::TypeSettings;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 
@@ -79,8 +80,9 @@ async fn window_beyond_the_quota_forgets_its_oldest_keys() {
     let cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;
     let window = Some(DeduplicationWindow { size: 1000, ttl: None });
-    let deduplication = Some(Arc::new(Deduplication { header: "id".to_owned(), window }));
-    cluster.configure(QUEUE, &Settings { deduplication, ..Settings::new(Semantics::Quorum) });
+    let deduplication = Some(Deduplication { header: "id".to_owned(), window });
+    let queue = Settings::new(Semantics::Quorum);
+    cluster.configure(QUEUE, &TypeSettings::Quorum { queue, deduplication });
     let client = cluster.leader(QUEUE).await.client();
     let is_enqueued = async |key: i64| {
         let message = with_header(&Message::from_parts("", "q", &[0, 0], b""), "id", key.into());

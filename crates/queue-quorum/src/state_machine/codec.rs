@@ -37,33 +37,3 @@ pub(super) mod stream_log {
         StreamLog::decode(Deserialize::deserialize(from)?).map_err(de::Error::custom)
     }
 }
-
-/// Embeds the encoding that subscriptions have in commands.
-pub(super) mod subscriptions {
-    use std::collections::BTreeMap;
-
-    use bytes::{Bytes, BytesMut};
-    use model::id::ConsumerId;
-    use queue_shard::rpc::command::ConsumerSpec;
-    use serde::{Deserialize, Deserializer, Serializer, de};
-
-    type Specs = BTreeMap<ConsumerId, ConsumerSpec>;
-
-    pub(crate) fn serialize<S: Serializer>(specs: &Specs, to: S) -> Result<S::Ok, S::Error> {
-        let mut out = BytesMut::new();
-        for spec in specs.values() {
-            spec.encode(&mut out);
-        }
-        to.serialize_bytes(&out)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Specs, D::Error> {
-        let mut bytes = Bytes::copy_from_slice(Deserialize::deserialize(from)?);
-        let mut specs = Specs::new();
-        while !bytes.is_empty() {
-            let spec = ConsumerSpec::decode(&mut bytes).map_err(de::Error::custom)?;
-            specs.insert(spec.consumer, spec);
-        }
-        Ok(specs)
-    }
-}

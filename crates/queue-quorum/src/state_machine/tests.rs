@@ -523,7 +523,7 @@ fn unknown_command_kinds_are_rejected_with_a_reply() {
             command::put_sender(&mut entry, A);
             entry.extend_from_slice(&1_u64.to_le_bytes());
             command::put_len(&mut entry, 2);
-            command::put_bytes(&mut entry, &body);
+            model::codec::put_frame(&mut entry, |out| out.extend_from_slice(&body));
             publish().encode(&mut entry);
             assert_eq!(command::check_batches(&entry[command::ENTRY_HEADER_LEN..]), Ok(()));
 

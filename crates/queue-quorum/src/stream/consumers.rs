@@ -148,7 +148,7 @@ impl Consumers {
             tag: request.tag.clone(),
             reported: options.is_tracked.then_some(0),
             missed: 0,
-            next_log_at: cx.now,
+            next_log_at: Timestamp(0),
             wait_order: None,
         };
         self.by_id.insert(request.consumer, consumer);

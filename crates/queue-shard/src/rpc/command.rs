@@ -389,7 +389,7 @@ impl QueueCommand {
     }
 
     pub fn configure(settings: &TypeSettings) -> Self {
-        Self::Configure(model::codec::encode(settings))
+        Self::Configure(codec::encode(settings))
     }
 
     /// Whether this is a publish, valid or not.
@@ -424,16 +424,6 @@ impl QueueCommand {
             return Err(codec::UNKNOWN_VALUE);
         }
         codec::decode_shared(bytes)
-    }
-}
-
-impl ConsumerSpec {
-    pub fn encode(&self, out: &mut BytesMut) {
-        codec::put(out, self);
-    }
-
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        codec::take(bytes)
     }
 }
 
@@ -482,24 +472,9 @@ pub fn put_sender(out: &mut BytesMut, sender: NodeBoot) {
     out.put_u64_le(sender.boot);
 }
 
-pub fn take_sender(bytes: &mut Bytes) -> Result<NodeBoot, DecodeError> {
-    Ok(NodeBoot { node: NodeId(bytes.try_get_u64_le()?), boot: bytes.try_get_u64_le()? })
-}
-
 /// Writes a length or count as a `u32`.
 pub fn put_len(out: &mut BytesMut, len: usize) {
     out.put_u32_le(u32::try_from(len).expect("length fits in u32"));
-}
-
-/// Writes `bytes` with a `u32` length prefix.
-pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    put_len(out, bytes.len());
-    out.put_slice(bytes);
-}
-
-/// Reads the output of [`put_bytes`].
-pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
-    codec::take_frame(bytes)
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ impl QueueProxy {
             QueueCommand::ConnectionLost { connection } => {
                 self.client.remove_connection(&mut cx.outboxes, *connection);
             }
-            QueueCommand::Touch if self.spec.settings.expires.is_none() => {
+            QueueCommand::Touch if !self.spec.settings.can_expire() => {
                 self.used_at = cx.now;
                 return;
             }

@@ -46,6 +46,7 @@ use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::rpc::version::LATEST;
+use queue_shard::settings::TypeSettings;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
@@ -455,7 +456,7 @@ impl TestCluster {
     }
 
     /// Replaces a queue's settings on all nodes.
-    pub(super) fn configure(&self, queue: QueueId, settings: &Settings) {
+    pub(super) fn configure(&self, queue: QueueId, settings: &TypeSettings) {
         for node in &self.nodes {
             let mut spec = TestNode::spec(queue, self.queues.lock()[&queue].clone());
             spec.settings = settings.clone();

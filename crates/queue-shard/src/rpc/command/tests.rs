@@ -2,6 +2,7 @@
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::Outcome;
+use model::id::QueueId;
 use proptest::prelude::*;
 use queue_core::effect::DeadLetterReason;
 
