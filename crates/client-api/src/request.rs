@@ -280,7 +280,7 @@ pub enum Outcome {
     Discard,
 }
 
-/// A queue's request to send deliveries beyond a consumer's standing credit.
+/// A queue's request to send deliveries beyond a consumer's base credit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CreditRequest {
     pub channel: ChannelId,

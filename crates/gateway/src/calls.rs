@@ -11,7 +11,7 @@ use model::id::{ConsumerId, QueueId};
 use model::refusal::code;
 use model::time::Millis;
 use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
-use queue_shard::credit::StandingCredit;
+use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
 use queue_shard::rpc::response::Reply as QueueReply;
 
@@ -208,8 +208,7 @@ impl Gateway {
         let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
             && queue.has_raft_group();
-        let credit =
-            StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
+        let credit = BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         let spec = ConsumerSpec {

@@ -168,7 +168,7 @@ pub struct Gateway {
     last_timeout: Option<(QueueId, Option<Millis>)>,
     /// The direct reply-to consumer of each channel, with its reply address.
     reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
-    /// This connection's share of the standing credit of the node.
+    /// This connection's share of the base credit of the node.
     consumer_credit: runtime::memory::Pool,
     pending_counters: Counters,
     meter: TrafficMeter,

@@ -321,7 +321,7 @@ pub(crate) struct Index {
     keyspaces: Vec<IndexedKeyspace>,
     by_id: HashMap<KeyspaceId, u32>,
     /// Reusable positions in `keyspaces`.
-    vacant: Vec<u32>,
+    free_slots: Vec<u32>,
     last_lookup: Option<(KeyspaceId, u32)>,
     /// Indexed by slot. Slot 0 is unused.
     pub(crate) segments: Vec<Segment>,
@@ -357,7 +357,7 @@ impl Index {
         if let Some(keyspace_index) = self.find_keyspace(id) {
             return keyspace_index;
         }
-        let keyspace_index = if let Some(keyspace_index) = self.vacant.pop() {
+        let keyspace_index = if let Some(keyspace_index) = self.free_slots.pop() {
             self.keyspaces[keyspace_index as usize] = IndexedKeyspace::new(id);
             keyspace_index
         } else {
@@ -567,7 +567,7 @@ impl Index {
         if let Some(keyspace_index) = self.find_keyspace(id) {
             self.by_id.remove(&id);
             self.keyspaces[keyspace_index as usize] = IndexedKeyspace::new(id);
-            self.vacant.push(keyspace_index);
+            self.free_slots.push(keyspace_index);
             self.last_lookup = None;
         }
         released

@@ -22,7 +22,7 @@ use queue_shard::command::{
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
-use queue_shard::credit::StandingCredit;
+use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
 use queue_shard::rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
@@ -288,7 +288,7 @@ impl ClassicQueues {
             is_shovel: false.into(),
         });
         // The consumer's own node reserves its credit.
-        let credit = StandingCredit::default();
+        let credit = BaseCredit::default();
         let consume = ConsumeRequest { spec, connection, credit, reply_to };
         self.handle(cx, client.queue, QueueOp::Consume(Box::new(consume)));
     }

@@ -5,7 +5,7 @@ use model::id::{ConnectionId, ConsumerId, Seq};
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply, Subscription};
 use queue_shard::command::{ConsumeRequest, ConsumeResult, DeleteConditions, Settlement};
 use queue_shard::context::ShardContext;
-use queue_shard::credit::StandingCredit;
+use queue_shard::credit::BaseCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
 use queue_shard::rpc::command;
@@ -23,7 +23,7 @@ pub(super) struct Consumer {
     /// Set while a cancelled consumer still has pending deliveries. The reply says whether the
     /// queue must be auto-deleted.
     pub(super) cancel_reply: Option<ReplyTo>,
-    _credit: StandingCredit,
+    _credit: BaseCredit,
 }
 
 impl ClassicQueue {

@@ -168,7 +168,7 @@ pub struct Subscription {
     /// this size. Each counts as its body plus [`Subscription::DELIVERY_OVERHEAD`]. 0 means no
     /// limit.
     pub window_bytes: u32,
-    /// Standing credit: the bytes that may be delivered and not yet [`Command::Sent`] without a
+    /// Base credit: the bytes that may be delivered and not yet [`Command::Sent`] without a
     /// [`Command::Credit`]. Needs a window. 0: no limit, and no assignment beyond the window.
     pub credit_bytes: u32,
 }

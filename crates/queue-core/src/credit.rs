@@ -1,7 +1,7 @@
 //! The credit of one consumer, in bytes.
 //!
 //! Assigning a message to a consumer costs no memory; delivering it loads its body. An assigned
-//! message is delivered at once if it fits the consumer's standing credit. Otherwise it waits here
+//! message is delivered at once if it fits the consumer's base credit. Otherwise it waits here
 //! until earlier deliveries have been sent or the consumer's connection grants credit for it.
 
 use model::id::Seq;

@@ -39,8 +39,8 @@ pub enum Effect {
     /// Messages are ready, but this consumer needs a grant to receive them. Not repeated until
     /// after the next grant.
     Demand { consumer: ConsumerId },
-    /// Messages assigned to this consumer exceed its standing credit. Apply `Command::Credit` once
-    /// there is memory for them. The request is also closed when `last` is delivered under standing
+    /// Messages assigned to this consumer exceed its base credit. Apply `Command::Credit` once
+    /// there is memory for them. The request is also closed when `last` is delivered under base
     /// credit or the consumer is cancelled.
     CreditRequest {
         consumer: ConsumerId,

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::browse::BrowseRequest;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
-use crate::credit::StandingCredit;
+use crate::credit::BaseCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
 use crate::rpc::command::{ConsumerSpec, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
@@ -254,7 +254,7 @@ pub struct ConsumeRequest {
     /// Receives the deliveries.
     pub connection: Arc<ConnectionHandle>,
     /// Reserves [`ConsumerSpec::credit`] for as long as the consumer exists.
-    pub credit: StandingCredit,
+    pub credit: BaseCredit,
     pub reply_to: ReplyTo,
 }
 

@@ -1,24 +1,24 @@
-//! Standing credit: the bytes that a queue may have in flight to a consumer without asking the
+//! Base credit: the bytes that a queue may have in flight to a consumer without asking the
 //! consumer's connection. It saves a round trip per batch; a consumer with little of it is slower
 //! but receives the same messages.
 
 use runtime::memory::{Pool, Reservation};
 
 const MIN_CREDIT_BYTES: u64 = 4 << 10;
-/// The largest standing credit, in consumer windows.
+/// The largest base credit, in consumer windows.
 const MAX_WINDOWS: u32 = 4;
 /// The same for a consumer whose window is replenished through a Raft log.
 const MAX_REPLICATED_WINDOWS: u32 = 16;
 
-/// The standing credit of one consumer, returned on drop. The default is unlimited.
+/// The base credit of one consumer, returned on drop. The default is unlimited.
 #[derive(Debug, Default)]
-pub struct StandingCredit {
+pub struct BaseCredit {
     /// 0 means unlimited.
     pub bytes: u32,
     _reservations: Option<[Reservation; 2]>,
 }
 
-impl StandingCredit {
+impl BaseCredit {
     /// Takes a fraction of what the node and the connection have left. With `wants_large_window`, the
     /// consumer may take more while the node has plenty; see [`Self::window`].
     pub fn reserve(node: &Pool, connection: &Pool, window: u32, wants_large_window: bool) -> Self {
@@ -49,7 +49,7 @@ mod tests {
     fn window_of_a_replicated_queue_grows_only_while_the_node_has_plenty_of_credit() {
         let (node, connection, window) = (Pool::new(1 << 30), Pool::new(1 << 28), 512 << 10);
         let reserve = |wants_large_window| {
-            StandingCredit::reserve(&node, &connection, window, wants_large_window).window(window)
+            BaseCredit::reserve(&node, &connection, window, wants_large_window).window(window)
         };
         assert_eq!((reserve(false), reserve(true)), (window, 13 * window));
         let _others = node.charge(1 << 29);
@@ -57,9 +57,9 @@ mod tests {
     }
 
     #[test]
-    fn one_connection_leaves_standing_credit_for_others() {
+    fn one_connection_leaves_base_credit_for_others() {
         let (node, greedy, other) = (Pool::new(16 << 20), Pool::new(4 << 20), Pool::new(4 << 20));
-        let reserve = |connection| StandingCredit::reserve(&node, connection, 512 << 10, false);
+        let reserve = |connection| BaseCredit::reserve(&node, connection, 512 << 10, false);
         let held: Vec<_> = (0..200).map(|_| reserve(&greedy)).collect();
         assert!(node.used() < 5 << 20);
         assert!(reserve(&other).bytes >= 512 << 10);

@@ -25,7 +25,7 @@ pub struct MemoryBudget {
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
     pub deliveries: Pool,
-    /// Standing credit of consumers, which is promised rather than allocated: 1/16.
+    /// Base credit of consumers, which is promised rather than allocated: 1/16.
     pub consumer_credit: Pool,
     /// Serves recent requests while `incoming` or `deliveries` is full: 1/16.
     pub overflow: Pool,

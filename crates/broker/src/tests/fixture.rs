@@ -17,7 +17,7 @@ use model::id::{ConsumerId, QueueId};
 use model::message::Message;
 use queue_shard::command::{Command, ConsumeRequest};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
-use queue_shard::credit::StandingCredit;
+use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec};
 use queue_shard::rpc::reply_to::ReplyTo;
@@ -198,7 +198,7 @@ impl Client {
             user: "guest".into(),
             user_incarnation: 1,
         };
-        let (connection, credit) = (Arc::clone(&self.origin), StandingCredit::default());
+        let (connection, credit) = (Arc::clone(&self.origin), BaseCredit::default());
         let consume = ConsumeRequest { spec, connection, credit, reply_to };
         (consumer, Command::consume(queue, consume), reply_rx)
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  next join order · consumer count · per consumer, by ID:
-//!      header · unsettled count, runs · state of the standing credit, if any
+//!      header · unsettled count, runs · state of the base credit, if any
 //!  priority count · per priority, highest first: rotation length, IDs in rotation order
 //!  flags (active, draining) · ID of the active consumer, if any
 //! ```

@@ -70,7 +70,7 @@ impl Queue {
 
     /// Delivers the waiting messages that have credit, and requests credit for the rest. `granted`
     /// is the last sequence number of the credit request that was just answered, if any. Other
-    /// messages need standing credit.
+    /// messages need base credit.
     pub(super) fn deliver_waiting(
         &mut self,
         now: Timestamp,

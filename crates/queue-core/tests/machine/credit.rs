@@ -12,7 +12,7 @@ use crate::fixture::{Fixture, classic, deliver, quorum, subscription};
 
 const CONSUMER: ConsumerId = ConsumerId(1);
 
-/// A subscription with a window of ten [`publish`] messages and standing credit for one.
+/// A subscription with a window of ten [`publish`] messages and base credit for one.
 fn limited_subscription() -> Subscription {
     Subscription { window_bytes: 10_000, credit_bytes: 1_000, ..subscription(1) }
 }
@@ -39,7 +39,7 @@ fn grant_credit(fixture: &mut Fixture, last: u64) -> Vec<Effect> {
 }
 
 #[test]
-fn deliveries_beyond_standing_credit_wait_for_a_grant() {
+fn deliveries_beyond_base_credit_wait_for_a_grant() {
     let mut fixture = Fixture::new(quorum());
     fixture.consume(Subscription { prefetch: 4, ..limited_subscription() });
     let effects: Vec<_> = (0..5).flat_map(|_| publish(&mut fixture)).collect();

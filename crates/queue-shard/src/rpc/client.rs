@@ -36,7 +36,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
-use crate::credit::StandingCredit;
+use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
 pub use crate::rpc::client::waiter::Waiter;
@@ -273,7 +273,7 @@ impl QueueClient {
         outboxes: &mut Outboxes,
         connection: &Arc<ConnectionHandle>,
         spec: Box<ConsumerSpec>,
-        credit: StandingCredit,
+        credit: BaseCredit,
     ) {
         let consumer = spec.consumer;
         let state = LocalConsumer::new(outboxes.acquire(connection), spec, credit);

@@ -206,7 +206,7 @@ pub struct ConsumerSpec {
     pub flow: Flow,
     /// Maximum bytes in transit to the consumer's socket.
     pub window: u32,
-    /// Standing credit in bytes; 0 is unlimited.
+    /// Base credit in bytes; 0 is unlimited.
     pub credit: u32,
     #[serde(with = "field_table")]
     pub arguments: amq_protocol_types::FieldTable,

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use model::id::Seq;
 
-use crate::credit::StandingCredit;
+use crate::credit::BaseCredit;
 use crate::outboxes::{OutboxId, Outboxes};
 use crate::rpc::command::{AckMode, ConsumerSpec};
 
@@ -22,11 +22,11 @@ pub(super) struct LocalConsumer {
     pub(super) granted: u32,
     /// The first offset of a stream consumer, once the leader has reported it.
     pub(super) start_offset: Option<u64>,
-    _credit: StandingCredit,
+    _credit: BaseCredit,
 }
 
 impl LocalConsumer {
-    pub(super) fn new(outbox: OutboxId, spec: Box<ConsumerSpec>, credit: StandingCredit) -> Self {
+    pub(super) fn new(outbox: OutboxId, spec: Box<ConsumerSpec>, credit: BaseCredit) -> Self {
         Self {
             outbox: Some(outbox),
             spec,

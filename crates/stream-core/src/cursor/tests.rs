@@ -65,7 +65,7 @@ fn window_pauses_deliveries_until_they_are_sent() {
 }
 
 #[test]
-fn messages_beyond_the_standing_credit_wait_for_the_connection() {
+fn messages_beyond_the_base_credit_wait_for_the_connection() {
     let limits = Subscription { window_bytes: 250, credit_bytes: 1, ..subscription(4) };
     let mut cursor = Cursor::new(None, &limits);
     assert_eq!(dispatch(&mut cursor), "credit:2");

@@ -37,7 +37,7 @@ use queue_shard::command::{
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::{ShardConfig, ShardContext};
-use queue_shard::credit::StandingCredit;
+use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::router::Router;
 use queue_shard::rpc::client::Leader;
@@ -867,7 +867,7 @@ impl TestClient {
             user: "guest".into(),
             user_incarnation: 1,
         };
-        let (connection, credit) = (Arc::clone(&self.origin), StandingCredit::default());
+        let (connection, credit) = (Arc::clone(&self.origin), BaseCredit::default());
         let consume = |reply_to| {
             Command::consume(queue, ConsumeRequest { spec, connection, credit, reply_to })
         };

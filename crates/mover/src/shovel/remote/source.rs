@@ -23,7 +23,7 @@ use crate::shovel::endpoint::{
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
 const MAX_PROPERTIES_BYTES: usize = 1 << 20;
-/// Covers the highest prefetch count of two consumers, and the messages that are set aside.
+/// Covers the highest prefetch count of two consumers, and the unforwardable messages.
 const MAX_UNSETTLED: usize = 20_000;
 /// The size of the frame that settles a delivery.
 const SETTLEMENT_BYTES: usize = 21;

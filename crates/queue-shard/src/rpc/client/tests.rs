@@ -61,10 +61,10 @@ impl Fixture {
     }
 
     fn with_consumer(acks: AckMode) -> Self {
-        Self::with_consumer_and_credit(acks, StandingCredit::default())
+        Self::with_consumer_and_credit(acks, BaseCredit::default())
     }
 
-    fn with_consumer_and_credit(acks: AckMode, credit: StandingCredit) -> Self {
+    fn with_consumer_and_credit(acks: AckMode, credit: BaseCredit) -> Self {
         let mut fixture = Self::new();
         let spec = Box::new(ConsumerSpec {
             node_boot: LOCAL,
@@ -590,7 +590,7 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
 #[test]
 fn cancellation_during_a_pair_failover_ends_the_consumer() {
     let pool = Pool::new(1 << 20);
-    let credit = StandingCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
+    let credit = BaseCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
     let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit);
     fixture.receive(response(0, vec![deliver(1, false)]));
     let mut reply = fixture.request(QueueCommand::Cancel { consumer: CONSUMER });
