@@ -1,7 +1,9 @@
 //! The reasons for which the broker cancels a consumer.
 
+use serde::{Deserialize, Serialize};
+
 /// Why the broker cancelled a consumer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CancelReason {
     QueueDeleted,
     /// The node that hosts the queue is down.

@@ -277,16 +277,18 @@ impl ClassicQueue {
         let outcome = Outcome::from(settlement);
         if !self.get_holders.is_empty() {
             let gets = ranges.iter().filter(|range| range.holder.is_none());
-            for seq in gets.flat_map(SeqRange::seqs) {
-                self.get_holders.remove(&seq);
+            // A range from another node may be of any length.
+            for range in gets.filter(|range| range.first <= range.last) {
+                self.get_holders.extract_if(range.seqs(), |_, _| true).for_each(drop);
             }
         }
         tracing::trace!(target: "message_path", "settle");
         for (index, range) in ranges.iter().enumerate() {
-            if outcome == Outcome::Accept {
-                self.counters.acknowledged += range.seqs().count() as u64;
-            }
             let SeqRange { holder: consumer, first, last } = *range;
+            if outcome == Outcome::Accept {
+                let count = last.0.saturating_add(1).saturating_sub(first.0);
+                self.counters.acknowledged += count.min(self.state_machine.unsettled_count());
+            }
             let more = index + 1 < ranges.len();
             self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more });
         }

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use client_api::request::{CreditRequest, Event};
+use model::cancel::CancelReason;
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use queue_shard::command::{
@@ -83,7 +84,9 @@ impl RemoteEventSink for RemoteSink {
                 resent: false,
                 message: delivery.message,
             }),
-            Event::ConsumerCancelled { consumer, .. } => Some(QueueEvent::Cancelled { consumer }),
+            Event::ConsumerCancelled { consumer, reason, .. } => {
+                Some(QueueEvent::Cancelled { consumer, reason })
+            }
             Event::ConsumerTimedOut { consumer, error, .. } => {
                 Some(QueueEvent::TimedOut { consumer, code: error.code, text: error.text })
             }
@@ -278,6 +281,8 @@ impl ClassicQueues {
             && let Some(classic) = self.queues.get(&client.queue)
             && !cx.cluster.may_consume(&spec.user, spec.user_incarnation, &classic.spec)
         {
+            let (consumer, reason) = (spec.consumer, CancelReason::AccessRevoked);
+            client.send(vec![QueueEvent::Cancelled { consumer, reason }]);
             return reply_to.send(Reply::NoQueue);
         }
         let connection = Arc::new(ConnectionHandle {

@@ -32,6 +32,7 @@ use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::Error;
 use model::DecodeError;
+use model::cancel::CancelReason;
 use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
@@ -577,7 +578,12 @@ impl Replica {
                         leader.unattached.remove(&sender);
                     }
                     for consumer in unknown {
-                        self.push_event(spec.id, sender, QueueEvent::Cancelled { consumer });
+                        let reason = CancelReason::Disconnected;
+                        self.push_event(
+                            spec.id,
+                            sender,
+                            QueueEvent::Cancelled { consumer, reason },
+                        );
                     }
                     self.send(cx, spec, Outgoing::Attached(sender, number));
                 }
@@ -633,7 +639,8 @@ impl Replica {
                 self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });
             }
             Effect::ConsumerCancelled { consumer } => {
-                self.notify_consumer(queue, consumer, QueueEvent::Cancelled { consumer });
+                let reason = CancelReason::QueueDeleted;
+                self.notify_consumer(queue, consumer, QueueEvent::Cancelled { consumer, reason });
             }
             Effect::TimedOut { consumer, returned } => {
                 let Some(subscription) = self.machine.subscriptions().get(&consumer) else {
@@ -680,7 +687,8 @@ impl Replica {
             .map(|subscription| subscription.consumer)
             .collect();
         for consumer in forbidden {
-            self.push_event(spec.id, node, QueueEvent::Cancelled { consumer });
+            let reason = CancelReason::AccessRevoked;
+            self.push_event(spec.id, node, QueueEvent::Cancelled { consumer, reason });
             self.submit_internal(QueueCommand::Cancel { consumer });
         }
     }

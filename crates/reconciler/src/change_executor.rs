@@ -55,7 +55,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a new learner to replicate the log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
 /// Timeout for a node to report the replica of a new member.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for asking a node whether its replica is lost or failed. A running node responds
 /// quickly; without a response the replica is assumed to be healthy.
@@ -551,7 +551,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         index: u64,
     ) -> Result<(), MemberError> {
         let node = member.node;
-        let deadline = Instant::now() + BACKUP_TIMEOUT;
+        let deadline = Instant::now() + REPLICA_TIMEOUT;
         while self.backend.fetch_last_index(id, member).await.is_none_or(|last| last < index) {
             let view = self.leader_view(id)?;
             if !self.backend.is_up(node) {

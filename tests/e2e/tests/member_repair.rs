@@ -213,7 +213,8 @@ fn only_member_with_a_lost_snapshot_waits_for_force_shrink() {
     cluster.await_depth(1, "q", 2);
     publish_each(&cluster, 1, &["new"]);
     // The last sequence number in the snapshot: two messages and the gap that a salvage leaves.
-    corrupt(&cluster, 0, (2 + (1_u64 << 30)).to_le_bytes());
+    // It is 2 + 2^30 as a variable-length integer.
+    corrupt(&cluster, 0, [0x82, 0x80, 0x80, 0x80, 0x04]);
     cluster.node(0).restart();
     await_log(&cluster, "local quorum queue member is lost");
     force_shrink_to_first_node(&cluster);

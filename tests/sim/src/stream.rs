@@ -56,7 +56,7 @@ pub(crate) struct StreamFlow<'a> {
     unconfirmed: RefCell<BTreeSet<u64>>,
     /// The offset after the latest delivery to each of [`CONNECTED`].
     positions: [Cell<u64>; CONNECTED.len()],
-    /// The tracking reader has acknowledged every message below this offset that it could get.
+    /// The tracking reader has finished every message below this offset that it could get.
     acknowledged: Cell<u64>,
     /// An offset that the HTTP API has listed for the tracking reader.
     stored: Cell<u64>,
@@ -241,22 +241,23 @@ impl<'a> StreamFlow<'a> {
         let (mut lowest, mut expected) = (self.stored.get(), self.acknowledged.get());
         let mut client = subscribe(node, TRACKING, 30, arguments).await?;
         let count = if self.is_publishing.get() { pick(&[5, 30, 100]) } else { u32::MAX };
-        let mut is_holding = false;
+        let mut first_unsettled = None;
         for _ in 0..count {
             let next = self.receive(&mut client, TRACKING, lowest, expected);
             let Ok(received) = timeout(Duration::from_secs(1), next).await else { break };
             let (tag, offset) = received?;
             (lowest, expected) = (offset + 1, offset + 1);
             if self.is_publishing.get() && one_in(40) {
-                is_holding = true;
                 if one_in(2) {
                     client.reject(tag, true).await?;
+                } else {
+                    first_unsettled.get_or_insert(offset);
                 }
                 continue;
             }
-            if !is_holding {
-                self.acknowledged.set(self.acknowledged.get().max(offset + 1));
-            }
+            // An acknowledgement also gives up the messages that were requeued before it.
+            let finished = first_unsettled.unwrap_or(offset + 1);
+            self.acknowledged.set(self.acknowledged.get().max(finished));
             client.ack(tag).await?;
         }
         if one_in(2) {

@@ -22,6 +22,8 @@ use crate::ids;
 pub struct Member {
     pub node: NodeId,
     /// The member's keyspace in the node's journal.
+    // Backups contain this name.
+    #[serde(rename = "stream")]
     pub keyspace: KeyspaceId,
     pub stage: MemberStage,
     /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.

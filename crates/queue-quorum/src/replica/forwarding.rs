@@ -85,8 +85,12 @@ impl Replica {
     /// On the leader, counts the remaining messages as discarded when the queue is removed from the
     /// metadata.
     pub(crate) fn count_deleted(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
-        let Some((forwarder, source)) = self.forwarder(spec) else { return };
-        let abandoned = forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
+        if self.leader.is_none() {
+            return;
+        }
+        let abandoned = self.forwarder(spec).map_or(0, |(forwarder, source)| {
+            forwarder.abandon(cx, source, DiscardReason::QueueDeleted)
+        });
         let live = self.machine.store().message_count();
         cx.discards.add(DiscardReason::QueueDeleted, live);
         if let messages @ 1.. = live + abandoned {

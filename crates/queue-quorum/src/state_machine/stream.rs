@@ -40,7 +40,8 @@ pub(crate) struct StreamStore {
 
 impl StreamStore {
     pub(crate) fn new(settings: &StreamSettings) -> Self {
-        Self::with_log(settings, StreamLog::default())
+        // The survivor of a forced shrink may have applied nothing, and must still skip offsets.
+        Self { shrink_epoch: 0, ..Self::with_log(settings, StreamLog::default()) }
     }
 
     pub(crate) fn with_log(settings: &StreamSettings, log: StreamLog) -> Self {

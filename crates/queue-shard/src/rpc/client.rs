@@ -544,12 +544,8 @@ impl QueueClient {
             }
             // The session keeps its unsettled messages: a cancel that races with a leader change
             // ends up here.
-            QueueEvent::Cancelled { consumer } if self.attaching.is_some() => {
-                self.cancel_consumer(outboxes, consumer, CancelReason::Disconnected);
-            }
-            // Except in answer to an attach, a queue cancels consumers only when it is deleted.
-            QueueEvent::Cancelled { consumer } => {
-                self.cancel_consumer(outboxes, consumer, CancelReason::QueueDeleted);
+            QueueEvent::Cancelled { consumer, reason } => {
+                self.cancel_consumer(outboxes, consumer, reason);
             }
             QueueEvent::TimedOut { consumer, code, text } => {
                 let error = Error::new(code, text);

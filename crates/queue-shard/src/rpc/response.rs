@@ -9,6 +9,7 @@
 
 use admin_api::stream::OffsetReply;
 use bytes::{Bytes, BytesMut};
+use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use model::{DecodeError, codec};
@@ -49,7 +50,7 @@ pub enum QueueEvent {
     /// End of the attach with this command number. All unsettled deliveries have been resent.
     Attached { number: u64 },
     /// The queue cancelled a consumer.
-    Cancelled { consumer: ConsumerId },
+    Cancelled { consumer: ConsumerId, reason: CancelReason },
     /// A consumer exceeded its acknowledgement timeout. Carries the AMQP reply code and text.
     TimedOut { consumer: ConsumerId, code: u16, text: String },
     /// Messages are ready for a consumer that has no grant left.
@@ -258,7 +259,7 @@ mod tests {
                 },
                 QueueEvent::Attaching { number: 8 },
                 QueueEvent::Attached { number: 8 },
-                QueueEvent::Cancelled { consumer },
+                QueueEvent::Cancelled { consumer, reason: CancelReason::Timeout },
                 QueueEvent::TimedOut { consumer, code: 406, text: "late".into() },
                 QueueEvent::Demand { consumer },
                 QueueEvent::GrantUnused { consumer, count: 8 },

@@ -600,7 +600,7 @@ async fn learner_is_added_only_once_its_node_runs_the_new_replica() {
     assert_eq!(executor.backend.fixture.lock().stage(4), None);
 
     let apply_metadata = async {
-        tokio::time::sleep(BACKUP_TIMEOUT / 2).await;
+        tokio::time::sleep(REPLICA_TIMEOUT / 2).await;
         executor.backend.fixture.lock().outdated = None;
     };
     let (result, ()) =

@@ -241,6 +241,10 @@ fn exercise_messaging(cluster: &Cluster, audit: &mut Audit) {
 
 fn exercise_dead_lettering(cluster: &Cluster, audit: &mut Audit) {
     let mut client = cluster.channel(1);
+    client.declare_queue(1, "deleted", DURABLE, &Table::default()).unwrap();
+    let mut consumer = cluster.channel(1);
+    consumer.consume(1, "deleted", "cancelled").unwrap();
+    assert!(cluster.api(1).delete("queues/%2F/deleted").status < 300);
     client.declare_queue(1, "dead", DURABLE, &Table::default()).unwrap();
     for kind in ["classic", "quorum"] {
         let queue = format!("dying-{kind}");

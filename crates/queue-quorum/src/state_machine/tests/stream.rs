@@ -43,6 +43,10 @@ fn forced_shrink_skips_offsets_once() {
         fixture.configure(&settings(7));
     }
     assert_eq!(offsets(&fixture), [0, (1 << 30) + 1, (1 << 30) + 2]);
+
+    let mut empty_survivor = Fixture::with_settings(&settings(7));
+    empty_survivor.apply_next(A, &[publish()]);
+    assert_eq!(offsets(&empty_survivor), [1 << 30]);
 }
 
 #[test]

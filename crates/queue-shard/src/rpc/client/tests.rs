@@ -578,7 +578,10 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
     fixture.receive(response(
         0,
-        vec![deliver(1, false), QueueEvent::Cancelled { consumer: CONSUMER }],
+        vec![
+            deliver(1, false),
+            QueueEvent::Cancelled { consumer: CONSUMER, reason: CancelReason::Disconnected },
+        ],
     ));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
