@@ -20,6 +20,7 @@ mod client_interop;
 mod cluster_monitoring;
 mod command_line;
 mod confirms;
+mod conformance;
 mod consumers;
 mod control_socket;
 mod dead_letter_safety;

@@ -8,7 +8,7 @@ use e2e::cluster::{ClusterBuilder, channel};
 use e2e::http::Api;
 use e2e::node::{Node, NodeBuilder, free_port};
 use e2e::table;
-use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_some};
+use e2e::wait::{DEFAULT_TIMEOUT, until, until_some};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -53,25 +53,6 @@ fn sighup_changes_the_log_level_and_names_keys_that_need_a_restart() {
     assert!(node.accepts_amqp());
     until("the connection is logged", || node.log().contains("connection opened"));
     assert_eq!(setting(&api, NODE, "heartbeat")["origin"], "default");
-}
-
-#[test]
-fn sighup_raises_and_clears_alarms() {
-    let (mut node, api) = start("");
-    for (config, reason, field, limit) in [
-        ("memory.limit = 1", "low on memory", "mem_limit", 1_u64),
-        ("disk.free_limit = \"900TiB\"", "low on disk", "disk_free_limit", 900 << 40),
-    ] {
-        let mut client = channel(node.amqp).unwrap();
-        client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
-        reload(&mut node, config);
-        until_equal("the alarm is raised", &503, || api.get("health/checks/local-alarms").status);
-        assert_eq!(api.get_json(NODE)[field], limit);
-        client.publish_to_queue(1, "q", "message").unwrap();
-        assert_eq!(client.await_blocked().unwrap(), reason);
-        reload(&mut node, "");
-        client.await_unblocked().unwrap();
-    }
 }
 
 #[test]

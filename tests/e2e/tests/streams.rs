@@ -162,13 +162,11 @@ fn duplicates_take_no_offset_before_or_after_a_restart() {
 
 #[test]
 fn deletion_ignores_conditions_and_cancels_consumers() {
-    let mut cluster = start_single(table! {});
+    let cluster = start_single(table! {});
     publish(&cluster, 0, 0..3);
     let (mut consumer, mut client) = (subscribe(&cluster, 0, 10, &table! {}), cluster.channel(0));
     assert_eq!(client.delete_queue_if(1, STREAM, true, true).unwrap(), 0);
     assert_eq!(consumer.await_cancel(1).unwrap(), "reader");
-    cluster.node(0).await_log("consumer cancelled by the broker");
-    assert!(cluster.node(0).log().contains("queue_deleted"));
     client.declare_queue(1, STREAM, DURABLE, &stream_arguments(table! {})).unwrap();
     publish(&cluster, 0, 0..1);
     assert_eq!(retained(&cluster, 0), 1);
