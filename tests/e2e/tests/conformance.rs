@@ -360,8 +360,9 @@ fn emptying_reclaims_disk_space_and_is_reported<S: Store>() {
     await_discarded(&cluster, S::EMPTY_REASON, 96);
 }
 
-fn deletion_reclaims_disk_space<S: Store>() {
-    assert_reclaims_disk_space::<S>(S::delete);
+fn deletion_reclaims_disk_space_and_is_reported<S: Store>() {
+    let cluster = assert_reclaims_disk_space::<S>(S::delete);
+    await_discarded(&cluster, "queue_deleted", 96);
 }
 
 /// Stores 96 messages, removes them with `remove` and checks the disk usage of every node.
@@ -442,7 +443,7 @@ macro_rules! conformance {
             alarms_block_only_publishers
             memory_is_reported_and_does_not_hold_the_backlog
             emptying_reclaims_disk_space_and_is_reported
-            deletion_reclaims_disk_space
+            deletion_reclaims_disk_space_and_is_reported
             backup_restores_the_store_and_its_messages
             $($extra)*
         );
