@@ -274,6 +274,8 @@ fn await_discarded(cluster: &Cluster, reason: &str, count: u64) {
     until_equal("the messages are counted", &[(reason.to_owned(), count)].into(), || {
         metric(cluster, "leveret_messages_discarded_total")
     });
+    // A log message can give the reason in words, such as "a deleted queue" for `queue_deleted`.
+    await_logged(cluster, &[NAME, reason.rsplit('_').next().unwrap()]);
 }
 
 fn await_logged(cluster: &Cluster, parts: &[&str]) {
