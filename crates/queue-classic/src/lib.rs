@@ -455,7 +455,7 @@ impl ClassicQueue {
     /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
         if let Some(removals) = self.state_machine.take_removals() {
-            cx.discards.add_removals(self.state_machine.settings(), &removals);
+            cx.report_removals(&self.spec, self.state_machine.settings(), &removals);
         }
         cx.discards.add(DiscardReason::Unreadable, std::mem::take(&mut self.unreadable));
         let usage = self.bodies.usage();

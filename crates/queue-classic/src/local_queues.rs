@@ -204,7 +204,7 @@ impl QueueType for ClassicQueues {
             Some(queue) => {
                 let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_forwarded());
                 if !accepted && !enqueue.is_forwarded() {
-                    cx.discards.add_refused(&queue.spec.settings, 1);
+                    cx.discard_refused(&queue.spec, 1);
                 }
                 (accepted, needs_sync)
             }

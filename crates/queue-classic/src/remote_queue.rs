@@ -155,7 +155,7 @@ impl RpcQueue for RemoteQueue {
                 self.transport.send_commands(leader.node, self.proxy.spec.id, batch);
             }
         }
-        cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
+        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
         self.proxy.next_deadline(cx)
     }
 

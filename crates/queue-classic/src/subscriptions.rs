@@ -143,7 +143,7 @@ impl ClassicQueue {
         self.cancelled_holders.retain(|(id, _)| !detach.consumers.contains(id));
         // Unsent `no_ack` messages are already settled, so they are lost with the channel.
         for (seq, _) in unsent.into_iter().filter(|(_, retained)| *retained) {
-            cx.discards.add(DiscardReason::ConsumerGone, 1);
+            cx.discard(&self.spec, DiscardReason::ConsumerGone, 1);
             self.release(seq, seq);
         }
     }

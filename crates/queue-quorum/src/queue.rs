@@ -666,7 +666,7 @@ impl RpcQueue for QuorumQueue {
         let client = &self.proxy.client;
         let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);
         self.in_flight.resize(if is_available { client.in_flight_bytes() as u64 } else { 0 });
-        cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
+        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
             let machine = replica.machine();
             let waiting = machine.queue().map_or(0, Queue::ready_count);

@@ -483,9 +483,12 @@ impl Replica {
             self.body_index.lock().add_entry(EntrySpan { index, term, first, count }, position);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
             if self.last_leader_term == Some(term) {
-                cx.discards
-                    .add(DiscardReason::Duplicate, self.machine.duplicate_count() - duplicates);
-                self.count_discards(cx, &outputs);
+                cx.discard(
+                    spec,
+                    DiscardReason::Duplicate,
+                    self.machine.duplicate_count() - duplicates,
+                );
+                self.count_discards(cx, spec, &outputs);
             }
             if let Some(leader) = &mut self.leader
                 && let Some(latency) = leader.commit_latency
@@ -510,13 +513,13 @@ impl Replica {
         Ok(())
     }
 
-    fn count_discards(&self, cx: &ShardContext, outputs: &[Output]) {
+    fn count_discards(&self, cx: &mut ShardContext, spec: &QueueSpec, outputs: &[Output]) {
         for output in outputs {
             match (output, self.machine.queue()) {
                 (Output::Removed(removals), Some(queue)) => {
-                    cx.discards.add_removals(queue.settings(), removals);
+                    cx.report_removals(spec, queue.settings(), removals);
                 }
-                (Output::Discarded { reason, count }, _) => cx.discards.add(*reason, *count),
+                (Output::Discarded { reason, count }, _) => cx.discard(spec, *reason, *count),
                 _ => {}
             }
         }

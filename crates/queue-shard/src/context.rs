@@ -15,7 +15,7 @@ use crate::body_cache::{self, MemoryUsage};
 use crate::cluster_status::ClusterStatus;
 use crate::command::DeleteConditions;
 use crate::confirms::PendingConfirms;
-use crate::discards::Discards;
+use crate::discards::{DiscardLog, Discards};
 use crate::inbox::Inbox;
 use crate::memory::ShardMemory;
 use crate::outboxes::Outboxes;
@@ -41,6 +41,7 @@ pub struct ShardContext {
     /// The time at the start of the current batch.
     pub now: Timestamp,
     pub discards: Arc<Discards>,
+    pub(crate) discard_log: DiscardLog,
     pub outboxes: Outboxes,
     /// Operations for the next journal write.
     pub ops: Vec<Op>,
@@ -102,6 +103,7 @@ impl ShardContext {
         Self {
             now: config.journal.now(),
             discards: Arc::clone(&config.totals.discards),
+            discard_log: DiscardLog::default(),
             outboxes: Outboxes::default(),
             ops: Vec::new(),
             effects: Vec::new(),

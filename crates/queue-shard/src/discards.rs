@@ -1,16 +1,24 @@
-//! Node-wide counters of discarded and dead-lettered messages, and of cancelled consumers.
+//! Counters and logs of discarded and dead-lettered messages, and of cancelled consumers.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 pub use admin_api::view::discards::DiscardReason;
 use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
 use model::cancel::CancelReason;
+use model::id::QueueId;
+use model::time::{Millis, Timestamp};
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
 use tokio::sync::Notify;
 
-use crate::settings::TypeSettings;
+use crate::context::ShardContext;
+use crate::spec::QueueSpec;
+
+/// In this time, a shard logs one line per queue and reason, and [`MAX_LOG_LINES`] in all.
+const LOG_INTERVAL: Millis = Millis(60_000);
+const MAX_LOG_LINES: usize = 100;
 
 /// The atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
@@ -42,13 +50,6 @@ impl Discards {
         }
     }
 
-    /// Counts refused client publishes, unless the queue dead-letters them.
-    pub fn add_refused(&self, settings: &TypeSettings, count: u64) {
-        if !settings.queue().is_some_and(Settings::dead_letters_refusals) {
-            self.add(DiscardReason::PublishRefused, count);
-        }
-    }
-
     /// Counts an at-least-once dead letter that all its targets have confirmed.
     pub(crate) fn add_confirmed(&self) {
         add(&self.confirmed, 1);
@@ -56,23 +57,6 @@ impl Discards {
 
     pub fn add_cancelled_consumer(&self, reason: CancelReason) {
         add(&self.cancelled_consumers[reason as usize], 1);
-    }
-
-    /// Counts the messages removed by a queue's state machine.
-    pub fn add_removals(&self, settings: &Settings, removals: &Removals) {
-        use DeadLetterSource as Source;
-        let (disabled, enabled) = match (settings.semantics, settings.at_least_once) {
-            (Semantics::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
-            (Semantics::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
-            (Semantics::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
-        };
-        for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
-            self.add(reason, removals.dropped[index]);
-            add(&self.dead_lettered[disabled as usize][index], removals.dropped[index]);
-            add(&self.dead_lettered[enabled as usize][index], removals.dead_lettered[index]);
-        }
-        self.add(DiscardReason::Purged, removals.purged);
-        self.add(DiscardReason::QueueDeleted, removals.deleted);
     }
 
     pub fn get(&self) -> DiscardCounters {
@@ -83,6 +67,58 @@ impl Discards {
             confirmed: load(&self.confirmed),
             cancelled_consumers: self.cancelled_consumers.each_ref().map(load),
         }
+    }
+}
+
+/// The discards that a shard has logged in the current [`LOG_INTERVAL`].
+#[derive(Debug, Default)]
+pub(crate) struct DiscardLog {
+    logged: BTreeSet<(QueueId, u8)>,
+    ends_at: Timestamp,
+}
+
+impl ShardContext {
+    /// Counts and logs `count` messages that a queue has discarded.
+    pub fn discard(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) {
+        if count == 0 {
+            return;
+        }
+        self.discards.add(reason, count);
+        let log = &mut self.discard_log;
+        if log.ends_at <= self.now {
+            *log = DiscardLog { logged: BTreeSet::new(), ends_at: self.now + LOG_INTERVAL };
+        }
+        if log.logged.len() < MAX_LOG_LINES && log.logged.insert((queue.id, reason as u8)) {
+            tracing::info!(
+                queue = %queue.name, vhost = %queue.vhost, reason = reason.label(), count,
+                "discarded messages; further ones are logged at most once a minute"
+            );
+        }
+    }
+
+    /// Reports refused client publishes, unless the queue dead-letters them.
+    pub fn discard_refused(&mut self, queue: &QueueSpec, count: u64) {
+        if !queue.settings.queue().is_some_and(Settings::dead_letters_refusals) {
+            self.discard(queue, DiscardReason::PublishRefused, count);
+        }
+    }
+
+    /// Reports the messages that a state machine with `settings` has removed.
+    pub fn report_removals(&mut self, queue: &QueueSpec, settings: &Settings, removals: &Removals) {
+        use DeadLetterSource as Source;
+        let (disabled, enabled) = match (settings.semantics, settings.at_least_once) {
+            (Semantics::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
+            (Semantics::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
+            (Semantics::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+        };
+        for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
+            self.discard(queue, reason, removals.dropped[index]);
+            let dead_lettered = &self.discards.dead_lettered;
+            add(&dead_lettered[disabled as usize][index], removals.dropped[index]);
+            add(&dead_lettered[enabled as usize][index], removals.dead_lettered[index]);
+        }
+        self.discard(queue, DiscardReason::Purged, removals.purged);
+        self.discard(queue, DiscardReason::QueueDeleted, removals.deleted);
     }
 }
 

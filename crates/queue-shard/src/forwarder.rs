@@ -392,7 +392,7 @@ impl Forwarder {
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
         let count =
             (self.unrouted.len() + self.held.len() + self.unroutable.len() + routed.len()) as u64;
-        cx.discards.add(reason, count);
+        cx.discard(source.spec, reason, count);
         let Self { warn_pending_at, warn_dropped_at, .. } = *self;
         *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
         count

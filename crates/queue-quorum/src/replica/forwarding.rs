@@ -88,17 +88,10 @@ impl Replica {
         if self.leader.is_none() {
             return;
         }
-        let abandoned = self.forwarder(spec).map_or(0, |(forwarder, source)| {
-            forwarder.abandon(cx, source, DiscardReason::QueueDeleted)
-        });
-        let live = self.machine.store().message_count();
-        cx.discards.add(DiscardReason::QueueDeleted, live);
-        if let messages @ 1.. = live + abandoned {
-            tracing::info!(
-                queue = %spec.name, vhost = %spec.vhost, messages,
-                "dropped the messages of a deleted queue"
-            );
+        if let Some((forwarder, source)) = self.forwarder(spec) {
+            forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
         }
+        cx.discard(spec, DiscardReason::QueueDeleted, self.machine.store().message_count());
     }
 }
 
