@@ -226,7 +226,8 @@ impl Client {
     pub(super) async fn panic(self) {
         let task = tokio::spawn(async move {
             let _client = self;
-            panic!("on purpose");
+            // Unlike `panic!`, this prints no backtrace, which would block the node for a second.
+            std::panic::resume_unwind(Box::new("on purpose"));
         });
         assert!(task.await.expect_err("the task panics").is_panic());
     }
