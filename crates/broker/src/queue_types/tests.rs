@@ -623,9 +623,10 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     let client = leader.client();
     client.publish(QUEUE, 0, &body);
     client.wait_for_confirms(1).await;
-    // The large entry also triggers a snapshot, and a purge that cannot proceed is not retried.
+    // The large entry also triggers a snapshot, which may cover only earlier entries, and a purge
+    // that cannot proceed is not retried.
     let purged = async {
-        while status().purged.is_none() {
+        while status().log_bytes >= body.len() as u64 {
             leader.host().take_snapshot(group).await.expect("the group is running");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
