@@ -326,7 +326,12 @@ pub trait AdminApi: Send + Sync + 'static {
     /// # Errors
     /// Fails if the user lacks permission, a queue does not exist, too many moves are running, or a
     /// node of the cluster does not support moves.
-    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal>;
+    fn start_move(
+        &self,
+        user: Principal,
+        access: Access,
+        request: MoveRequest,
+    ) -> Result<MoveStatus, Refusal>;
 
     /// Collects the running and recently finished moves of all nodes that respond.
     fn moves(&self) -> impl Future<Output = Vec<MoveStatus>> + Send;

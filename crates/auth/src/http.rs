@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper::StatusCode;
 use metadata::access::{Access, ExternalPermissions, LoginRefusal, Resource, Right};
@@ -86,7 +87,11 @@ impl HttpBackend {
             }
             Err(error) => error.to_string(),
         };
-        tracing::warn!(url, reason, "request to the HTTP auth backend failed; access is denied");
+        tracing::warn!(
+            url,
+            reason,
+            "request to the HTTP auth backend failed; new access is denied"
+        );
         Err(LoginRefusal::Unavailable)
     }
 }
@@ -100,6 +105,14 @@ enum Endpoint {
     Vhost,
     Resource,
     Topic,
+}
+
+/// The result of a permission check that the backend fails to answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnOutage {
+    Deny,
+    /// For work that the backend has allowed before. An outage must not cancel all consumers.
+    Allow,
 }
 
 /// A permission check: an endpoint with its encoded parameters, except those that name the user.
@@ -134,12 +147,16 @@ impl HttpUser {
         Self { backend, name, tags, address, cache: Mutex::default() }
     }
 
-    pub(crate) async fn allows_vhost(&self, vhost: &str) -> bool {
+    pub(crate) fn cache_ttl(&self) -> Duration {
+        self.backend.config.cache_ttl
+    }
+
+    pub(crate) async fn allows_vhost(&self, vhost: &str, outage: OnOutage) -> bool {
         let parameters = encode(&[("vhost", vhost), ("ip", self.address.to_string().as_str())]);
         let question = (Endpoint::Vhost, parameters);
         match self.cached(&question) {
             Some(is_allowed) => is_allowed,
-            None => self.ask(&question).await,
+            None => self.ask(&question, outage).await,
         }
     }
 
@@ -147,6 +164,7 @@ impl HttpUser {
     pub(crate) async fn prefetch_decisions(
         self: &Arc<Self>,
         access: &Access,
+        outage: OnOutage,
         check: impl Fn(&Access) -> bool,
     ) -> Access {
         let decisions = Arc::new(Decisions::new(self));
@@ -157,7 +175,7 @@ impl HttpUser {
             }
             let unanswered = decisions.unanswered.lock().take();
             let Some(question) = unanswered else { break };
-            let is_allowed = self.ask(&question).await;
+            let is_allowed = self.ask(&question, outage).await;
             decisions.answers.lock().insert(question, is_allowed);
         }
         access
@@ -168,7 +186,7 @@ impl HttpUser {
         (Instant::now() < expires_at).then_some(is_allowed)
     }
 
-    async fn ask(&self, question: &Question) -> bool {
+    async fn ask(&self, question: &Question, outage: OnOutage) -> bool {
         let HttpBackend { config, login_client, permission_client } = &*self.backend;
         let (endpoint, parameters) = question;
         let (client, url) = match endpoint {
@@ -184,8 +202,8 @@ impl HttpUser {
         let is_allowed =
             match self.backend.request(client, url, format!("{user}&{parameters}")).await {
                 Ok(_) => true,
-                // Not cached, so that access resumes as soon as the backend does.
-                Err(LoginRefusal::Unavailable) => return false,
+                // Not cached, so that the backend decides again as soon as it can.
+                Err(LoginRefusal::Unavailable) => return outage == OnOutage::Allow,
                 Err(_) => false,
             };
         let bytes = CACHE_ENTRY_BYTES + parameters.len();

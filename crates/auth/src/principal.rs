@@ -2,6 +2,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use metadata::access::{self, Access, ExternalPermissions, Resource, Right};
 use metadata::objects::user::{HashingAlgorithm, User};
@@ -9,9 +10,12 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 
 use crate::config::ChainEntry;
-use crate::http::HttpUser;
+use crate::http::{HttpUser, OnOutage};
 use crate::oauth2::Token;
 use crate::oauth2::scopes::Scopes;
+
+/// Bounds the load on the HTTP backend when its decisions are not cached.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The result of a login. Dereferences to the user's name and tags, and is cheap to clone.
 #[derive(Debug, Clone)]
@@ -151,7 +155,7 @@ impl Principal {
             }
             Authority::Scopes(_) => return Err(refusal()),
             Authority::Http(remote) => {
-                if !remote.allows_vhost(vhost).await {
+                if !remote.allows_vhost(vhost, OnOutage::Deny).await {
                     return Err(refusal());
                 }
                 // A check that bypasses `prefetch_decisions` fails.
@@ -172,7 +176,9 @@ impl Principal {
         check: impl Fn(&Access) -> bool,
     ) -> Access {
         match &self.authority {
-            Authority::Http(remote) => remote.prefetch_decisions(access, check).await,
+            Authority::Http(remote) => {
+                remote.prefetch_decisions(access, OnOutage::Deny, check).await
+            }
             _ => access.clone(),
         }
     }
@@ -189,6 +195,28 @@ impl Principal {
         }
         let resolved = self.prefetch_decisions(access, |access| check(access).is_ok()).await;
         check(&resolved)
+    }
+
+    /// How often running work must call [`Self::reauthorize`], because the backend does not announce
+    /// revocations; `None` if it does.
+    pub fn recheck_interval(&self) -> Option<Duration> {
+        let Authority::Http(remote) = &self.authority else { return None };
+        Some(remote.cache_ttl().max(MIN_RECHECK_INTERVAL))
+    }
+
+    /// Repeats a check of [`Self::authorize`] for work that is still running, together with the
+    /// check of the virtual host. An outage of the HTTP backend revokes nothing.
+    pub async fn reauthorize(
+        &self,
+        access: &Access,
+        check: impl Fn(&Access) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        let Authority::Http(remote) = &self.authority else { return check(access) };
+        if !remote.allows_vhost(&access.vhost, OnOutage::Allow).await {
+            return Err(access::vhost_access_error(&access.vhost, &self.user.name));
+        }
+        let is_allowed = |access: &Access| check(access).is_ok();
+        check(&remote.prefetch_decisions(access, OnOutage::Allow, is_allowed).await)
     }
 }
 

@@ -2,7 +2,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::access::{LoginRefusal, Right};
+use metadata::access::{Access, LoginRefusal, Right};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::Command;
 use metadata::state::State;
@@ -53,7 +53,7 @@ pub(crate) async fn config(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
                 continue;
             }
             let status =
-                head.split_once("username=status-").map_or("200", |(_, rest)| rest.split_at(3).0);
+                head.split_once("name=status-").map_or("200", |(_, rest)| rest.split_at(3).0);
             let is_allowed = ["password=external", "username=anyone", "/vhost?", "name=allowed"]
                 .into_iter()
                 .any(|text| head.contains(text));
@@ -106,6 +106,20 @@ async fn external_user_shares_nothing_with_an_internal_user_of_the_same_name() {
     assert!(internal.refreshed(&state).is_none());
     assert!(external.is_own_name(&state, "guest") && !external.is_own_name(&state, "other"));
     assert!(may_read(&external.refreshed(&state).unwrap(), &state, "allowed").await);
+}
+
+#[tokio::test]
+async fn running_work_ends_on_a_denial_but_not_on_an_outage() {
+    let (chain, state) = (chain(&["http"]).await, state(PasswordHashing::Sha256));
+    let user = chain.authenticate(&state, login("app", EXTERNAL)).await.unwrap();
+    let access = user.access(&state, "/").await.unwrap();
+    for (queue, may_start, may_continue) in
+        [("allowed", true, true), ("other", false, false), ("status-503", false, true)]
+    {
+        let check = |access: &Access| access.check_queue(Right::Read, queue);
+        assert_eq!(user.authorize(&access, check).await.is_ok(), may_start, "{queue}");
+        assert_eq!(user.reauthorize(&access, check).await.is_ok(), may_continue, "{queue}");
+    }
 }
 
 #[tokio::test]

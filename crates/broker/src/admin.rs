@@ -465,8 +465,13 @@ impl admin_api::AdminApi for AdminBackend {
         browse::restore(&self.node, queue, messages).await
     }
 
-    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal> {
-        moves::start(&self.node, access, request)
+    fn start_move(
+        &self,
+        user: Principal,
+        access: Access,
+        request: MoveRequest,
+    ) -> Result<MoveStatus, Refusal> {
+        moves::start(&self.node, user, access, request)
     }
 
     async fn moves(&self) -> Vec<MoveStatus> {

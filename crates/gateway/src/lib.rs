@@ -142,6 +142,8 @@ pub struct Gateway {
     user: Option<Name>,
     /// Present if the user logged in with a token.
     expiry_timer: Option<runtime::task::AbortOnDrop>,
+    /// Present if the HTTP backend authorises the user.
+    recheck_timer: Option<runtime::task::AbortOnDrop>,
     session: Option<VhostSession>,
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
@@ -225,6 +227,7 @@ impl Gateway {
             record,
             user: None,
             expiry_timer: None,
+            recheck_timer: None,
             session: None,
             staged,
             staged_bytes: 0,

@@ -16,7 +16,7 @@ use model::refusal::code;
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
-use crate::revocation::{self, start_expiry_timer};
+use crate::revocation::{self, start_expiry_timer, start_recheck_timer};
 use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession};
 
 impl Gateway {
@@ -71,6 +71,9 @@ impl Gateway {
         self.record.set_user(user.clone());
         self.expiry_timer =
             user.expires_at_ms().map(|at_ms| start_expiry_timer(Arc::clone(&self.record), at_ms));
+        self.recheck_timer = user.recheck_interval().map(|interval| {
+            start_recheck_timer(Arc::clone(&self.cx), Arc::clone(&self.record), interval)
+        });
     }
 
     fn principal(&self) -> Result<Principal, Error> {

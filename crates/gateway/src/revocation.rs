@@ -3,7 +3,8 @@
 //!
 //! A gateway checks each request against the current state. This task covers what needs no request:
 //! idle connections and running consumers. It compares connections with the state instead of
-//! reacting to commands, so the result is the same when a node catches up by snapshot.
+//! reacting to commands, so the result is the same when a node catches up by snapshot. The HTTP
+//! backend announces no changes, so the consumers of its users are checked periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +63,23 @@ pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, expires_at_ms: u
     AbortOnDrop(timer.abort_handle())
 }
 
+/// Checks the consumers of a connection every `interval`, until the result is dropped.
+pub(crate) fn start_recheck_timer(
+    cx: Arc<GatewayContext>,
+    record: Arc<ConnectionRecord>,
+    interval: Duration,
+) -> AbortOnDrop {
+    let timer = runtime::task::spawn(async move {
+        loop {
+            tokio::time::sleep(interval).await;
+            // In a task of its own, so that dropping the timer does not abandon a cancellation.
+            let check = cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record));
+            drop(runtime::task::spawn(check).await);
+        }
+    });
+    AbortOnDrop(timer.abort_handle())
+}
+
 pub(crate) async fn cancel_forbidden_consumers(
     cx: Arc<GatewayContext>,
     record: Arc<ConnectionRecord>,
@@ -83,7 +101,7 @@ pub(crate) async fn cancel_forbidden_consumers(
                     let error = Error::new(refusal.code, refusal.text);
                     mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
                 }
-            } else if user.authorize(&access, check).await.is_err() {
+            } else if user.reauthorize(&access, check).await.is_err() {
                 cancellations.push(cancel(&cx, mailbox, channel.number, queue, consumer.id));
             }
         }

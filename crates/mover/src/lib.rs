@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
+use auth::Principal;
 use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -109,6 +110,7 @@ impl Mover {
         &self,
         host: Arc<H>,
         id: ConnectionId,
+        user: Principal,
         access: Access,
         request: MoveRequest,
     ) -> Result<MoveStatus, Refusal> {
@@ -124,7 +126,7 @@ impl Mover {
             started_at: runtime::clock::system_time_ms(),
             ..MoveStatus::default()
         };
-        let plan = Plan::new(&host.state(), access, request)?;
+        let plan = Plan::new(&host.state(), user, access, request)?;
         let mut entries = self.entries.lock();
         let running = entries.iter().filter(|entry| !entry.is_finished()).count();
         if running >= MAX_RUNNING {

@@ -202,7 +202,8 @@ impl Fixture {
 
     fn start(&self, id: ConnectionId, request: MoveRequest) -> Result<MoveStatus, Refusal> {
         let access = MoveHost::state(&*self.queues).access("guest", &request.vhost)?;
-        self.mover.start(Arc::clone(&self.queues), id, access, request)
+        let user = Principal::internal(&access.user);
+        self.mover.start(Arc::clone(&self.queues), id, user, access, request)
     }
 
     async fn wait_until(&self, condition: impl Fn(&MoveStatus) -> bool) -> MoveStatus {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
+use auth::Principal;
 use metadata::access::Access;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
@@ -43,6 +44,7 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An authorised request, with its queues resolved.
 #[derive(Debug)]
 pub(crate) struct Plan {
+    user: Principal,
     access: Access,
     source: Arc<Queue>,
     /// `None` for a replay.
@@ -54,6 +56,7 @@ pub(crate) struct Plan {
 impl Plan {
     pub(crate) fn new(
         state: &State,
+        user: Principal,
         access: Access,
         request: MoveRequest,
     ) -> Result<Self, Refusal> {
@@ -78,17 +81,20 @@ impl Plan {
             queue.check_client_access().map(|()| Arc::clone(queue))
         };
         let destination = destination.map(find).transpose()?;
-        Ok(Self { access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })
+        Ok(Self { user, access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })
     }
 
     /// Checks that the user may still perform the move, and that its queues still exist.
-    fn check(&mut self, state: &State) -> Result<(), Stop> {
+    async fn check(&mut self, state: &State) -> Result<(), Stop> {
         check_exists(state, &self.source, "source")?;
         if let Some(destination) = &self.destination {
             check_exists(state, destination, "destination")?;
         }
         self.access.refresh(state);
-        check_permissions(&self.access, &self.source.name)
+        let check = |access: &Access| check_permissions(access, &self.source.name);
+        self.user
+            .reauthorize(&self.access, check)
+            .await
             .map_err(|refusal| Stop::Failed(refusal.text))
     }
 
@@ -525,7 +531,7 @@ impl<H: MoveHost> Transfer<H> {
                 return Err(Stop::Cancelled);
             }
             let state = self.host.state();
-            self.plan.check(&state)?;
+            self.plan.check(&state).await?;
             if !self.host.has_alarm() {
                 return Ok(state);
             }

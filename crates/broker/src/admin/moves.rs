@@ -5,6 +5,7 @@ use std::sync::Arc;
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
+use auth::Principal;
 use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -46,11 +47,13 @@ impl MoveHost for Node {
 /// See [`admin_api::AdminApi::start_move`].
 pub(super) fn start(
     node: &Arc<Node>,
+    user: Principal,
     access: Access,
     request: MoveRequest,
 ) -> Result<MoveStatus, Refusal> {
     node.check_joined()?;
-    node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, access, request)
+    let id = node.gateway.connections.internal().id;
+    node.mover.start(Arc::clone(node), id, user, access, request)
 }
 
 /// See [`admin_api::AdminApi::moves`].

@@ -88,7 +88,7 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         .user
         .prefetch_decisions(&access, |access| check_permissions(access, &request.source).is_ok())
         .await;
-    let started = cx.node.start_move(access, request)?;
+    let started = cx.node.start_move(cx.user.clone(), access, request)?;
     tracing::info!(
         target: "audit", by = cx.username(), id = started.id.as_str(), vhost,
         queue = started.source.as_str(), destination = started.destination.as_deref(),

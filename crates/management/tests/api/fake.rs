@@ -812,7 +812,12 @@ impl AdminApi for FakeNode {
         Ok(())
     }
 
-    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+    fn start_move(
+        &self,
+        _: Principal,
+        access: Access,
+        request: MoveRequest,
+    ) -> Result<MoveStatus, Refusal> {
         let user = access.user.name.to_string();
         let MoveRequest { vhost, source, destination, ids, user_backend, .. } = request;
         let mut inner = self.inner.lock();
