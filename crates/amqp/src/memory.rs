@@ -4,7 +4,7 @@
 //! transactions is reserved. Output: credit requests of queues and large `basic.get` replies wait
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
 //! memory of a full pool without making progress is closed. Meanwhile, a small spare pool, the
-//! *overflow pool*, serves the newest requests.
+//! *overflow pool*, serves the newest requests. No virtual host can use all of it.
 //!
 //! In this file, a grant is reserved credit, not prefetch slots.
 
@@ -88,6 +88,14 @@ impl ConnectionMemory {
             max_message_size: config.max_message_size,
             now: 0,
             check_at: None,
+        }
+    }
+
+    /// Confines the connection to its virtual host's share of the overflow pool. Call it once,
+    /// before anything is reserved.
+    pub(crate) fn on_open(&mut self, vhost: &str) {
+        for account in [&mut self.input, &mut self.output] {
+            *account = MemoryAccount::new(&account.pool, &account.overflow_pool.share(vhost));
         }
     }
 

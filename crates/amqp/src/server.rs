@@ -219,7 +219,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         for failure in self.session.take_channel_failures() {
             self.broker.on_channel_failure(&failure);
         }
-        self.was_open |= self.session.is_running();
+        if !self.was_open && self.session.is_running() {
+            self.was_open = true;
+            self.memory.on_open(self.session.vhost());
+        }
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.
             drop(reply_tx.send(self.status()));

@@ -13,6 +13,8 @@ pub use quota::Quota;
 const MIN_LIMIT_BYTES: u64 = 64 << 20;
 /// Leaves room for other shovels beside those that hold a message of the default maximum size.
 const MIN_SHOVEL_BYTES: u64 = 40 << 20;
+/// Leaves room beside a virtual host that exceeds its share by a message of that size.
+const MIN_OVERFLOW_BYTES: u64 = 24 << 20;
 
 /// The pools of one node. Clones share the pools.
 #[derive(Debug, Clone)]
@@ -27,7 +29,8 @@ pub struct MemoryBudget {
     pub deliveries: Pool,
     /// Base credit of consumers, which is promised rather than allocated: 1/16.
     pub consumer_credit: Pool,
-    /// Serves recent requests while `incoming` or `deliveries` is full: 1/16.
+    /// Serves recent requests while `incoming` or `deliveries` is full: 1/16, but at least
+    /// 24 MiB or 1/4, whichever is less. Each virtual host has a [share](Pool::share).
     pub overflow: Pool,
     /// Message bodies being read from the journal: 1/16.
     pub reads: Pool,
@@ -46,17 +49,19 @@ impl MemoryBudget {
     /// Derives the pools from `memory.limit`, in bytes.
     pub fn new(memory_limit: u64) -> Self {
         let share = |divisor: u64| Pool::new(memory_limit.max(MIN_LIMIT_BYTES) / divisor);
+        let at_least =
+            |bytes: u64| Pool::new(bytes.clamp(share(16).capacity(), share(4).capacity()));
         Self {
             handshakes: share(16),
             http: share(8),
             incoming: share(4),
             deliveries: share(4),
             consumer_credit: share(16),
-            overflow: share(16),
+            overflow: at_least(MIN_OVERFLOW_BYTES),
             reads: share(16),
             dead_letters: share(16),
             moves: share(16),
-            shovels: Pool::new(MIN_SHOVEL_BYTES.clamp(share(16).capacity(), share(4).capacity())),
+            shovels: at_least(MIN_SHOVEL_BYTES),
             deduplication: Quota::new(share(4).capacity()),
         }
     }

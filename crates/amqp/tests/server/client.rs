@@ -14,6 +14,10 @@ pub(crate) struct Client<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     /// Performs the handshake and opens channel 1.
     pub(crate) async fn open(stream: S, mechanism: &str) -> Self {
+        Self::open_vhost(stream, mechanism, "").await
+    }
+
+    pub(crate) async fn open_vhost(stream: S, mechanism: &str, vhost: &str) -> Self {
         let mut client = Self { stream, input: BytesMut::new() };
         client.stream.write_all(b"AMQP\x00\x00\x09\x01").await.unwrap();
         client.next_method().await;
@@ -26,7 +30,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         client.next_method().await;
         let tune_ok = connection::TuneOk { channel_max: 10, frame_max: 131_072, heartbeat: 10 };
         client.send(0, connection::AMQPMethod::TuneOk(tune_ok)).await;
-        client.send(0, connection::AMQPMethod::Open(connection::Open::default())).await;
+        let open = connection::Open { virtual_host: vhost.into() };
+        client.send(0, connection::AMQPMethod::Open(open)).await;
         client.next_method().await;
         client.call(AMQPClass::Channel(channel::AMQPMethod::Open(channel::Open {}))).await;
         client

@@ -21,13 +21,17 @@ fn budget() -> MemoryBudget {
 }
 
 async fn connect(memory: &MemoryBudget) -> (Client<DuplexStream>, ServerHandle) {
+    connect_to(memory, "/").await
+}
+
+async fn connect_to(memory: &MemoryBudget, vhost: &str) -> (Client<DuplexStream>, ServerHandle) {
     let config = SessionConfig {
         memory: memory.clone(),
         max_message_size: 1 << 20,
         ..SessionConfig::default()
     };
     let (stream, server) = start_with(4096, config);
-    (Client::open(stream, "PLAIN").await, server)
+    (Client::open_vhost(stream, "PLAIN", vhost).await, server)
 }
 
 async fn request_credit(server: &ServerHandle, last: u64) {
@@ -80,6 +84,25 @@ async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
     let reply = timeout(Duration::from_secs(6), client.call(AMQPClass::Basic(get))).await;
     assert!(matches!(reply, Ok(AMQPClass::Basic(basic::AMQPMethod::GetOk(_)))));
     assert_eq!(close_code(&mut stalled[0]).await, 506);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_consumers_do_not_delay_another_vhost() {
+    let memory = MemoryBudget { overflow: Pool::new(4 << 20), ..budget() };
+    let mut stalled = Vec::new();
+    for _ in 0..30 {
+        let (mut client, server) = connect_to(&memory, "hostile").await;
+        client.consume().await;
+        request_credit(&server, 1).await;
+        stalled.push(client);
+    }
+    let (mut client, server) = connect(&memory).await;
+    client.consume().await;
+    for last in 1..=20 {
+        request_credit(&server, last).await;
+        let delivery = timeout(Duration::from_millis(1), client.next_method()).await;
+        assert!(matches!(delivery, Ok(AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, Waker, ready};
+
+/// One tenant's share is this fraction of a pool.
+const SHARE_DIVISOR: u64 = 4;
 
 /// A shared byte counter with a capacity. Clones are the same pool.
 ///
@@ -21,6 +24,10 @@ struct Shared {
     capacity: u64,
     used: AtomicU64,
     waiters: Mutex<Waiters>,
+    /// The pool of which this one is a share.
+    parent: Option<Pool>,
+    /// The shares of this pool, by tenant.
+    shares: Mutex<BTreeMap<Box<str>, Weak<Shared>>>,
 }
 
 #[derive(Debug, Default)]
@@ -32,8 +39,32 @@ struct Waiters {
 impl Pool {
     /// Creates an empty pool of `capacity` bytes (at least 1).
     pub fn new(capacity: u64) -> Self {
-        let capacity = capacity.max(1);
-        Self(Arc::new(Shared { capacity, used: AtomicU64::new(0), waiters: Mutex::default() }))
+        Self::with_parent(capacity, None)
+    }
+
+    fn with_parent(capacity: u64, parent: Option<Self>) -> Self {
+        Self(Arc::new(Shared {
+            capacity: capacity.max(1),
+            used: AtomicU64::new(0),
+            waiters: Mutex::default(),
+            parent,
+            shares: Mutex::default(),
+        }))
+    }
+
+    /// Returns the share of `tenant`: a pool with a quarter of the capacity, whose reservations
+    /// also count towards this pool. A tenant that has filled its share waits there, and not in
+    /// front of other tenants.
+    #[must_use]
+    pub fn share(&self, tenant: &str) -> Self {
+        let mut shares = self.0.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(share) = shares.get(tenant).and_then(Weak::upgrade) {
+            return Self(share);
+        }
+        shares.retain(|_, share| share.strong_count() > 0);
+        let share = Self::with_parent(self.capacity() / SHARE_DIVISOR, Some(self.clone()));
+        shares.insert(tenant.into(), Arc::downgrade(&share.0));
+        share
     }
 
     /// The capacity in bytes.
@@ -58,13 +89,21 @@ impl Pool {
 
     /// Reserves `bytes`, or returns `None` if the pool is full.
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
-        self.try_add(bytes).then(|| Reservation { pool: self.clone(), bytes })
+        self.try_add(bytes).then_some(())?;
+        if let Some(parent) = &self.0.parent {
+            let Some(reservation) = parent.try_reserve(bytes) else {
+                self.release(bytes);
+                return None;
+            };
+            reservation.forget();
+        }
+        Some(Reservation { pool: self.clone(), bytes })
     }
 
     /// Waits until `bytes` can be reserved, in FIFO order. Waiting while holding a reservation
     /// from the same pool can deadlock.
     pub fn reserve(&self, bytes: u64) -> Reserve {
-        Reserve { pool: self.clone(), bytes, has_priority: false, ticket: None }
+        Reserve { pool: self.clone(), bytes, has_priority: false, ticket: None, in_parent: None }
     }
 
     /// Accounts for memory that is already allocated, even if the pool is full.
@@ -74,6 +113,11 @@ impl Pool {
         reservation
     }
 
+    fn with_ancestors(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |pool| pool.0.parent.as_ref())
+    }
+
+    /// Returns bytes to this pool, but not to its parent.
     fn release(&self, bytes: u64) {
         let before = self.0.used.fetch_sub(bytes, SeqCst);
         if before >= self.capacity() && before - bytes < self.capacity() {
@@ -108,6 +152,8 @@ pub struct Reserve {
     has_priority: bool,
     /// The key in `Waiters::queue`. A release that grants the bytes removes the entry.
     ticket: Option<i64>,
+    /// Present while a share has granted the bytes and its parent has not.
+    in_parent: Option<Box<Self>>,
 }
 
 impl Reserve {
@@ -116,13 +162,10 @@ impl Reserve {
         self.has_priority = true;
         self
     }
-}
 
-impl Future for Reserve {
-    type Output = Reservation;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reservation> {
-        let Self { pool, bytes, has_priority, ticket } = self.get_mut();
+    /// Takes the bytes from the pool itself, but not from its parent.
+    fn poll_pool(&mut self, context: &Context<'_>) -> Poll<()> {
+        let Self { pool, bytes, has_priority, ticket, .. } = self;
         // Under the lock, so that a concurrent release cannot be missed.
         let mut waiters = pool.waiters();
         let key = match ticket.take() {
@@ -131,7 +174,7 @@ impl Future for Reserve {
                 waiters.last_ticket += 1;
                 if *has_priority { -waiters.last_ticket } else { waiters.last_ticket }
             }
-            _ => return Poll::Ready(Reservation { pool: pool.clone(), bytes: *bytes }),
+            _ => return Poll::Ready(()),
         };
         waiters.queue.insert(key, (*bytes, context.waker().clone()));
         *ticket = Some(key);
@@ -139,9 +182,32 @@ impl Future for Reserve {
     }
 }
 
+impl Future for Reserve {
+    type Output = Reservation;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Reservation> {
+        let this = self.get_mut();
+        if this.in_parent.is_none() {
+            ready!(this.poll_pool(context));
+            this.in_parent = this.pool.0.parent.as_ref().map(|parent| {
+                let mut reserve = parent.reserve(this.bytes);
+                reserve.has_priority = this.has_priority;
+                Box::new(reserve)
+            });
+        }
+        if let Some(reserve) = &mut this.in_parent {
+            ready!(Pin::new(reserve).poll(context)).forget();
+            this.in_parent = None;
+        }
+        Poll::Ready(Reservation { pool: this.pool.clone(), bytes: this.bytes })
+    }
+}
+
 impl Drop for Reserve {
     fn drop(&mut self) {
-        if self.ticket.is_some_and(|key| self.pool.waiters().queue.remove(&key).is_none()) {
+        let is_granted = self.in_parent.is_some()
+            || self.ticket.is_some_and(|key| self.pool.waiters().queue.remove(&key).is_none());
+        if is_granted {
             self.pool.release(self.bytes);
         }
     }
@@ -162,12 +228,19 @@ impl Reservation {
 
     /// Sets the size. Growing always succeeds, like [`Pool::charge`].
     pub fn resize(&mut self, bytes: u64) {
-        if bytes > self.bytes {
-            self.pool.0.used.fetch_add(bytes - self.bytes, SeqCst);
-        } else if bytes < self.bytes {
-            self.pool.release(self.bytes - bytes);
+        for pool in self.pool.with_ancestors() {
+            if bytes > self.bytes {
+                pool.0.used.fetch_add(bytes - self.bytes, SeqCst);
+            } else if bytes < self.bytes {
+                pool.release(self.bytes - bytes);
+            }
         }
         self.bytes = bytes;
+    }
+
+    /// Leaves the bytes reserved, for a reservation of a share to return.
+    fn forget(mut self) {
+        self.bytes = 0;
     }
 
     /// Takes over another reservation from the same pool.
@@ -207,6 +280,40 @@ mod tests {
         assert_eq!((pool.used(), pool.available()), (109, 0));
         drop(small);
         assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn tenant_with_a_full_share_does_not_delay_others() {
+        let pool = Pool::new(40);
+        let poll =
+            |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(Waker::noop()));
+        let held = pool.share("greedy").try_reserve(20).unwrap();
+        let mut waiting = pool.share("greedy").reserve(20);
+        assert!(poll(&mut waiting).is_pending());
+        assert!(poll(&mut pool.share("other").reserve(20)).is_ready());
+        assert_eq!(pool.used(), 20);
+        drop(held);
+        assert!(poll(&mut waiting).is_ready());
+        assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn shares_together_are_bounded_by_their_pool() {
+        let pool = Pool::new(40);
+        let poll =
+            |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(Waker::noop()));
+        let (held, share) = (pool.share("first").charge(40), pool.share("second"));
+        assert!(share.try_reserve(1).is_none());
+        let mut all = [share.reserve(1), share.reserve(2), share.reserve(4)];
+        assert!(all.iter_mut().all(|reserve| poll(reserve).is_pending()));
+        let [before_grant, after_grant, mut served] = all;
+        drop(before_grant);
+        drop(held);
+        drop(after_grant);
+        assert_eq!((share.used(), pool.used()), (4, 4));
+        assert!(poll(&mut served).is_ready());
+        drop(served);
+        assert_eq!((share.used(), pool.used()), (0, 0));
     }
 
     #[test]
