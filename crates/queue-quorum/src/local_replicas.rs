@@ -97,7 +97,7 @@ impl LocalReplicas {
         self.0.recovered.lock().extend(logs);
     }
 
-    /// Registers keyspaces that belong to no known queue. They are kept for now, because
+    /// Registers keyspaces that belong to no known queue. They are not deleted yet, because
     /// the local metadata may be stale.
     pub fn set_orphaned_keyspaces(&self, keyspaces: Vec<KeyspaceId>) {
         *self.0.orphaned.lock() = keyspaces;

@@ -24,7 +24,7 @@ const CONSUMER: &str = "reader";
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// What a rule does with the messages that it publishes.
+/// How a rule treats the messages that it publishes.
 #[derive(Clone, Copy, PartialEq)]
 enum Purpose {
     Read,

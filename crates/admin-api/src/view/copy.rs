@@ -53,7 +53,7 @@ pub struct JournalCopy {
     pub saved: Vec<SavedCopy>,
 }
 
-/// What a node is doing with a named journal. The HTTP API, the CLI and the metrics show the name
+/// The state of a named journal on one node. The HTTP API, the CLI and the metrics show the name
 /// of the variant in snake case.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -64,7 +64,7 @@ impl DelayedMessage {
     }
 }
 
-/// What a publish asks of a delay queue.
+/// The operation that a publish requests from a delay queue.
 #[derive(Debug, Clone, Copy)]
 enum Request {
     /// Adds a pending message, which replaces the one with the same `x-delay-id`.

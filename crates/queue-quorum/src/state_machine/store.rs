@@ -161,7 +161,7 @@ pub(crate) trait MessageStore {
         Vec::new()
     }
 
-    /// What the matching connections among [`Self::owners`] hold.
+    /// The holdings of the matching connections among [`Self::owners`].
     fn held_by(&self, _is_owner: &dyn Fn(Owner) -> bool) -> Detach {
         Detach::default()
     }

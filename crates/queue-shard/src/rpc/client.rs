@@ -11,7 +11,7 @@
 //! The client does no I/O. The caller takes batches from it and sends them; results reach
 //! connections through the shard's outboxes and the reply channels of the requests.
 //!
-//! What the loss of the leader means depends on what the next one knows, so the caller chooses:
+//! Recovery from the loss of a leader depends on the state of the next one, so the caller chooses:
 //!
 //! | Queue | The next leader knows | Call | Pending commands | Consumers |
 //! |---|---|---|---|---|
