@@ -58,6 +58,7 @@ fn argon2_passwords_survive_a_restart_and_an_export() {
 #[derive(Default)]
 struct Service {
     is_down: bool,
+    denies_all: bool,
     /// The form of each request.
     requests: Vec<String>,
     unanswered: Vec<TcpStream>,
@@ -85,12 +86,13 @@ impl Service {
             _ if form.contains("&name=amq.") => "&permission=write",
             _ => "&name=own",
         };
-        let body = if form.contains(required) { "allow management" } else { "deny" };
+        let is_allowed = form.contains(required) && !self.denies_all;
+        let body = if is_allowed { "allow management" } else { "deny" };
         write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}").ok()
     }
 }
 
-fn start_with_service(timeout: &str) -> Option<(Broker, Arc<Mutex<Service>>)> {
+fn start_with_service(timeout: &str, cache_ttl: &str) -> Option<(Broker, Arc<Mutex<Service>>)> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let service = Arc::new(Mutex::new(Service::default()));
@@ -103,6 +105,7 @@ fn start_with_service(timeout: &str) -> Option<(Broker, Arc<Mutex<Service>>)> {
     let mut setup = NodeBuilder::new()
         .set("auth.backends", "internal,http")
         .set("auth.http.method", "post")
+        .set("auth.http.cache_ttl", cache_ttl)
         .set("auth.http.timeout", timeout);
     for kind in ["user", "vhost", "resource", "topic"] {
         setup = setup.set(&format!("auth.http.{kind}_path"), format!("http://{address}/{kind}"));
@@ -112,7 +115,7 @@ fn start_with_service(timeout: &str) -> Option<(Broker, Arc<Mutex<Service>>)> {
 
 #[test]
 fn http_backend_decides_instead_of_an_internal_user_of_the_same_name() {
-    let Some((broker, service)) = start_with_service("30s") else { return };
+    let Some((broker, service)) = start_with_service("30s", "1m") else { return };
     broker.add_user("app", ".*", ".*", ".*");
     assert_eq!(error_code(connect(&broker, "app", "wrong")), Some(403));
     let mut client = connect(&broker, "app", "external").unwrap();
@@ -138,8 +141,22 @@ fn http_backend_decides_instead_of_an_internal_user_of_the_same_name() {
 }
 
 #[test]
+fn consumer_outlasts_an_outage_of_the_http_backend_but_not_a_denial() {
+    let Some((broker, service)) = start_with_service("30s", "0s") else { return };
+    let mut client = connect(&broker, "app", "external").unwrap();
+    client.declare_queue(1, "own", DURABLE, &table! {}).unwrap();
+    client.consume(1, "own", "c").unwrap();
+    service.lock().unwrap().is_down = true;
+    service.lock().unwrap().requests.clear();
+    wait::until("the second check has begun", || service.lock().unwrap().requests.len() > 2);
+    service.lock().unwrap().denies_all = true;
+    service.lock().unwrap().is_down = false;
+    assert_eq!(client.await_cancel(1).unwrap(), "c");
+}
+
+#[test]
 fn login_session_of_an_http_user_depends_on_the_backend() {
-    let Some((broker, service)) = start_with_service("30s") else { return };
+    let Some((broker, service)) = start_with_service("30s", "1m") else { return };
     broker.api.put("vhosts/hidden", &json!({}));
     let form = Some("username=guest&password=external");
     let login = broker.api.anonymous().request_with_headers("POST", "/api/login", &[], form);
@@ -158,7 +175,7 @@ fn login_session_of_an_http_user_depends_on_the_backend() {
 
 #[test]
 fn slow_http_backend_delays_no_other_client() {
-    let Some((broker, service)) = start_with_service("60s") else { return };
+    let Some((broker, service)) = start_with_service("60s", "1m") else { return };
     let options = broker.options().login("slow", "external");
     let slow = thread::spawn(move || error_code(options.connect()));
     wait::until("the backend is asked", || !service.lock().unwrap().unanswered.is_empty());
@@ -171,7 +188,7 @@ fn slow_http_backend_delays_no_other_client() {
 
 #[test]
 fn slow_or_failed_http_backend_denies() {
-    let Some((broker, service)) = start_with_service("1s") else { return };
+    let Some((broker, service)) = start_with_service("1s", "1m") else { return };
     assert_eq!(error_code(connect(&broker, "slow", "external")), Some(403));
     let mut client = connect(&broker, "app", "external").unwrap();
     service.lock().unwrap().is_down = true;
