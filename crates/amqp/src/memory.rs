@@ -95,7 +95,10 @@ impl ConnectionMemory {
     /// before anything is reserved.
     pub(crate) fn on_open(&mut self, vhost: &str) {
         for account in [&mut self.input, &mut self.output] {
-            *account = MemoryAccount::new(&account.pool, &account.overflow_pool.share(vhost));
+            let share = account.overflow_pool.share(vhost);
+            let max_overflow_request = account.overflow_pool.capacity() - share.capacity();
+            *account =
+                MemoryAccount { max_overflow_request, ..MemoryAccount::new(&account.pool, &share) };
         }
     }
 
@@ -302,6 +305,8 @@ impl ConnectionMemory {
 struct MemoryAccount {
     pool: Pool,
     overflow_pool: Pool,
+    /// A share can be exceeded by one request. A larger one could fill the whole overflow pool.
+    max_overflow_request: u64,
     main: Reservation,
     overflow: Reservation,
     request: Option<PendingReservation>,
@@ -322,6 +327,7 @@ impl MemoryAccount {
         Self {
             pool: pool.clone(),
             overflow_pool: overflow_pool.clone(),
+            max_overflow_request: 0,
             main: pool.charge(0),
             overflow: overflow_pool.charge(0),
             request: None,
@@ -346,7 +352,8 @@ impl MemoryAccount {
             bytes,
             since: now,
             main: self.pool.reserve(bytes),
-            overflow: Some(self.overflow_pool.reserve(bytes).with_priority()),
+            overflow: (bytes <= self.max_overflow_request)
+                .then(|| self.overflow_pool.reserve(bytes).with_priority()),
         });
         if let Poll::Ready(reservation) = Pin::new(&mut request.main).poll(cx) {
             self.main.merge(reservation);

@@ -17,7 +17,7 @@ const MIB: usize = 1 << 20;
 
 fn budget() -> MemoryBudget {
     let (incoming, deliveries) = (Pool::new(2 << 20), Pool::new(2 << 20));
-    MemoryBudget { incoming, deliveries, overflow: Pool::new(1), ..MemoryBudget::default() }
+    MemoryBudget { incoming, deliveries, overflow: Pool::new(2 << 20), ..MemoryBudget::default() }
 }
 
 async fn connect(memory: &MemoryBudget) -> (Client<DuplexStream>, ServerHandle) {
@@ -88,7 +88,7 @@ async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_consumers_do_not_delay_another_vhost() {
-    let memory = MemoryBudget { overflow: Pool::new(4 << 20), ..budget() };
+    let memory = budget();
     let mut stalled = Vec::new();
     for _ in 0..30 {
         let (mut client, server) = connect_to(&memory, "hostile").await;
@@ -103,6 +103,17 @@ async fn stalled_consumers_do_not_delay_another_vhost() {
         let delivery = timeout(Duration::from_millis(1), client.next_method()).await;
         assert!(matches!(delivery, Ok(AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_would_fill_the_overflow_pool_waits_for_the_main_pool() {
+    let memory = MemoryBudget { overflow: Pool::new(1 << 20), ..budget() };
+    let _exhausted = memory.deliveries.charge(4 << 20);
+    let (mut client, server) = connect(&memory).await;
+    client.consume().await;
+    request_credit(&server, 1).await;
+    assert!(timeout(Duration::from_secs(1), client.next_method()).await.is_err());
+    assert_eq!(memory.overflow.used(), 0);
 }
 
 #[tokio::test(start_paused = true)]
