@@ -30,7 +30,7 @@ pub(crate) struct HttpBackend {
     config: HttpConfig,
     /// For logins and virtual host checks, which every new connection causes.
     login_client: HttpClient,
-    /// For resource and topic checks, which must not wait behind a flood of logins.
+    /// For the checks of open connections, which must not wait behind a flood of logins.
     permission_client: HttpClient,
 }
 
@@ -190,6 +190,8 @@ impl HttpUser {
         let HttpBackend { config, login_client, permission_client } = &*self.backend;
         let (endpoint, parameters) = question;
         let (client, url) = match endpoint {
+            // A flood of logins must not be able to postpone a revocation.
+            Endpoint::Vhost if outage == OnOutage::Allow => (permission_client, &config.vhost_path),
             Endpoint::Vhost => (login_client, &config.vhost_path),
             Endpoint::Resource => (permission_client, &config.resource_path),
             Endpoint::Topic => (permission_client, &config.topic_path),

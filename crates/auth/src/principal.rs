@@ -197,24 +197,32 @@ impl Principal {
         check(&resolved)
     }
 
-    /// How often running work must call [`Self::reauthorize`], because the backend does not announce
+    /// How often running work must be authorised again, because the backend does not announce
     /// revocations; `None` if it does.
     pub fn recheck_interval(&self) -> Option<Duration> {
         let Authority::Http(remote) = &self.authority else { return None };
         Some(remote.cache_ttl().max(MIN_RECHECK_INTERVAL))
     }
 
-    /// Repeats a check of [`Self::authorize`] for work that is still running, together with the
-    /// check of the virtual host. An outage of the HTTP backend revokes nothing.
+    /// Asks the HTTP backend, if it authorises the user, whether a virtual host may stay open. An
+    /// outage revokes nothing.
+    pub async fn reauthorize_vhost(&self, vhost: &str) -> Result<(), Refusal> {
+        match &self.authority {
+            Authority::Http(remote) if !remote.allows_vhost(vhost, OnOutage::Allow).await => {
+                Err(access::vhost_access_error(vhost, &self.user.name))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Repeats a check of [`Self::authorize`] for work that is still running. An outage of the HTTP
+    /// backend revokes nothing.
     pub async fn reauthorize(
         &self,
         access: &Access,
         check: impl Fn(&Access) -> Result<(), Refusal>,
     ) -> Result<(), Refusal> {
         let Authority::Http(remote) = &self.authority else { return check(access) };
-        if !remote.allows_vhost(&access.vhost, OnOutage::Allow).await {
-            return Err(access::vhost_access_error(&access.vhost, &self.user.name));
-        }
         let is_allowed = |access: &Access| check(access).is_ok();
         check(&remote.prefetch_decisions(access, OnOutage::Allow, is_allowed).await)
     }

@@ -4,7 +4,7 @@
 //! A gateway checks each request against the current state. This task covers what needs no request:
 //! idle connections and running consumers. It compares connections with the state instead of
 //! reacting to commands, so the result is the same when a node catches up by snapshot. The HTTP
-//! backend announces no changes, so the consumers of its users are checked periodically.
+//! backend announces no changes, so the connections of its users are checked periodically.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, expires_at_ms: u
     AbortOnDrop(timer.abort_handle())
 }
 
-/// Checks the consumers of a connection every `interval`, until the result is dropped.
+/// Checks the vhost and the consumers of a connection every `interval`, until the result is dropped.
 pub(crate) fn start_recheck_timer(
     cx: Arc<GatewayContext>,
     record: Arc<ConnectionRecord>,
@@ -72,9 +72,14 @@ pub(crate) fn start_recheck_timer(
     let timer = runtime::task::spawn(async move {
         loop {
             tokio::time::sleep(interval).await;
-            // In a task of its own, so that dropping the timer does not abandon a cancellation.
-            let check = cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record));
-            drop(runtime::task::spawn(check).await);
+            let LoginState { user: Some(user), access: Some(access) } = record.login() else {
+                continue;
+            };
+            if let Err(refusal) = user.reauthorize_vhost(&access.vhost).await {
+                record.close(&refusal.text);
+                return;
+            }
+            cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record)).await;
         }
     });
     AbortOnDrop(timer.abort_handle())
@@ -102,7 +107,10 @@ pub(crate) async fn cancel_forbidden_consumers(
                     mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
                 }
             } else if user.reauthorize(&access, check).await.is_err() {
-                cancellations.push(cancel(&cx, mailbox, channel.number, queue, consumer.id));
+                // In a task of its own, which completes even if this check is aborted.
+                let (cx, mailbox) = (Arc::clone(&cx), mailbox.clone());
+                let cancellation = cancel(cx, mailbox, channel.number, queue, consumer.id);
+                cancellations.push(runtime::task::spawn(cancellation));
             }
         }
     }
@@ -111,8 +119,8 @@ pub(crate) async fn cancel_forbidden_consumers(
 
 /// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
 async fn cancel(
-    cx: &GatewayContext,
-    mailbox: &Mailbox,
+    cx: Arc<GatewayContext>,
+    mailbox: Mailbox,
     channel: ChannelId,
     queue: QueueId,
     consumer: ConsumerId,

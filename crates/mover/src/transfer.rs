@@ -45,6 +45,8 @@ const FULL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct Plan {
     user: Principal,
+    /// When the user's backend last authorised the move.
+    authorized_at: Instant,
     access: Access,
     source: Arc<Queue>,
     /// `None` for a replay.
@@ -81,7 +83,8 @@ impl Plan {
             queue.check_client_access().map(|()| Arc::clone(queue))
         };
         let destination = destination.map(find).transpose()?;
-        Ok(Self { user, access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })
+        let limit = limit.unwrap_or(u64::MAX);
+        Ok(Self { user, authorized_at: Instant::now(), access, source, destination, ids, limit })
     }
 
     /// Checks that the user may still perform the move, and that its queues still exist.
@@ -90,12 +93,19 @@ impl Plan {
         if let Some(destination) = &self.destination {
             check_exists(state, destination, "destination")?;
         }
+        self.check_access(state).await.map_err(|refusal| Stop::Failed(refusal.text))
+    }
+
+    async fn check_access(&mut self, state: &State) -> Result<(), Refusal> {
         self.access.refresh(state);
         let check = |access: &Access| check_permissions(access, &self.source.name);
-        self.user
-            .reauthorize(&self.access, check)
-            .await
-            .map_err(|refusal| Stop::Failed(refusal.text))
+        let interval = self.user.recheck_interval();
+        if interval.is_some_and(|interval| self.authorized_at.elapsed() >= interval) {
+            self.user.reauthorize_vhost(&self.access.vhost).await?;
+            self.user.reauthorize(&self.access, check).await?;
+            self.authorized_at = Instant::now();
+        }
+        check(&self.access)
     }
 
     /// The part of `rest` to browse next; `None` if it has no selected message.

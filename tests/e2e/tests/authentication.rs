@@ -58,7 +58,8 @@ fn argon2_passwords_survive_a_restart_and_an_export() {
 #[derive(Default)]
 struct Service {
     is_down: bool,
-    denies_all: bool,
+    /// Requests to this path are denied.
+    revoked: Option<&'static str>,
     /// The form of each request.
     requests: Vec<String>,
     unanswered: Vec<TcpStream>,
@@ -78,7 +79,8 @@ impl Service {
             self.unanswered.push(stream);
             return None;
         }
-        let required = match head.split(' ').nth(1)? {
+        let path = head.split(' ').nth(1)?;
+        let required = match path {
             _ if self.is_down => return None,
             "/user" => "&password=external",
             "/vhost" => "&vhost=%2F&",
@@ -86,7 +88,7 @@ impl Service {
             _ if form.contains("&name=amq.") => "&permission=write",
             _ => "&name=own",
         };
-        let is_allowed = form.contains(required) && !self.denies_all;
+        let is_allowed = form.contains(required) && self.revoked != Some(path);
         let body = if is_allowed { "allow management" } else { "deny" };
         write!(stream, "HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}").ok()
     }
@@ -149,9 +151,11 @@ fn consumer_outlasts_an_outage_of_the_http_backend_but_not_a_denial() {
     service.lock().unwrap().is_down = true;
     service.lock().unwrap().requests.clear();
     wait::until("the second check has begun", || service.lock().unwrap().requests.len() > 2);
-    service.lock().unwrap().denies_all = true;
+    service.lock().unwrap().revoked = Some("/resource");
     service.lock().unwrap().is_down = false;
     assert_eq!(client.await_cancel(1).unwrap(), "c");
+    service.lock().unwrap().revoked = Some("/vhost");
+    assert_eq!(client.await_close().reply().unwrap().0, 320);
 }
 
 #[test]
