@@ -52,7 +52,7 @@ use client_api::request::{
 use client_api::session::ClientSession;
 use cluster::proposer::no_majority;
 use gateway::Gateway;
-use gateway::declare::delete_command;
+use gateway::deletion::delete_command;
 use gateway::login::{self, Attempt, Protocol};
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
@@ -569,7 +569,7 @@ impl admin_api::AdminApi for AdminBackend {
             queue = %queue.name, vhost = %queue.vhost,
             "deleting quorum queue because the nodes that hosted its members are being forgotten"
         );
-        self.node.metadata_store.submit(delete_command(queue)).await.map(drop)
+        self.node.metadata_store.submit(delete_command(queue, None)).await.map(drop)
     }
 
     async fn forget(&self, node: NodeId) -> Result<(), Refusal> {

@@ -16,7 +16,7 @@ use amq_protocol_types::AMQPValue;
 use client_api::request::{Outcome, QueueDeclare, Reply, Request};
 use cluster::METADATA_GROUP;
 use fixture::{Fixture, queue, with_argument};
-use gateway::declare::delete_command;
+use gateway::deletion::delete_command;
 use model::id::ConnectionId;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult};
@@ -118,12 +118,15 @@ async fn declare_during_delete_creates_new_queue() {
     let delete =
         QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false });
     let deleted = fixture.running.node.shards.request(old.id, delete);
-    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
+    assert!(matches!(
+        deleted.await,
+        Ok(QueueReply::Deleted(DeleteResult::Stopped { ready: 0, .. }))
+    ));
 
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
     // Second step: the metadata command, which must not affect the new queue.
-    let late = fixture.running.node.metadata_store.submit(delete_command(old)).await;
+    let late = fixture.running.node.metadata_store.submit(delete_command(old, None)).await;
     assert!(!late.expect("the command is accepted").deleted);
     assert_ne!(fixture.queue_id("q"), Some(old.id));
     assert_eq!(client.get("q").await.expect("the message is kept").message.body(), b"x");
@@ -307,7 +310,10 @@ async fn dead_letters_survive_source_queue_deletion() {
     let delete =
         QueueCommand::Delete(DeleteConditions { unused: false, empty: true, expired: false });
     let deleted = fixture.running.node.shards.request(queue, delete);
-    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
+    assert!(matches!(
+        deleted.await,
+        Ok(QueueReply::Deleted(DeleteResult::Stopped { ready: 0, .. }))
+    ));
     // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };
     tokio::time::timeout(Duration::from_mins(1), all).await.expect("all dead letters arrive");

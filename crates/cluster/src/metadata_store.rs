@@ -597,7 +597,7 @@ fn needs_propagation(command: &Command) -> bool {
 fn must_apply(command: &Command) -> bool {
     matches!(
         command,
-        Command::DeleteQueue { id: Some(_), .. } | Command::DeleteExclusiveQueues { .. }
+        Command::DeleteQueue { term: Some(_), .. } | Command::DeleteExclusiveQueues { .. }
     )
 }
 

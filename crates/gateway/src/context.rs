@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use model::id::{ConsumerId, QueueId};
+use model::id::ConsumerId;
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
@@ -22,7 +22,6 @@ use tokio::sync::watch;
 
 use crate::connection_limits::ConnectionLimits;
 use crate::connections::Connections;
-use crate::declare::delete_command;
 use crate::exchange_counts::ExchangeCounts;
 use crate::id_generator::IdGenerator;
 use crate::login::Throttle;
@@ -114,14 +113,6 @@ impl GatewayContext {
             return Ok(());
         }
         Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))
-    }
-
-    /// Deletes a queue unconditionally.
-    pub(crate) async fn delete_queue_by_id(&self, queue: QueueId) -> Result<(), Refusal> {
-        let Some(record) = self.router.state().queue_by_id(queue).map(Arc::clone) else {
-            return Ok(());
-        };
-        self.metadata_store.submit(delete_command(&record)).await.map(|_| ())
     }
 
     /// Notifies all connections whenever an alarm is raised or cleared. Runs for the lifetime of

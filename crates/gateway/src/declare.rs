@@ -20,6 +20,7 @@ use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResu
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 
+use crate::deletion::delete_command;
 use crate::{Gateway, ShardReply, VhostSession, reply_to};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
@@ -208,7 +209,7 @@ impl Gateway {
             if self.session()?.state.queue_by_id(queue.id).is_none() {
                 continue;
             }
-            if self.is_remote_classic(&queue) {
+            if self.cx.is_remote_classic(&queue) {
                 if delay > MAX_RETRY_DELAY || self.is_home_down(&queue) {
                     return Err(self.home_down_error(&queue));
                 }
@@ -221,15 +222,9 @@ impl Gateway {
             }
             // A concurrent deletion has already removed the queue from its shard. Complete that
             // deletion, then declare a new queue.
-            self.change_metadata(delete_command(&queue)).await?;
+            self.change_metadata(delete_command(&queue, None)).await?;
             self.refresh_metadata();
         }
-    }
-
-    /// Whether this is a classic queue on another node or in a journal pair.
-    fn is_remote_classic(&self, queue: &Queue) -> bool {
-        // A journal pair can be briefly unavailable even when this node is the active one.
-        !queue.has_raft_group() && !queue.is_local_to(self.cx.cluster.local.node)
     }
 
     /// Whether the queue is stored only on a node that is not connected.
@@ -297,44 +292,22 @@ impl Gateway {
         }
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
-            self.change_metadata(delete_command(&queue)).await?;
+            self.change_metadata(delete_command(&queue, None)).await?;
             return Ok(Reply::Count(0));
         }
         let id = queue.id;
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        let is_conditional = if_unused || if_empty;
         let delete =
             |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
-        let result = match self.try_call_shard(id, delete).await? {
-            ShardReply::Received(QueueReply::Deleted(result)) => result,
-            // Emptiness cannot be verified while the home node is down.
-            ShardReply::Received(_)
-                if if_empty
-                    && self.is_remote_classic(&queue)
-                    && self.cx.router.state().queue_by_id(id).is_some() =>
-            {
-                DeleteResult::NotEmpty
-            }
-            ShardReply::Received(_) => DeleteResult::NoQueue,
+        let reply = match self.try_call_shard(id, delete).await? {
+            ShardReply::Received(reply) => reply,
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-            ShardReply::TimedOut(..) if !if_unused && !if_empty && queue.has_raft_group() => {
-                DeleteResult::Deleted(0)
+            ShardReply::TimedOut(..) if !is_conditional && queue.has_raft_group() => {
+                QueueReply::NoQueue
             }
             ShardReply::TimedOut(reply_rx, error) => {
-                // The queue may still apply the deletion; its metadata record must then be removed
-                // too.
-                let cx = Arc::clone(&self.cx);
-                runtime::task::spawn(async move {
-                    if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_)) | QueueReply::NoQueue) =
-                        reply_rx.await
-                        && let Err(refusal) = cx.delete_queue_by_id(id).await
-                    {
-                        tracing::error!(
-                            vhost = %queue.vhost, queue = %queue.name, %refusal,
-                            "failed to remove deleted queue from the metadata store; delete the \
-                             queue again"
-                        );
-                    }
-                });
+                runtime::task::spawn(Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx));
                 return Err(error);
             }
         };
@@ -342,13 +315,25 @@ impl Gateway {
             let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
             Refusal::in_use(text)
         };
-        let count = match result {
-            DeleteResult::Deleted(count) if !is_stream => count,
-            DeleteResult::Deleted(_) | DeleteResult::NoQueue => 0,
-            DeleteResult::InUse => return Err(refuse("in use")),
-            DeleteResult::NotEmpty => return Err(refuse("not empty")),
+        let count = match reply {
+            QueueReply::Deleted(DeleteResult::InUse) => return Err(refuse("in use")),
+            QueueReply::Deleted(DeleteResult::NotEmpty) => return Err(refuse("not empty")),
+            QueueReply::Deleted(
+                DeleteResult::Deleted(ready) | DeleteResult::Stopped { ready, .. },
+            ) if !is_stream => ready,
+            _ => 0,
         };
-        self.change_metadata(delete_command(&queue)).await?;
+        let command = match self.cx.deletion_after(&queue, &reply) {
+            Some(command) => command,
+            None if is_conditional && self.cx.router.state().queue_by_id(id).is_some() => {
+                return Err(refuse(
+                    "is unavailable, so if-unused and if-empty cannot be checked; try again, or \
+                     delete it without conditions",
+                ));
+            }
+            None => delete_command(&queue, None),
+        };
+        self.change_metadata(command).await?;
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
@@ -363,9 +348,10 @@ impl Gateway {
                 continue;
             }
             let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
-            let reply = self.call_shard(queue, delete).await;
-            if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_))) = reply {
-                self.cx.metadata_store.submit_detached(delete_command(&record));
+            if let Ok(reply @ QueueReply::Deleted(_)) = self.call_shard(queue, delete).await
+                && let Some(command) = self.cx.deletion_after(&record, &reply)
+            {
+                self.cx.metadata_store.submit_detached(command);
             }
         }
     }
@@ -374,25 +360,13 @@ impl Gateway {
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
         let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
-        if let QueueReply::Deleted(DeleteResult::InUse) = self.call_shard(queue, delete).await? {
-            return Ok(());
-        }
+        let reply = self.call_shard(queue, delete).await?;
         self.refresh_metadata();
-        let record = self.session()?.state.queue_by_id(queue).map(Arc::clone);
-        if let Some(record) = record {
-            self.change_metadata(delete_command(&record)).await?;
+        let record = self.session()?.state.queue_by_id(queue);
+        if let Some(command) = record.and_then(|record| self.cx.deletion_after(record, &reply)) {
+            self.change_metadata(command).await?;
         }
         Ok(())
-    }
-}
-
-/// The command that deletes `queue`. Includes the ID, so a newer queue of the same name is
-/// unaffected.
-pub fn delete_command(queue: &Queue) -> Command {
-    Command::DeleteQueue {
-        vhost: Arc::clone(&queue.vhost),
-        name: Arc::clone(&queue.name),
-        id: Some(queue.id),
     }
 }
 

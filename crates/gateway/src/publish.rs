@@ -313,7 +313,7 @@ impl Gateway {
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
-            if lease_clock::now() >= self.routes_valid_until && self.refuse_unrouted(mode) {
+            if self.has_outdated_routes() && self.refuse_unrouted(mode) {
                 return;
             }
             if publish.mandatory {
@@ -384,25 +384,28 @@ impl Gateway {
         queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
     }
 
+    /// Whether the routing table may lack a completed change.
+    fn has_outdated_routes(&self) -> bool {
+        lease_clock::now() >= self.routes_valid_until
+    }
+
     fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {
-        let count = u32::try_from(targets).unwrap_or(u32::MAX);
-        match mode {
-            ConfirmMode::Disabled => ConfirmTarget::None,
-            ConfirmMode::Confirm { channel, number } if targets == 1 => {
-                ConfirmTarget::Confirm { channel: *channel, number: *number }
-            }
+        let on_complete = match *mode {
+            ConfirmMode::Disabled => return ConfirmTarget::None,
             ConfirmMode::Confirm { channel, number } => {
-                let connection = Arc::clone(&self.handle);
-                let on_complete =
-                    OnComplete::Confirm { connection, channel: *channel, number: *number };
-                ConfirmTarget::Fanout(FanoutConfirm::new(count, on_complete))
+                if targets == 1 && !self.has_outdated_routes() {
+                    return ConfirmTarget::Confirm { channel, number };
+                }
+                OnComplete::Confirm { connection: Arc::clone(&self.handle), channel, number }
             }
-            ConfirmMode::Transaction(receivers) => {
+            ConfirmMode::Transaction(ref mut receivers) => {
                 let (sender, receiver) = oneshot::channel();
                 receivers.push(receiver);
-                ConfirmTarget::Fanout(FanoutConfirm::new(count, OnComplete::Wake(sender)))
+                OnComplete::Wake(sender)
             }
-        }
+        };
+        let count = u32::try_from(targets).unwrap_or(u32::MAX);
+        ConfirmTarget::Fanout(FanoutConfirm::new(count, self.has_outdated_routes(), on_complete))
     }
 
     fn return_unroutable(&mut self, publish: &Publish) {

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use model::id::QueueId;
-use queue_shard::command::{DeleteConditions, DeleteResult};
+use queue_shard::command::DeleteConditions;
 use queue_shard::context::DeleteRequest;
 use queue_shard::rpc::command::QueueCommand;
-use queue_shard::rpc::response::Reply;
 use tokio::sync::mpsc;
 
 use crate::context::GatewayContext;
@@ -32,30 +31,12 @@ impl GatewayContext {
 
     /// Deletes a queue unless its shard reports that it is in use.
     pub(crate) async fn delete_unused(&self, queue: QueueId, conditions: DeleteConditions) {
-        let record = self.router.state().queue_by_id(queue).map(Arc::clone);
-        let is_paired = record.as_ref().is_some_and(|record| record.is_paired());
-        if let Some(record) = record {
-            tracing::debug!(
-                queue = %record.name, vhost = %record.vhost, ?conditions,
-                "deleting unused queue"
-            );
-        }
+        let (vhost, name) = self.router.state().queue_label(queue);
+        tracing::debug!(queue = %name, %vhost, ?conditions, "deleting unused queue");
         // The shard checks the conditions again: a client may have used the queue since the
         // request.
-        match self.shards.request(queue, QueueCommand::Delete(conditions)).await {
-            Ok(Reply::Deleted(DeleteResult::InUse)) => return,
-            // The journal has moved to another node, which makes its own decision.
-            Ok(Reply::NoQueue) | Err(_) if is_paired => return,
-            _ => {}
-        }
-        if let Err(refusal) = self.delete_queue_by_id(queue).await {
-            let (vhost, name) = self.router.state().queue_label(queue);
-            tracing::error!(
-                %vhost, queue = %name, %refusal,
-                "failed to remove unused queue from the metadata store; delete the queue \
-                 manually"
-            );
-        }
+        let reply_rx = self.shards.request(queue, QueueCommand::Delete(conditions));
+        self.complete_deletion(queue, reply_rx).await;
     }
 }
 

@@ -86,6 +86,11 @@ pub enum Command {
         /// queue with the same name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         id: Option<QueueId>,
+        /// Set if the queue has already stopped, to the term in which it did: the boot of its home
+        /// node, the term of its journal, or 0 for a queue with a Raft group. The command is refused
+        /// in a later term, in which the queue has started again and may have confirmed messages.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        term: Option<u64>,
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {

@@ -54,8 +54,8 @@ impl State {
                 self.delete_exchange(&vhost, &name, if_unused, out)?;
             }
             Command::DeclareQueue(declare) => self.declare_queue(declare, out)?,
-            Command::DeleteQueue { vhost, name, id } => {
-                self.delete_queue(&vhost, &name, id, out);
+            Command::DeleteQueue { vhost, name, id, term } => {
+                self.delete_queue(&vhost, &name, id, term, out)?;
             }
             Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
             Command::Bind(binding) => self.bind(binding, out)?,

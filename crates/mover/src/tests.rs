@@ -293,8 +293,12 @@ async fn lost_replies_and_an_unavailable_target_are_retried() {
 
 #[tokio::test(start_paused = true)]
 async fn stopped_move_puts_back_what_the_target_has_not_confirmed() {
-    let delete =
-        MetadataCommand::DeleteQueue { vhost: "/".into(), name: "target".into(), id: None };
+    let delete = MetadataCommand::DeleteQueue {
+        vhost: "/".into(),
+        name: "target".into(),
+        id: None,
+        term: None,
+    };
     let revoke = MetadataCommand::DeletePermission { vhost: "/".into(), user: "guest".into() };
     for (change, error) in [
         (None, Some("target queue 'target' is full; gave up after 30 seconds")),

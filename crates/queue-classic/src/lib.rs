@@ -358,9 +358,14 @@ impl ClassicQueue {
         }
     }
 
-    /// Stops the queue if the conditions hold. The caller drops the queue once
+    /// Stops the queue in `term` if the conditions hold. The caller drops the queue once
     /// `try_finish_delete` returns `true`.
-    pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {
+    pub fn delete(
+        &mut self,
+        cx: &mut ShardContext,
+        conditions: DeleteConditions,
+        term: u64,
+    ) -> DeleteResult {
         // The state machine has already removed pending `no_ack` deliveries, but clients have not
         // received them.
         if conditions.empty && self.outgoing.has_retained() {
@@ -378,10 +383,10 @@ impl ClassicQueue {
         let result = match self.apply(cx, command) {
             CoreReply::InUse => DeleteResult::InUse,
             CoreReply::NotEmpty => DeleteResult::NotEmpty,
-            CoreReply::Count(count) => DeleteResult::Deleted(count),
-            _ => DeleteResult::Deleted(0),
+            CoreReply::Count(ready) => DeleteResult::Stopped { ready, term },
+            _ => DeleteResult::Stopped { ready: 0, term },
         };
-        if matches!(result, DeleteResult::Deleted(_)) {
+        if matches!(result, DeleteResult::Stopped { .. }) {
             for pending in self.outgoing.drain() {
                 if let PendingDelivery::Get { reply_to, .. } = pending {
                     reply_to.send(Reply::Empty);

@@ -1,6 +1,6 @@
 //! The [`QueueType`] of the classic queues that a shard stores in its own journal.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,7 +9,8 @@ use journal::op::Lsn;
 use model::id::{QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
 use queue_shard::command::{
-    DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent, send_reply,
+    DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent,
+    send_reply,
 };
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
@@ -51,6 +52,8 @@ pub struct ClassicQueues {
     pub(super) queues: HashMap<QueueId, Box<ClassicQueue>>,
     /// Deleted queues that are still forwarding dead letters.
     deleted: HashMap<QueueId, Box<ClassicQueue>>,
+    /// Queues that have stopped for their deletion, and are still in the metadata.
+    pub(super) stopped: BTreeSet<QueueId>,
     pub(super) transport: Arc<dyn QueueTransport>,
     pub(super) remote_clients: RemoteClients,
     /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
@@ -76,6 +79,7 @@ impl ClassicQueues {
             newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
             queues: restored.into_iter().map(|queue| (queue.spec.id, Box::new(queue))).collect(),
             deleted: HashMap::new(),
+            stopped: BTreeSet::new(),
             transport,
             remote_clients: RemoteClients::default(),
             is_paired: false,
@@ -124,6 +128,9 @@ impl ClassicQueues {
         command: QueueCommand,
         reply_to: ReplyTo,
     ) {
+        if let QueueCommand::Delete(conditions) = command {
+            return self.delete(cx, id, conditions, reply_to);
+        }
         let Some(queue) = self.queues.get_mut(&id) else { return reply_to.send(Reply::NoQueue) };
         if !matches!(command, QueueCommand::Count) {
             cx.mark_dirty(id, &mut queue.dirty);
@@ -160,16 +167,34 @@ impl ClassicQueues {
                 consumers: queue.consumers.len() as u64,
                 is_draining: queue.state_machine.is_draining(),
             })),
-            QueueCommand::Delete(conditions) => {
-                let result = queue.delete(cx, conditions);
-                if let DeleteResult::Deleted(_) = result {
-                    self.on_deleted(cx, id);
-                }
-                reply_to.send(Reply::Deleted(result));
-            }
             // The other commands are for queues with a Raft group, or have their own entry points.
             _ => {}
         }
+    }
+
+    /// Stops a queue if the conditions hold. A request without `reply_to` reports that the queue has
+    /// been removed from the metadata.
+    fn delete(
+        &mut self,
+        cx: &mut ShardContext,
+        id: QueueId,
+        conditions: DeleteConditions,
+        reply_to: ReplyTo,
+    ) {
+        let term = self.transport.local_boot().boot;
+        let had_stopped = self.stopped.remove(&id);
+        let result = match self.mark_dirty(cx, id) {
+            Some(queue) => queue.delete(cx, conditions, term),
+            None if had_stopped => DeleteResult::Stopped { ready: 0, term },
+            None => return reply_to.send(Reply::NoQueue),
+        };
+        if let DeleteResult::Stopped { .. } = result {
+            self.on_deleted(cx, id);
+            if !matches!(reply_to, ReplyTo::None) {
+                self.stopped.insert(id);
+            }
+        }
+        reply_to.send(Reply::Deleted(result));
     }
 
     /// Keeps a deleted queue only until it has forwarded its dead letters.
@@ -210,13 +235,11 @@ impl QueueType for ClassicQueues {
             }
             // Dropping the receipt makes the source queue route the message again.
             None if enqueue.is_forwarded() => return Enqueued::Deferred { bytes: 0 },
-            None if publisher.connection.is_some_and(|connection| connection.is_shovel()) => {
-                (false, false)
-            }
-            // The queue was deleted after routing. Confirm as if the publish had come first.
             None => {
-                cx.discards.add(DiscardReason::QueueDeleted, 1);
-                (true, false)
+                let connection = publisher.connection.map(Arc::as_ref);
+                let accepted = enqueue.confirm_target.accepts_deleted_queue(connection);
+                cx.discards.add(DiscardReason::QueueDeleted, u64::from(accepted));
+                (accepted, false)
             }
         };
         Enqueued::Decided { target: enqueue.confirm_target, accepted, needs_sync }
@@ -279,7 +302,14 @@ impl QueueType for ClassicQueues {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeDisconnected(node) => {
+                self.on_node_disconnected(cx, node);
+                // That node may have been deleting them. The conditions protect a queue that has
+                // failed over by the time of the request.
+                for &id in &self.stopped {
+                    cx.request_delete(id, DeleteConditions::EXPIRED);
+                }
+            }
             ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
         }
     }

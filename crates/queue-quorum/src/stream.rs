@@ -205,16 +205,20 @@ impl RpcQueue for StreamQueue {
             ShardEvent::NodeUp(_) | ShardEvent::NodeDisconnected(_) => self.reads.restart(),
             ShardEvent::NodeTimedOut(_) => {}
         }
+        if let ShardEvent::NodeUp(_) = event {
+            self.consumers.on_node_up(cx.now);
+        }
         self.group.on_shard_event(cx, event);
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
         self.consumers.report_if_due(cx.now, self.group.proxy());
+        self.consumers.check_access(cx, self.group.proxy());
         // This comes first because it can start and cancel consumers.
         let group = self.group.flush(cx);
         self.advance_readers(cx);
         self.server.start_reads(cx, &mut self.group);
-        let own = [self.consumers.deadline(), self.reads.deadline(), self.server.deadline()];
+        let own = [self.consumers.deadline(cx.now), self.reads.deadline(), self.server.deadline()];
         own.into_iter().flatten().chain(group).min()
     }
 

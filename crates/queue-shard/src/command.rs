@@ -224,6 +224,16 @@ pub enum ConfirmTarget {
     Forwarder(Box<ForwardReceipt>),
 }
 
+impl ConfirmTarget {
+    /// Whether a publish to a deleted queue is confirmed, as if it had arrived just before the
+    /// deletion. With an outdated route, it may have been sent after the deletion had completed and
+    /// another queue had taken the name.
+    pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
+        !connection.is_some_and(ConnectionHandle::is_shovel)
+            && !matches!(self, Self::Fanout(fanout) if fanout.has_outdated_route)
+    }
+}
+
 /// How a delivered message is settled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settlement {
@@ -310,11 +320,17 @@ impl DeleteConditions {
 /// The result of [`QueueCommand::Delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeleteResult {
-    /// The queue has stopped. Contains the number of ready messages dropped.
+    /// The deletion is in the queue's Raft log. Contains the number of ready messages dropped.
     Deleted(u64),
     InUse,
     NotEmpty,
     NoQueue,
+    /// A classic queue has stopped and dropped its `ready` messages. While it is in the metadata, it
+    /// starts again in the next term: the next boot of its home node, or activation of its journal.
+    Stopped {
+        ready: u64,
+        term: u64,
+    },
 }
 
 /// The counts reported in `queue.declare-ok`.

@@ -24,8 +24,7 @@ pub struct ConnectionHandle {
 
 impl ConnectionHandle {
     /// Whether a confirm makes the client delete the only other copy of a message. Its publishes are
-    /// then never dropped as duplicates, and are nacked if their queue was deleted after routing.
-    /// For other clients they are confirmed, as if they had arrived just before the deletion.
+    /// then never dropped as duplicates, nor confirmed for a deleted queue.
     pub fn is_shovel(&self) -> bool {
         self.is_shovel.load(Ordering::Relaxed)
     }
@@ -77,6 +76,8 @@ impl InFlightBytes {
 pub struct FanoutConfirm {
     remaining: AtomicU32,
     refused: AtomicBool,
+    /// Whether the message was routed without current metadata.
+    pub(crate) has_outdated_route: bool,
     on_complete: std::sync::Mutex<Option<OnComplete>>,
 }
 
@@ -91,10 +92,11 @@ pub enum OnComplete {
 
 impl FanoutConfirm {
     /// Expects `count` results. Completes immediately if `count` is 0.
-    pub fn new(count: u32, on_complete: OnComplete) -> Arc<Self> {
+    pub fn new(count: u32, has_outdated_route: bool, on_complete: OnComplete) -> Arc<Self> {
         let fanout = Arc::new(Self {
             remaining: AtomicU32::new(count),
             refused: AtomicBool::new(false),
+            has_outdated_route,
             on_complete: std::sync::Mutex::new(Some(on_complete)),
         });
         if count == 0 {

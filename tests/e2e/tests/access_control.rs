@@ -143,14 +143,19 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
         "journals/pair",
         &json!({"node": cluster::node_name(0), "backup": cluster::node_name(1)}),
     );
-    let queues =
-        [("paired", table! { "x-journal" => "pair" }), ("quorum", cluster::quorum_arguments())];
+    let queues = [
+        ("paired", table! { "x-journal" => "pair" }),
+        ("quorum", cluster::quorum_arguments()),
+        ("stream", table! { "x-queue-type" => "stream" }),
+    ];
     let mut publisher = cluster.channel(0);
     let mut consumer = connect_as_tenant(cluster.amqp(2)).unwrap();
+    consumer.qos(1, 10, false).unwrap();
     for (name, arguments) in &queues {
         publisher.declare_queue(1, name, DURABLE, arguments).unwrap();
-        cluster.await_available(2, name);
-        consumer.consume_with(1, name, name, NO_ACK, &table! {}).unwrap();
+        cluster.await_depth(2, name, 0);
+        let flags = if *name == "stream" { 0 } else { NO_ACK };
+        consumer.consume_with(1, name, name, flags, &table! {}).unwrap();
     }
 
     cluster.pause(2);
@@ -177,6 +182,7 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
             consumer.await_cancel(1).unwrap();
         }
     }
+    assert!(consumer.take_delivery(1).is_none());
     for (name, _) in &queues {
         cluster.await_depth(0, name, 1);
     }

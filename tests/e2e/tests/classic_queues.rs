@@ -111,10 +111,12 @@ fn declare_and_consume_fail_while_home_node_is_down() {
         client.open_channel(1).unwrap();
         assert_channel_error(client.consume(1, "q", "c"), 404, HOME_NODE_DOWN_ERROR);
         client.open_channel(1).unwrap();
-        // `if-empty` cannot be verified without the home node.
-        let text = "PRECONDITION_FAILED - queue 'q' in vhost '/' not empty";
-        assert_channel_error(client.delete_queue_if(1, "q", false, true), 406, text);
-        client.open_channel(1).unwrap();
+        let text = "PRECONDITION_FAILED - queue 'q' in vhost '/' is unavailable, so if-unused and \
+                    if-empty cannot be checked; try again, or delete it without conditions";
+        for (if_unused, if_empty) in [(true, false), (false, true)] {
+            assert_channel_error(client.delete_queue_if(1, "q", if_unused, if_empty), 406, text);
+            client.open_channel(1).unwrap();
+        }
         // A publish cannot be enqueued, but still gets a response.
         client.confirm_select(1).unwrap();
         client.publish_to_queue(1, "q", "m").unwrap();

@@ -166,10 +166,10 @@ fn requests_time_out_without_majority() {
     assert_eq!(client.await_get(1, "q").text(), "after recovery");
 }
 
-/// A deletion with a condition times out, and completes when the only member restarts. One without
-/// succeeds.
+/// A deletion with a condition times out, and has no effect when the only member restarts. One
+/// without succeeds.
 #[test]
-fn timed_out_deletion_eventually_completes() {
+fn deletion_of_an_unavailable_queue_succeeds_or_has_no_effect() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     let mut single_member = quorum_arguments();
     single_member.insert("x-quorum-initial-group-size", 1_i32);
@@ -182,8 +182,7 @@ fn timed_out_deletion_eventually_completes() {
     let failure = failure.expect_err("the only member is down");
     assert_eq!(failure.reply(), Some((541, &*timeout_error("alone"))));
     cluster.start(2);
-    let api = cluster.api(1);
-    until("the queue is deleted", || api.get("queues/%2F/alone").status == 404);
+    cluster.await_available(0, "alone");
 }
 
 fn timeout_error(queue: &str) -> String {

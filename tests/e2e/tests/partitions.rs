@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::table;
@@ -257,8 +257,7 @@ fn minority_refuses_metadata_changes_and_catches_up() {
     cluster.channel(0).declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
     cluster.rejoin(2);
     until("the minority has caught up", || {
-        e2e::cluster::channel(cluster.amqp(2))
-            .is_ok_and(|mut client| client.inspect_queue(1, "theirs").is_ok())
+        channel(cluster.amqp(2)).is_ok_and(|mut client| client.inspect_queue(1, "theirs").is_ok())
     });
     cluster.await_formed();
 }
@@ -279,4 +278,39 @@ fn nodes_at_the_ends_of_a_broken_link_are_not_ready() {
     });
     cut(&cluster, false);
     cluster.await_formed();
+}
+
+#[test]
+fn publish_to_a_queue_that_was_replaced_during_a_partition_is_nacked() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    declare(&cluster, 1, "q");
+    let mut publisher = cluster.channel(0);
+    publisher.confirm_select(1).unwrap();
+    cluster.isolate(0);
+    until("the queue is deleted", || {
+        channel(cluster.amqp(1)).is_ok_and(|mut client| client.delete_queue(1, "q").is_ok())
+    });
+    declare(&cluster, 1, "q");
+    publisher.publish_to_queue(1, "q", "late").unwrap();
+    publisher.round_trip(1).unwrap();
+    cluster.rejoin(0);
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().nacked(), [1]);
+}
+
+#[test]
+fn failed_deletion_does_not_run_after_the_partition() {
+    for if_unused in [true, false] {
+        let mut cluster =
+            ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
+        declare(&cluster, 1, "q");
+        let mut client = cluster.channel(0);
+        cluster.isolate(0);
+        client.delete_queue_if(1, "q", if_unused, false).unwrap_err();
+        cluster.rejoin(0);
+        cluster.await_formed();
+        // These requests follow any deletion that the node still has to send.
+        cluster.await_available(0, "q");
+        declare(&cluster, 0, "other");
+        cluster.channel(0).inspect_queue(1, "q").unwrap();
+    }
 }

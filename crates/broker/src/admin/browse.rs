@@ -250,7 +250,7 @@ pub(super) async fn restore(
     probe(node, queue).await.ok_or_else(|| Refusal::unavailable("the queue is unavailable"))?;
     let count = u32::try_from(messages.len()).map_err(|_| Refusal::invalid("too many messages"))?;
     let (confirm_tx, confirm_rx) = oneshot::channel();
-    let confirm = FanoutConfirm::new(count, OnComplete::Wake(confirm_tx));
+    let confirm = FanoutConfirm::new(count, false, OnComplete::Wake(confirm_tx));
     let to_command = move |entry: BrowsedMessage| {
         let BrowsedMessage { state, delivered, delivery_count, ttl, message, .. } = entry;
         let dead_letter_reason =

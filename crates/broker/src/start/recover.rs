@@ -295,6 +295,7 @@ impl RecoveryPlan {
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
             id: Some(queue.id),
+            term: None,
         }));
         commands
             .extend(self.forgotten_nodes.iter().map(|node| Command::ForgetNode { id: node.id.0 }));

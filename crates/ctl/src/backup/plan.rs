@@ -195,7 +195,12 @@ impl Plan {
                 let vhost = vhost.clone();
                 self.objects.push(match queue.delayed_exchange.clone() {
                     Some(name) => Command::DeleteExchange { vhost, name, if_unused: false },
-                    None => Command::DeleteQueue { vhost, name: queue.name.clone(), id: None },
+                    None => Command::DeleteQueue {
+                        vhost,
+                        name: queue.name.clone(),
+                        id: None,
+                        term: None,
+                    },
                 });
             }
         }

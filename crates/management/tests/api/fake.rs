@@ -505,7 +505,7 @@ impl AdminApi for FakeNode {
             )));
         }
         let (vhost, name) = (deletion.vhost.into(), deletion.queue.into());
-        self.apply(Command::DeleteQueue { vhost, name, id: None }).map(drop)
+        self.apply(Command::DeleteQueue { vhost, name, id: None, term: None }).map(drop)
     }
 
     async fn purge_queue(
@@ -936,7 +936,7 @@ impl AdminApi for FakeNode {
         let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
         let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
         let id = Some(queue.id);
-        self.apply(Command::DeleteQueue { vhost, name, id }).map(drop)
+        self.apply(Command::DeleteQueue { vhost, name, id, term: None }).map(drop)
     }
 
     async fn forget(&self, node: NodeId) -> Result<(), Refusal> {

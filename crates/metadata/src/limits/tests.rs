@@ -104,7 +104,7 @@ fn command() -> impl Strategy<Value = Command> {
                     hashing_algorithm: HashingAlgorithm::Md5,
                     tags: vec![id],
                 }),
-                11 => Command::DeleteQueue { vhost, name, id: None },
+                11 => Command::DeleteQueue { vhost, name, id: None, term: None },
                 12 => Command::DeleteExchange { vhost, name, if_unused: false },
                 13 => Command::DeletePolicy { vhost, name },
                 _ => Command::DeleteParameter { component: "c".into(), vhost, name },

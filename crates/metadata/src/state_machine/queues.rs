@@ -9,9 +9,10 @@ use crate::command::DeclareQueue;
 use crate::objects::Name;
 use crate::objects::binding::Destination;
 use crate::objects::member::Member;
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::{Location, Queue, QueueKind};
 use crate::outcome::Outcome;
-use crate::refusal::Result;
+use crate::quoted;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::store::record::Record;
 
@@ -118,11 +119,21 @@ impl State {
         vhost: &str,
         name: &str,
         id: Option<QueueId>,
+        term: Option<u64>,
         out: &mut Outcome,
-    ) {
-        let Some(queue) = self.queue(vhost, name) else { return };
-        if id.is_some_and(|id| id != queue.id) {
-            return;
+    ) -> Result {
+        let queue = self.queue(vhost, name).filter(|queue| id.is_none_or(|id| id == queue.id));
+        let Some(queue) = queue else { return Ok(()) };
+        let current_term = match queue.location() {
+            Location::Node(home) => self.node(home).map(|home| home.boot),
+            Location::Pair(journal) => self.journal(journal).map(|journal| journal.term),
+            Location::RaftGroup => None,
+        };
+        if term.is_some() && term < current_term {
+            return Err(Refusal::unavailable(format!(
+                "{} has restarted or failed over during its deletion; delete it again",
+                quoted::queue(vhost, name)
+            )));
         }
         let queue = Arc::clone(queue);
         match queue.delayed_exchange.as_ref().and_then(|name| self.exchange(vhost, name)) {
@@ -131,6 +142,7 @@ impl State {
             None => self.drop_queue(&queue, out),
         }
         out.deleted = true;
+        Ok(())
     }
 
     pub(super) fn delete_exclusive_queues(&mut self, owner: ConnectionId, out: &mut Outcome) {

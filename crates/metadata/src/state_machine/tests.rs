@@ -26,7 +26,9 @@ use crate::routes::content::NoContent;
 use crate::state::State;
 
 fn delete_queue(state: &mut State, name: &str, id: Option<QueueId>) -> Outcome {
-    state.apply(Command::DeleteQueue { vhost: "/".into(), name: name.into(), id }).unwrap()
+    state
+        .apply(Command::DeleteQueue { vhost: "/".into(), name: name.into(), id, term: None })
+        .unwrap()
 }
 
 fn delete_exchange(state: &mut State, name: &str) -> Outcome {

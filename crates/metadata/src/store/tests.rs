@@ -250,7 +250,7 @@ proptest! {
             let sample = pick.get(&sample_commands()).clone();
             let command = match (kind, sample) {
                 (0, Command::DeclareQueue(object)) => {
-                    Command::DeleteQueue { vhost: object.vhost, name: object.name, id: None }
+                    Command::DeleteQueue { vhost: object.vhost, name: object.name, id: None, term: None }
                 }
                 (0, Command::DeclareExchange(object)) => {
                     Command::DeleteExchange { vhost: object.vhost, name: object.name, if_unused: true }

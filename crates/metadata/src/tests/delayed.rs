@@ -46,7 +46,7 @@ fn exchange_and_delay_queue_are_deleted_together() {
     let (vhost, name) = ("/".into(), "x".into());
     for command in [
         Command::DeleteExchange { vhost, name, if_unused: false },
-        Command::DeleteQueue { vhost: "/".into(), name: QUEUE.into(), id: None },
+        Command::DeleteQueue { vhost: "/".into(), name: QUEUE.into(), id: None, term: None },
     ] {
         let mut state = state_with_exchange();
         let outcome = state.apply(command).unwrap();

@@ -24,6 +24,9 @@ use crate::stream::chunks::Chunks;
 const REPORT_INTERVAL: Millis = Millis(1000);
 /// Minimum time between two warnings about the messages that a consumer has missed.
 const LOG_INTERVAL: Millis = Millis(10_000);
+/// How long deliveries wait for current metadata. It does not come while a majority is unreachable.
+const METADATA_TIMEOUT: Millis = Millis(5000);
+const METADATA_POLL_INTERVAL: Millis = Millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -82,6 +85,8 @@ pub(crate) struct Consumers {
     unreported: StreamProgress,
     report_at: Option<Timestamp>,
     next_wait_order: u64,
+    /// Set while this node may have missed a revocation. Deliveries wait for at most this long.
+    paused_until: Option<Timestamp>,
 }
 
 impl Consumers {
@@ -229,9 +234,33 @@ impl Consumers {
         }
     }
 
-    /// When [`Self::report_if_due`] must be called next.
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
-        self.report_at
+    /// When [`Self::report_if_due`] and [`Self::check_access`] must be called next.
+    pub(crate) fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
+        let poll_at = self.is_paused(now).then(|| now + METADATA_POLL_INTERVAL);
+        self.report_at.into_iter().chain(poll_at).min()
+    }
+
+    /// Pauses deliveries, because the node may be about to catch up on messages and on revocations.
+    pub(crate) fn on_node_up(&mut self, now: Timestamp) {
+        self.paused_until = Some(now + METADATA_TIMEOUT);
+    }
+
+    /// Pauses deliveries when the metadata may be outdated. Once it is current, cancels the consumers
+    /// that have lost their permission. No other node can do this, because none sees the deliveries.
+    pub(crate) fn check_access(&mut self, cx: &mut ShardContext, proxy: &mut QueueProxy) {
+        if self.by_id.is_empty() {
+            self.paused_until = None;
+        } else if !cx.cluster.has_current_metadata() {
+            self.paused_until.get_or_insert(cx.now + METADATA_TIMEOUT);
+        } else if self.paused_until.take().is_some() {
+            proxy.client.revoke_consumers(cx.now, &mut cx.outboxes, |consumer| {
+                !cx.cluster.may_consume(&consumer.user, consumer.user_incarnation, &proxy.spec)
+            });
+        }
+    }
+
+    fn is_paused(&self, now: Timestamp) -> bool {
+        self.paused_until.is_some_and(|until| now < until)
     }
 
     /// The positions of the consumers that are reading.
@@ -260,6 +289,7 @@ impl Consumers {
         end: u64,
     ) -> Vec<u64> {
         let (client, queue, mut waiting) = (&proxy.client, proxy.spec.id, Vec::new());
+        let is_paused = self.is_paused(cx.now);
         self.by_id.retain(|&id, consumer| {
             if !client.is_active(id) {
                 consumer.phase = Phase::Cancelled;
@@ -269,7 +299,7 @@ impl Consumers {
                 consumer.phase = Phase::Reading;
                 consumer.cursor.seek(offset);
             }
-            while consumer.phase == Phase::Reading && consumer.cursor.is_ready() {
+            while !is_paused && consumer.phase == Phase::Reading && consumer.cursor.is_ready() {
                 let position = consumer.cursor.position();
                 let Some(chunk) = chunks.find(position) else {
                     self.next_wait_order += 1;

@@ -30,7 +30,7 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
@@ -58,6 +58,9 @@ const RESEND_TIMEOUT_MS: u64 = 5000;
 /// How long to wait for a leader to announce itself before using the *hint*, the leader that the
 /// local replica reports.
 const LEADER_HINT_DELAY_MS: u64 = 1000;
+/// How long the consumers of all nodes have to resubscribe after a journal pair failover, before
+/// the requests that depend on them are sent.
+const RESUBSCRIPTION_TIME: Millis = Millis(500);
 
 /// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +110,14 @@ fn is_abandoned(command: &QueueCommand, reply_to: &ReplyTo) -> bool {
     reply_to.is_closed() && !matches!(command, Consume(_) | Cancel { .. } | Move(_))
 }
 
+/// Whether the result of a command depends on the consumers that the queue has.
+fn depends_on_consumers(command: &QueueCommand) -> bool {
+    match command {
+        QueueCommand::Delete(conditions) => conditions.unused,
+        command => matches!(command, QueueCommand::Consume(_)),
+    }
+}
+
 /// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
 /// until it starts to do so.
 #[derive(Debug)]
@@ -147,8 +158,10 @@ pub struct QueueClient {
     attaching: Option<AttachState>,
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
     disk_full_at: Timestamp,
-    /// Subscriptions to submit to the next leader.
-    deferred_subscriptions: Vec<Request>,
+    /// Requests that wait for the next leader and for `resubscribed_at`.
+    deferred: Vec<Request>,
+    /// When all consumers are assumed to have resubscribed after a journal pair failover.
+    resubscribed_at: Timestamp,
     /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
@@ -176,7 +189,8 @@ impl QueueClient {
             auto_acks: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
-            deferred_subscriptions: Vec::new(),
+            deferred: Vec::new(),
+            resubscribed_at: Timestamp(0),
             after_deletion: Vec::new(),
             refused: 0,
             max_batch_bytes: command::TARGET_ENTRY_BYTES,
@@ -238,7 +252,14 @@ impl QueueClient {
             }
             _ => {}
         }
-        self.push(now, command, waiter);
+        match waiter {
+            Waiter::Reply(reply_to)
+                if now < self.resubscribed_at && depends_on_consumers(&command) =>
+            {
+                self.deferred.push(Request { command, reply_to });
+            }
+            waiter => _ = self.push(now, command, waiter),
+        }
     }
 
     fn on_settled(&mut self, ranges: &[SeqRange]) {
@@ -352,6 +373,14 @@ impl QueueClient {
 
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
+        self.resend_deadline().into_iter().chain(self.deferral_deadline()).min()
+    }
+
+    fn deferral_deadline(&self) -> Option<Timestamp> {
+        (self.leader.is_some() && !self.deferred.is_empty()).then_some(self.resubscribed_at)
+    }
+
+    fn resend_deadline(&self) -> Option<Timestamp> {
         if self.resend_buffer.len() == 0 {
             return None;
         }
@@ -364,9 +393,19 @@ impl QueueClient {
         }
     }
 
-    /// Recovers from lost messages after the deadline, by resending or by using the leader hint.
+    /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
+    /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
-        if self.deadline().is_none_or(|deadline| deadline > now) {
+        if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
+            for Request { command, reply_to } in std::mem::take(&mut self.deferred) {
+                // The connection may have closed in the meantime.
+                if !matches!(&command, QueueCommand::Consume(spec) if !self.is_active(spec.consumer))
+                {
+                    self.push(now, command, Waiter::Reply(reply_to));
+                }
+            }
+        }
+        if self.resend_deadline().is_none_or(|deadline| deadline > now) {
             return;
         }
         match (self.leader, self.leader_hint) {
@@ -747,7 +786,7 @@ impl QueueClient {
             self.fail(outboxes, pending.command, pending.waiter);
         }
         let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
-        for request in awaiting.chain(std::mem::take(&mut self.deferred_subscriptions)) {
+        for request in awaiting.chain(std::mem::take(&mut self.deferred)) {
             self.complete(outboxes, request, Reply::NoQueue);
         }
         for consumer in self.consumers.keys().copied().collect::<Vec<_>>() {
@@ -766,6 +805,7 @@ impl QueueClient {
         let failed =
             self.awaiting_reply.extract_if(.., |_, request| !request.survives_pair_failover());
         let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
+        failed.append(&mut self.deferred);
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             // Keep `Hello`, so that the queue recognizes the new boot.
@@ -785,7 +825,7 @@ impl QueueClient {
         for request in failed {
             if request.survives_pair_failover() {
                 // Subscriptions follow the attach, which resets this node's state on the queue.
-                self.deferred_subscriptions.push(request);
+                self.deferred.push(request);
             } else if !request.reply_to.is_none() {
                 self.complete(outboxes, request, Reply::NoQueue);
             }
@@ -793,22 +833,35 @@ impl QueueClient {
         self.attaching = None;
     }
 
-    /// Submits deferred subscriptions to the new leader and resubscribes the other local consumers.
+    /// Resubscribes the local consumers with the new leader. New subscriptions and deletions of an
+    /// unused queue follow after `RESUBSCRIPTION_TIME`, so that they find those of all nodes.
     pub fn resubscribe(&mut self, now: Timestamp) {
-        let mut requested = BTreeSet::new();
-        for Request { command, reply_to } in std::mem::take(&mut self.deferred_subscriptions) {
-            // The connection may have closed in the meantime.
-            if let QueueCommand::Consume(spec) = &command
-                && self.is_active(spec.consumer)
-            {
-                requested.insert(spec.consumer);
-                self.push(now, command, Waiter::Reply(reply_to));
-            }
-        }
+        self.resubscribed_at = now + RESUBSCRIPTION_TIME;
+        let requested = self.deferred.iter().filter_map(|request| match &request.command {
+            QueueCommand::Consume(spec) => Some(spec.consumer),
+            _ => None,
+        });
+        let requested: BTreeSet<ConsumerId> = requested.collect();
         let others = self.consumers.iter();
         let others = others.filter(|(id, state)| !state.is_cancelled() && !requested.contains(*id));
         for spec in others.map(|(_, state)| state.spec.clone()).collect::<Vec<_>>() {
             self.push(now, QueueCommand::Consume(spec), Waiter::Reply(ReplyTo::None));
+        }
+    }
+
+    /// Cancels the local consumers that `is_forbidden` selects.
+    pub fn revoke_consumers(
+        &mut self,
+        now: Timestamp,
+        outboxes: &mut Outboxes,
+        is_forbidden: impl Fn(&ConsumerSpec) -> bool,
+    ) {
+        let forbidden = self.consumers.iter();
+        let forbidden =
+            forbidden.filter(|(_, state)| !state.is_cancelled() && is_forbidden(&state.spec));
+        for consumer in forbidden.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.cancel_consumer(outboxes, consumer, CancelReason::AccessRevoked);
+            self.submit(now, QueueCommand::Cancel { consumer }, Waiter::None);
         }
     }
 
@@ -884,16 +937,17 @@ impl QueueClient {
         }
     }
 
-    /// Handles the deletion of the queue: confirms publishes as if they had been enqueued just
-    /// before, answers requests with "no queue" and cancels consumers.
+    /// Handles the deletion of the queue: answers publishes as
+    /// [`ConfirmTarget::accepts_deleted_queue`] decides and requests with "no queue", and cancels
+    /// consumers.
     pub fn close(mut self, outboxes: &mut Outboxes) {
         let after_deletion = std::mem::take(&mut self.after_deletion);
         for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
-                Waiter::Publisher { connection: Some(connection), bytes, confirm }
-                    if connection.is_shovel() =>
+                Waiter::Publisher { connection, bytes, confirm }
+                    if !confirm.accepts_deleted_queue(connection.as_deref()) =>
                 {
-                    nack_unavailable(Some(&connection), bytes, confirm);
+                    nack_unavailable(connection.as_deref(), bytes, confirm);
                 }
                 Waiter::Publisher { connection, bytes, confirm } => {
                     if let Some(connection) = &connection {

@@ -98,7 +98,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => queue_name().prop_map(|name| Command::DeleteQueue {
             vhost: "/".into(),
             name: name.into(),
-            id: None,
+            id: None, term: None,
         }),
     ]
 }

@@ -204,7 +204,9 @@ fn queues_follow_their_journal_and_block_its_deletion() {
     let restored = dump::read(&bytes).unwrap();
     assert_eq!(restored.journal("orders"), state.journal("orders"));
     assert_eq!(restored.queue("/", "q").unwrap().journal.as_deref(), Some("orders"));
-    state.apply(Command::DeleteQueue { vhost: "/".into(), name: "q".into(), id: None }).unwrap();
+    state
+        .apply(Command::DeleteQueue { vhost: "/".into(), name: "q".into(), id: None, term: None })
+        .unwrap();
     assert!(state.apply(delete).unwrap().deleted);
     assert!(state.journal("orders").is_none() && state.coordination_view(UID).register.is_none());
 }
@@ -247,8 +249,12 @@ fn adopt_preserves_queue_ids() {
     let refusal = state.expect_refusal(adopt(queues.clone()));
     assert!(refusal.text.contains("queue 'other' in vhost '/' has the same ID as"), "{refusal}");
     assert_eq!(snapshot(&state), before, "nothing has changed");
-    let delete =
-        |name: &str| Command::DeleteQueue { vhost: "/".into(), name: name.into(), id: None };
+    let delete = |name: &str| Command::DeleteQueue {
+        vhost: "/".into(),
+        name: name.into(),
+        id: None,
+        term: None,
+    };
     state.apply(delete("other")).unwrap();
     state.apply(Command::DeclareQueue(queue("q"))).unwrap();
     let refusal = state.expect_refusal(adopt(queues.clone()));
@@ -452,5 +458,25 @@ fn queues_do_not_move_into_a_journal_recreated_during_the_copy() {
         let queues = vec![id];
         state.apply(change(JournalChange::MoveQueues { uid: uid.into(), queues })).unwrap();
         assert_eq!(state.queue_by_id(id).unwrap().journal.as_deref(), expected);
+    }
+}
+
+#[test]
+fn deletion_from_before_a_failover_or_restart_is_refused() {
+    let mut state = three_node_state();
+    state.apply(create("orders", UID, A, B)).unwrap();
+    state.apply(Command::DeclareQueue(queue_in_journal("paired", "orders"))).unwrap();
+    state.apply(Command::DeclareQueue(DeclareQueue { home: NodeId(A), ..queue("plain") })).unwrap();
+    let token = acquire_lock(&mut state, B, 1);
+    state.apply(serve(B, token)).unwrap();
+    for (name, term) in [("paired", state.journal("orders").unwrap().term), ("plain", 1)] {
+        let delete = |term| Command::DeleteQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            id: None,
+            term: Some(term),
+        };
+        assert!(state.expect_refusal(delete(term - 1)).text.contains("delete it again"));
+        assert!(state.apply(delete(term)).unwrap().deleted);
     }
 }

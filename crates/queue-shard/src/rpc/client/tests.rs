@@ -653,3 +653,16 @@ async fn other_commands_overtake_held_publishes() {
     fixture.receive(next_leader_response(5, Vec::new()));
     assert_eq!(fixture.confirmed().await.last(), Some(&(2, true)));
 }
+
+#[test]
+fn requests_that_depend_on_consumers_wait_for_resubscriptions() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.client.fail_requests(&mut fixture.outboxes);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.client.resubscribe(NOW);
+    let _deleted = fixture.request(QueueCommand::Delete(DeleteConditions::UNUSED));
+    assert!(fixture.last_command().1.starts_with("Consume"));
+    assert_eq!(fixture.client.deadline(), Some(NOW + RESUBSCRIPTION_TIME));
+    fixture.client.tick(NOW + RESUBSCRIPTION_TIME);
+    assert!(fixture.last_command().1.starts_with("Delete"));
+}
