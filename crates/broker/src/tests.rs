@@ -15,7 +15,7 @@ use std::time::Duration;
 use amq_protocol_types::AMQPValue;
 use client_api::request::{Outcome, QueueDeclare, Reply, Request};
 use cluster::METADATA_GROUP;
-use fixture::{Fixture, queue, with_argument};
+use fixture::{Fixture, queue, until, with_argument};
 use gateway::deletion::delete_command;
 use model::id::ConnectionId;
 use queue_core::command::Detach;
@@ -105,6 +105,16 @@ async fn cancelled_get_requeues_message() {
     drop(gateway);
     let view = fixture.view("q").await;
     assert_eq!((view.ready, view.unsettled), (1, 0));
+}
+
+#[tokio::test]
+async fn stopped_queue_removes_itself_from_the_metadata() {
+    let fixture = Fixture::start().await;
+    fixture.client().await.declare(queue("q")).await;
+    let id = fixture.queue_id("q").expect("the queue exists");
+    let delete = QueueCommand::Delete(DeleteConditions::default());
+    fixture.running.node.shards.request(id, delete).await.expect("the shard is running");
+    assert!(until(async || fixture.queue_id("q").is_none()).await);
 }
 
 #[tokio::test]

@@ -592,12 +592,13 @@ fn needs_propagation(command: &Command) -> bool {
     !matches!(command, Command::Coordinate(_))
 }
 
-/// Returns whether `command` must be applied even after a timeout, because the shard has already
-/// deleted the queue or no client remains to retry.
+/// Returns whether `command` must be applied even after a timeout, because a queue's Raft group
+/// has already deleted it or no client remains to retry. A classic queue retries its own removal, so
+/// that none is pending when it starts again.
 fn must_apply(command: &Command) -> bool {
     matches!(
         command,
-        Command::DeleteQueue { term: Some(_), .. } | Command::DeleteExclusiveQueues { .. }
+        Command::DeleteQueue { term: Some(0), .. } | Command::DeleteExclusiveQueues { .. }
     )
 }
 

@@ -15,8 +15,8 @@ use tokio::sync::oneshot;
 
 use crate::context::GatewayContext;
 
-/// The command that removes `queue` from the metadata, but no newer queue of the same name. With the
-/// `term` in which the queue has stopped, the command is retried until it is applied.
+/// The command that removes `queue` from the metadata, but no newer queue of the same name.
+/// `term` is that in which the queue has stopped, if it has.
 pub fn delete_command(queue: &Queue, term: Option<u64>) -> Command {
     let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
     Command::DeleteQueue { vhost, name, id: Some(queue.id), term }
@@ -61,7 +61,7 @@ impl GatewayContext {
         }
     }
 
-    /// Completes a deletion that has timed out, if the queue had already received it.
+    /// Completes a deletion that has timed out, if it takes effect nevertheless.
     pub(crate) async fn complete_late_deletion(
         self: Arc<Self>,
         queue: Arc<Queue>,
@@ -72,7 +72,7 @@ impl GatewayContext {
         }
         // A request whose reply is awaited would be sent to the next leader, however late.
         drop(reply_rx);
-        // A deleted queue has no counts.
+        // Only a deleted queue answers `Empty`. Deleting it again removes it from the metadata.
         if let Ok(Reply::Empty) = self.shards.request(queue.id, QueueCommand::Count).await {
             self.delete_unused(queue.id, DeleteConditions::UNUSED).await;
         }

@@ -1,12 +1,13 @@
 //! The [`QueueType`] of the classic queues that a shard stores in its own journal.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
+use model::time::{Millis, Timestamp};
 use queue_core::command::Command as CoreCommand;
 use queue_shard::command::{
     DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent,
@@ -25,6 +26,9 @@ use queue_shard::view::QueueView;
 use crate::ClassicQueue;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
+
+/// How long a stopped queue waits for its removal from the metadata before it requests that itself.
+const REMOVAL_TIMEOUT: Millis = Millis(5000);
 
 /// The [`QueueOp::Internal`] events of a local classic queue.
 #[derive(Debug)]
@@ -52,8 +56,9 @@ pub struct ClassicQueues {
     pub(super) queues: HashMap<QueueId, Box<ClassicQueue>>,
     /// Deleted queues that are still forwarding dead letters.
     deleted: HashMap<QueueId, Box<ClassicQueue>>,
-    /// Queues that have stopped for their deletion, and are still in the metadata.
-    pub(super) stopped: BTreeSet<QueueId>,
+    /// Queues that have stopped for their deletion and are still in the metadata, with the time at
+    /// which this node requests their removal.
+    pub(super) stopped: HashMap<QueueId, Timestamp>,
     pub(super) transport: Arc<dyn QueueTransport>,
     pub(super) remote_clients: RemoteClients,
     /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
@@ -79,7 +84,7 @@ impl ClassicQueues {
             newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
             queues: restored.into_iter().map(|queue| (queue.spec.id, Box::new(queue))).collect(),
             deleted: HashMap::new(),
-            stopped: BTreeSet::new(),
+            stopped: HashMap::new(),
             transport,
             remote_clients: RemoteClients::default(),
             is_paired: false,
@@ -182,7 +187,7 @@ impl ClassicQueues {
         reply_to: ReplyTo,
     ) {
         let term = self.transport.local_boot().boot;
-        let had_stopped = self.stopped.remove(&id);
+        let had_stopped = self.stopped.remove(&id).is_some();
         let result = match self.mark_dirty(cx, id) {
             Some(queue) => queue.delete(cx, conditions, term),
             None if had_stopped => DeleteResult::Stopped { ready: 0, term },
@@ -191,10 +196,25 @@ impl ClassicQueues {
         if let DeleteResult::Stopped { .. } = result {
             self.on_deleted(cx, id);
             if !matches!(reply_to, ReplyTo::None) {
-                self.stopped.insert(id);
+                self.await_removal(cx, id);
             }
         }
         reply_to.send(Reply::Deleted(result));
+    }
+
+    fn await_removal(&mut self, cx: &mut ShardContext, id: QueueId) {
+        let deadline = cx.now + REMOVAL_TIMEOUT;
+        self.stopped.insert(id, deadline);
+        cx.set_deadline(id, &mut None, Some(deadline));
+    }
+
+    fn tick_deleted(&mut self, cx: &mut ShardContext, id: QueueId) {
+        if self.stopped.get(&id).is_some_and(|deadline| *deadline <= cx.now) {
+            // The strictest conditions, in case the queue fails over and runs again.
+            cx.request_delete(id, DeleteConditions::EXPIRED);
+            self.await_removal(cx, id);
+        }
+        self.with_live_or_deleted(cx, id, |_, _| ());
     }
 
     /// Keeps a deleted queue only until it has forwarded its dead letters.
@@ -277,7 +297,7 @@ impl QueueType for ClassicQueues {
                     queue.deadline = None;
                     queue.apply(cx, CoreCommand::Tick);
                 }
-                None => self.with_live_or_deleted(cx, id, |_, _| ()),
+                None => self.tick_deleted(cx, id),
             },
             QueueOp::Resume => self.with_live_or_deleted(cx, id, ClassicQueue::resume),
             QueueOp::Unpin => {
@@ -302,14 +322,7 @@ impl QueueType for ClassicQueues {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::NodeDisconnected(node) => {
-                self.on_node_disconnected(cx, node);
-                // That node may have been deleting them. The conditions protect a queue that has
-                // failed over by the time of the request.
-                for &id in &self.stopped {
-                    cx.request_delete(id, DeleteConditions::EXPIRED);
-                }
-            }
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
             ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
         }
     }

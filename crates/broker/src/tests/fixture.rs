@@ -249,3 +249,12 @@ pub(super) fn with_argument(mut queue: QueueDeclare, argument: &str, value: i64)
     queue.arguments.insert(argument.into(), AMQPValue::LongLongInt(value));
     queue
 }
+
+pub(super) async fn until(condition: impl AsyncFn() -> bool) -> bool {
+    let wait = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), wait).await.is_ok()
+}

@@ -1,7 +1,6 @@
 //! Shovels as clients of the node: their connections, their owners and their limits.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
@@ -14,7 +13,7 @@ use metadata::objects::permission::Permission;
 use metadata::objects::user::{HashingAlgorithm, User};
 use serde_json::{Value, json};
 
-use super::fixture::{Fixture, queue, with_argument};
+use super::fixture::{Fixture, queue, until, with_argument};
 use crate::admin::AdminBackend;
 
 const AS_USER: &str = "amqp://u:secret@";
@@ -51,15 +50,6 @@ fn shovel(name: &str, uri: &str, owner: Option<&str>) -> Command {
     let owner = owner.map(|name| Owner::Named(name.to_owned()));
     let shovel = StoredShovel::new(definition, owner, None, 0);
     Command::PutParameter(shovel.into_parameter("/", name))
-}
-
-async fn until(condition: impl AsyncFn() -> bool) -> bool {
-    let wait = async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), wait).await.is_ok()
 }
 
 async fn await_progress(fixture: &Fixture, predicate: impl Fn(&ShovelProgress) -> bool) {

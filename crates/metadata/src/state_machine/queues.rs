@@ -124,12 +124,12 @@ impl State {
     ) -> Result {
         let queue = self.queue(vhost, name).filter(|queue| id.is_none_or(|id| id == queue.id));
         let Some(queue) = queue else { return Ok(()) };
-        let current_term = match queue.location() {
-            Location::Node(home) => self.node(home).map(|home| home.boot),
-            Location::Pair(journal) => self.journal(journal).map(|journal| journal.term),
-            Location::RaftGroup => None,
+        let has_ended = |term| match queue.location() {
+            Location::Node(home) => self.node(home).is_some_and(|home| home.boot > term),
+            Location::Pair(name) => self.journal(name).is_some_and(|journal| journal.term != term),
+            Location::RaftGroup => false,
         };
-        if term.is_some() && term < current_term {
+        if term.is_some_and(has_ended) {
             return Err(Refusal::unavailable(format!(
                 "{} has restarted or failed over during its deletion; delete it again",
                 quoted::queue(vhost, name)

@@ -85,7 +85,7 @@ pub(crate) struct Consumers {
     unreported: StreamProgress,
     report_at: Option<Timestamp>,
     next_wait_order: u64,
-    /// Set while this node may have missed a revocation. Deliveries wait for at most this long.
+    /// Set until permissions have been checked again. Deliveries continue at this time regardless.
     paused_until: Option<Timestamp>,
 }
 

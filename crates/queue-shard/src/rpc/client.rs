@@ -162,7 +162,7 @@ pub struct QueueClient {
     deferred: Vec<Request>,
     /// When all consumers are assumed to have resubscribed after a journal pair failover.
     resubscribed_at: Timestamp,
-    /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
+    /// Publishes that reached the queue after its deletion, oldest first. They are answered when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
     refused: u64,

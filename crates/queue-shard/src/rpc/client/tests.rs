@@ -666,3 +666,14 @@ fn requests_that_depend_on_consumers_wait_for_resubscriptions() {
     fixture.client.tick(NOW + RESUBSCRIPTION_TIME);
     assert!(fixture.last_command().1.starts_with("Delete"));
 }
+
+#[test]
+fn abandoned_deletion_is_not_held_with_the_publishes() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
+    drop(fixture.request(QueueCommand::Delete(conditions)));
+    fixture.client.set_send_window(0);
+    let mut pending = fixture.client.resend_buffer.pending();
+    assert!(!pending.any(|pending| matches!(pending.command, QueueCommand::Delete(_))));
+}

@@ -41,6 +41,7 @@ impl QueueClient {
         if bytes > 0 {
             return;
         }
+        self.drop_abandoned();
         let first = self.first_unsent.max(self.resend_buffer.first_number());
         let unsent = self.resend_buffer.items_from(first);
         unsent.sort_by_key(|pending| match &pending.command {
