@@ -229,15 +229,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if self.backend.can_salvage(id) {
             return self.check_lost_survivor(&queue).await.map(Some);
         }
-        // Initial members qualify: an unused queue has only its bootstrap state, which they all
-        // share.
-        let is_eligible = |member: &&Member| {
-            matches!(
-                member.stage,
-                MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
-            )
-        };
-        let member = queue.member(local_id).filter(is_eligible).copied();
+        // The log shows whether the member has data, because its start is recorded only afterwards.
+        let member = queue.member(local_id).filter(|member| member.stage != MemberStage::Lost);
+        let member = member.copied();
         let status = self.backend.status(id);
         let (Some(member), Some(status)) = (member, status) else {
             return Err(MemberError::NoLocalMember);
@@ -314,12 +308,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
-        // A member can store entries and be damaged before it is recorded as started. It qualifies
-        // only if it can be salvaged, but the metadata would take it for a member without data.
-        if member.stage == MemberStage::Unstarted {
-            let lost = Command::MemberLost(MemberRef::new(id, member));
-            self.backend.submit(lost).await.map_err(unavailable_error)?;
-        }
         let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;

@@ -100,6 +100,7 @@ impl State {
         self.change_members(changed, out);
     }
 
+    /// Applies at any stage: only the member's node knows whether it has data.
     pub(super) fn force_shrink(&mut self, member_ref: MemberRef, out: &mut Outcome) -> Result {
         let (id, node) = (member_ref.queue, member_ref.node);
         let queue = self.queue_by_id(id).cloned();
@@ -112,14 +113,6 @@ impl State {
                 quoted::queue(&queue.vhost, &queue.name)
             )));
         };
-        // A lost member's node has checked that it has records to salvage.
-        if member.stage == MemberStage::Unstarted {
-            return Err(Refusal::precondition(format!(
-                "the member of {} on node {} has no data to recover from",
-                quoted::queue(&queue.vhost, &queue.name),
-                self.node_name(NodeId(node))
-            )));
-        }
         if member.stage == MemberStage::SoleSurvivor && queue.members.len() == 1 {
             out.queue = Some(queue);
             return Ok(());
@@ -382,12 +375,6 @@ mod tests {
         state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_keyspace)])).unwrap();
         // Members added later get the new group address.
         state.apply(Command::AddMember { queue: id, node: 1 }).unwrap();
-        assert!(
-            state
-                .expect_refusal(force_shrink(1, initial_keyspace + 2))
-                .text
-                .contains("no data to recover from")
-        );
         assert_eq!(
             stages(&state, id),
             [

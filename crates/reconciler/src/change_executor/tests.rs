@@ -860,16 +860,17 @@ async fn force_shrink_does_not_count_a_voter_that_is_stuck_behind_damage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
-    for can_salvage in [true, false] {
+async fn force_shrink_accepts_an_unstarted_member_only_if_it_has_data() {
+    for (can_salvage, is_voter) in [(true, false), (false, true), (false, false)] {
         let mut fixture = Fixture { can_salvage, down: [NodeId(2), NodeId(3)].into(), ..fixture() };
         let queue = fixture.queue;
         let old = MemberRef { queue, node: 1, keyspace: queue.0 };
         fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
         fixture.state.apply(Command::AddMember { queue, node: 1 }).expect("add member");
+        fixture.group.insert(NodeId(1), can_salvage || is_voter);
         let executor = executor_for(fixture);
         let result = executor.force_shrink(queue).await;
-        let expected = if can_salvage {
+        let expected = if can_salvage || is_voter {
             (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
         } else {
             (Err(MemberError::NoLocalMember), Some(MemberStage::Unstarted))
