@@ -301,7 +301,7 @@ fn failures_back_off_and_avoid_node() {
 /// change.
 fn run_until_step(harness: &mut Harness) -> u64 {
     let started = harness.now;
-    loop {
+    for _ in 0..10_000 {
         match harness.next_task() {
             None => harness.advance_to_deadline(),
             Some(Task::Check(queue)) => {
@@ -315,6 +315,7 @@ fn run_until_step(harness: &mut Harness) -> u64 {
             }
         }
     }
+    panic!("no step is scheduled");
 }
 
 /// A harness in which the step for queue 1 has failed `times` times in a row.
