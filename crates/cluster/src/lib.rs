@@ -138,6 +138,8 @@ struct Absence {
     /// The node seems to have stopped, so its consumers have been removed. This justifies nothing
     /// irreversible, because a firewall or a proxy can also refuse connections.
     is_presumed_down: bool,
+    /// The node's address refuses connections, or another process has answered there.
+    has_terminated: bool,
     /// The time since which the node has answered every probe through other peers.
     running_since: Option<Instant>,
 }
@@ -410,6 +412,13 @@ impl Cluster {
         self.absences.lock().get(&node).is_some_and(|absence| absence.is_presumed_down)
     }
 
+    /// Returns whether `node` is disconnected without a sign that it has stopped, so that it may
+    /// still serve its clients.
+    pub fn is_silent(&self, node: NodeId) -> bool {
+        self.boot_of(node).is_none()
+            && !self.absences.lock().get(&node).is_some_and(|absence| absence.has_terminated)
+    }
+
     /// Returns the last known boots of the nodes that have outlasted their grace period.
     fn expired_boots(&self) -> Vec<NodeBoot> {
         let absences = self.absences.lock();
@@ -470,6 +479,7 @@ impl Cluster {
     /// Removes the consumers of a disconnected node without waiting for its grace period.
     fn presume_down(self: &Arc<Self>, boot: NodeBoot) {
         self.start_grace_period(boot);
+        self.absences.lock().entry(boot.node).and_modify(|absence| absence.has_terminated = true);
         self.expire_consumers(boot.node, |_| true);
     }
 
@@ -487,7 +497,7 @@ impl Cluster {
     fn on_not_listening(self: &Arc<Self>, name: &str) {
         let state = self.metadata_group.replica.metadata.state();
         for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
-            if !self.is_presumed_down(node.id) {
+            if self.is_silent(node.id) {
                 self.presume_down(NodeBoot { node: node.id, boot: node.boot });
             }
         }
@@ -506,11 +516,17 @@ impl Cluster {
                 if absence.boot >= boot {
                     return;
                 }
-                (absence.boot, absence.since) = (boot, since);
+                (absence.boot, absence.since, absence.has_terminated) = (boot, since, false);
             } else {
                 absences.insert(
                     node,
-                    Absence { boot, since, is_presumed_down: false, running_since: None },
+                    Absence {
+                        boot,
+                        since,
+                        is_presumed_down: false,
+                        has_terminated: false,
+                        running_since: None,
+                    },
                 );
             }
         }

@@ -331,7 +331,16 @@ impl Gateway {
                      delete it without conditions",
                 ));
             }
-            None => delete_command(&queue, None),
+            None => match self.cx.silent_home(&queue) {
+                Some(home) => {
+                    return Err(refuse(&format!(
+                        "may still be confirming messages on node '{home}', which does not \
+                         respond; try again when the node is back, or remove the node with \
+                         `leveretctl forget_cluster_node`"
+                    )));
+                }
+                None => delete_command(&queue, None),
+            },
         };
         self.change_metadata(command).await?;
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))

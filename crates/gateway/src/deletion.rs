@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use metadata::command::Command;
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use model::id::QueueId;
 use queue_shard::command::{DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::QueueCommand;
@@ -28,6 +28,15 @@ impl GatewayContext {
     pub(crate) fn is_remote_classic(&self, queue: &Queue) -> bool {
         // A journal pair can be briefly unavailable even when this node is the active one.
         !queue.has_raft_group() && !queue.is_local_to(self.cluster.local.node)
+    }
+
+    /// The name of the home node of a durable queue, if that node may be running but would not
+    /// learn of a deletion.
+    pub(crate) fn silent_home(&self, queue: &Queue) -> Option<Arc<str>> {
+        let Location::Node(home) = queue.location() else { return None };
+        let state = self.router.state();
+        let node = state.node(home).filter(|node| !node.lost)?;
+        (queue.durable && self.cluster.is_silent(home)).then(|| Arc::clone(&node.name))
     }
 
     /// The command that follows a queue's reply to [`QueueCommand::Delete`], or `None` if the queue

@@ -314,3 +314,22 @@ fn failed_deletion_does_not_run_after_the_partition() {
         cluster.channel(0).inspect_queue(1, "q").unwrap();
     }
 }
+
+#[test]
+fn classic_queue_of_a_silent_node_is_not_deleted() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let mut publisher = cluster.channel(0);
+    publisher.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    cluster.isolate(0);
+    cluster.await_down(1, 0);
+    until("the deletion is refused", || {
+        let Ok(mut client) = channel(cluster.amqp(1)) else { return false };
+        let error = client.delete_queue(1, "q").unwrap_err();
+        format!("{error:?}").contains("may still be confirming messages on node 'n0'")
+    });
+    publisher.confirm_select(1).unwrap();
+    publisher.publish_to_queue(1, "q", "kept").unwrap();
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.rejoin(0);
+    cluster.await_depth(1, "q", 1);
+}
