@@ -5,13 +5,20 @@
 pub mod address;
 pub mod cancel;
 pub mod codec;
+pub mod counters;
+pub mod cursor;
+pub mod discards;
 pub mod id;
 pub mod latency;
 pub mod message;
+pub mod packed;
 pub mod refusal;
 pub mod sequencing;
 pub mod settings;
+pub mod stream;
 pub mod time;
+pub mod unacknowledged;
+pub mod varint;
 
 /// The input is not a valid encoding. The text names the defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

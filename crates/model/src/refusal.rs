@@ -1,5 +1,7 @@
 //! Errors returned to clients for refused commands and requests.
 
+use serde::{Deserialize, Serialize};
+
 /// The result of an operation that can be refused.
 pub type Result<T = (), E = Refusal> = std::result::Result<T, E>;
 
@@ -65,7 +67,7 @@ pub fn is_channel_error(code: u16) -> bool {
 }
 
 /// A rejected request, with RabbitMQ's reply code and error text.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{} - {}", code_name(self.code), self.text)]
 pub struct Refusal {
     pub kind: RefusalKind,
@@ -76,7 +78,7 @@ pub struct Refusal {
 }
 
 /// The category of a refusal, which determines the HTTP status.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefusalKind {
     /// 404: the object or one of its dependencies does not exist.
     NotFound,
@@ -96,6 +98,8 @@ pub enum RefusalKind {
     Protected,
     /// 541 (HTTP 503): the request cannot be processed at the moment.
     Unavailable,
+    /// 406 (HTTP 400): another object must be deleted first.
+    LimitReached,
 }
 
 impl Refusal {
@@ -126,6 +130,10 @@ impl Refusal {
 
     pub fn precondition(text: impl Into<String>) -> Self {
         Self { kind: RefusalKind::Precondition, code: 406, text: text.into() }
+    }
+
+    pub fn limit_reached(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::LimitReached, code: 406, text: text.into() }
     }
 
     pub fn in_use(text: impl Into<String>) -> Self {
