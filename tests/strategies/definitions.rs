@@ -185,6 +185,7 @@ fn change_access() -> impl Strategy<Value = Command> {
             hashing_algorithm: HashingAlgorithm::Sha512,
             tags: vec!["monitoring".into()],
             incarnation: 0,
+            password_changes: 0,
         })),
         (vhost(), name()).prop_map(|(vhost, user)| Command::PutPermission(Permission {
             vhost,
@@ -276,8 +277,10 @@ fn describe(state: &State, has_transient_queues: bool) -> Vec<Value> {
     let encode = |table: &FieldTable| {
         text::serialize(&widen_table(table), serde_json::value::Serializer).expect("a valid table")
     };
-    let mut objects: Vec<Value> =
-        state.users().map(|user| json!(User { incarnation: 0, ..User::clone(user) })).collect();
+    let mut objects: Vec<Value> = state
+        .users()
+        .map(|user| json!(User { incarnation: 0, password_changes: 0, ..User::clone(user) }))
+        .collect();
     objects.extend(state.global_parameters().map(|parameter| json!(parameter)));
     for vhost in state.vhosts() {
         objects.push(json!(Vhost { incarnation: 0, ..Vhost::clone(vhost) }));

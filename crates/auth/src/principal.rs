@@ -56,6 +56,7 @@ pub(crate) fn external_user(name: &str, tags: Vec<String>) -> Arc<User> {
         hashing_algorithm: HashingAlgorithm::default(),
         tags,
         incarnation: User::EXTERNAL_INCARNATION,
+        password_changes: 0,
     })
 }
 

@@ -472,3 +472,18 @@ impl MethodFailure {
         })
     }
 }
+
+/// The result of a publish that waits for its confirm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PublishOutcome {
+    /// At least one queue accepted the message, durably if it is persistent.
+    Routed,
+    /// The message was not routed to any queue.
+    Unroutable,
+    /// A full queue with `reject-publish` refused the message (`basic.nack`).
+    Rejected,
+    /// The confirm did not arrive in time.
+    TimedOut,
+    /// Publishers are blocked by a resource alarm.
+    Blocked,
+}

@@ -41,7 +41,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use admin_api::view::counters::{ByteCounters, MessageCounters};
 use auth::Principal;
 use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
@@ -58,6 +57,7 @@ use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
 use model::cancel::CancelReason;
+use model::counters::{ByteCounters, MessageCounters};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use model::time::Millis;

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use admin_api::view::counters::MESSAGE_SIZE_BOUNDS;
+use model::counters::MESSAGE_SIZE_BOUNDS;
 
 /// One bucket per bound, plus an overflow bucket.
 const BUCKETS: usize = MESSAGE_SIZE_BOUNDS.len() + 1;

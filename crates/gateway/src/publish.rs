@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp_codec::properties::Properties;
-use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
+use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutcome, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
 use metadata::refusal::Refusal;
@@ -439,16 +439,28 @@ impl Gateway {
         }
     }
 
-    /// Publishes a message and returns `(routed, accepted by all target queues)`.
-    pub async fn publish_and_wait(&mut self, message: Message) -> Result<(bool, bool), Error> {
-        let before = self.pending_counters.routed;
+    /// Publishes a mandatory message and waits until its queues have accepted or rejected it.
+    pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
+        let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
         let remote_access = self.authorize_remotely(&message).await?;
         let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
-        let routed = self.pending_counters.routed > before;
+        let is_returned = self.events[earlier_events..]
+            .iter()
+            .any(|event| matches!(event, Event::Returned { .. }));
         self.flush_all().await;
-        Ok((routed, wait_all_accepted(mode).await))
+        Ok(match wait_all_accepted(mode).await {
+            true if is_returned => PublishOutcome::Unroutable,
+            true => PublishOutcome::Routed,
+            false if self.has_outdated_routes() => {
+                return Err(Error::unavailable(
+                    "the message was not accepted, and this node's metadata may be outdated; use \
+                     another node or try again",
+                ));
+            }
+            false => PublishOutcome::Rejected,
+        })
     }
 
     /// Handles `tx.commit`: applies the publishes, then the settlements, and waits until every

@@ -3,9 +3,13 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use serde_json::{Map, Value};
+
 use crate::access::topic::CompiledTopicPermission;
 use crate::objects::Name;
+use crate::objects::exchange::ExchangeKind;
 use crate::objects::user::User;
+use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
 
@@ -281,6 +285,68 @@ impl Access {
         self.check(right, Resource::Topic { exchange, routing_key })
     }
 
+    /// Checks that the user may have the broker publish to `exchange` later, as for dead letters.
+    /// `routing_key` is `None` if the messages keep their keys, which must then all be allowed.
+    pub fn check_forwarding(
+        &self,
+        state: &State,
+        exchange: &str,
+        routing_key: Option<&str>,
+    ) -> Result {
+        let kind = state.exchange(&self.vhost, exchange).map(|exchange| exchange.routing_kind());
+        // A topic permission can precede its exchange.
+        if kind.is_some_and(|kind| kind != ExchangeKind::Topic) {
+            return Ok(());
+        }
+        if let Some(key) = routing_key {
+            return self.check_topic(Right::Write, exchange, key);
+        }
+        let allows_all = match self.permission {
+            Some(_) => {
+                self.topic_permission(exchange).is_none_or(|topic| topic.allows_all_writes())
+            }
+            // A backend answers only for single keys, so it is asked about the wildcard.
+            None => self.allows(Right::Write, Resource::Topic { exchange, routing_key: "#" }),
+        };
+        if allows_all {
+            return Ok(());
+        }
+        Err(Refusal::access_refused(format!(
+            "user '{}' may publish only some routing keys to {}, and so cannot forward arbitrary \
+             keys to it{}",
+            self.user.name,
+            quoted::exchange(&self.vhost, exchange),
+            if kind.is_none() { "; if it is not a topic exchange, declare it first" } else { "" }
+        )))
+    }
+
+    /// Applies [`Self::check_forwarding`] to the exchanges that a policy definition names.
+    pub fn check_policy(&self, state: &State, definition: &Map<String, Value>) -> Result {
+        let text = |key: &str| definition.get(key).and_then(Value::as_str);
+        match (text("dead-letter-exchange"), text("dead-letter-routing-key")) {
+            (Some(exchange), key) => self.check_forwarding(state, exchange, key)?,
+            (None, Some(_)) if self.permission.is_none() => {
+                return Err(Refusal::access_refused(format!(
+                    "the policy of external user '{}' must name the dead-letter-exchange to which \
+                     its dead-letter-routing-key applies",
+                    self.user.name
+                )));
+            }
+            (None, _) => {}
+        }
+        // The key also applies to queues whose argument names another exchange.
+        if let Some(key) = text("dead-letter-routing-key") {
+            for topic in &self.topic_permissions {
+                self.check_forwarding(state, &topic.permission.exchange, Some(key))?;
+            }
+        }
+        text("alternate-exchange").map_or(Ok(()), |name| self.check_forwarding(state, name, None))
+    }
+
+    fn topic_permission(&self, exchange: &str) -> Option<&Arc<CompiledTopicPermission>> {
+        self.topic_permissions.iter().find(|topic| &*topic.permission.exchange == exchange)
+    }
+
     /// Whether the user may have topic permissions. If not, routing keys need not be checked.
     pub fn has_topic_permissions(&self) -> bool {
         !self.topic_permissions.is_empty() || self.external_permissions.is_some()
@@ -314,10 +380,7 @@ impl Access {
                 Right::Read => permission.read.matches(name),
             },
             Resource::Topic { exchange, routing_key } => {
-                let mut permissions = self.topic_permissions.iter();
-                let compiled =
-                    permissions.find(|compiled| &*compiled.permission.exchange == exchange);
-                compiled.is_none_or(|compiled| compiled.allows(right, routing_key))
+                self.topic_permission(exchange).is_none_or(|topic| topic.allows(right, routing_key))
             }
         }
     }

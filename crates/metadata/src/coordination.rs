@@ -149,5 +149,6 @@ pub struct CoordinationView<'s> {
     pub cluster_id: u64,
 }
 
+mod activation;
 #[cfg(test)]
 mod tests;

@@ -7,18 +7,20 @@
 //!  other settings      argument, then operator policy, then policy
 //! ```
 
+use std::cmp::Reverse;
+use std::sync::Arc;
+
 use amq_protocol_types::FieldTable;
 use model::settings::{Deduplication, DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
 use crate::checks::arguments::max_age;
-use crate::checks::policy::is_supported_by;
 use crate::objects::Name;
 use crate::objects::exchange::Exchange;
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
-use crate::state::{CompiledPolicy, State, VhostState};
+use crate::state::{CompiledPolicy, QueuePolicies, State, VhostState};
 use crate::{arguments, deduplication, interval};
 
 /// The effective settings of a queue.
@@ -80,7 +82,7 @@ impl State {
     /// Computes the current effective settings of a queue.
     pub fn effective_queue(&self, queue: &Queue) -> QueueSettings {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
-        let operator = vhost.operator_policy(queue);
+        let [policy, operator] = vhost.policies_of(queue);
         if let Some(exchange) = &queue.delayed_exchange {
             // A policy meant for ordinary queues, such as a TTL, must not drop pending messages.
             // The operator's length limits apply, because they only refuse publishes here.
@@ -95,7 +97,7 @@ impl State {
                 ..resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref())
             };
         }
-        resolve_settings(queue.kind, &queue.arguments, vhost.queue_policy(queue), operator)
+        resolve_settings(queue.kind, &queue.arguments, policy, operator)
     }
 
     /// Returns the target group sizes currently configured for a quorum queue.
@@ -103,11 +105,13 @@ impl State {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else {
             return TargetSizeSources::default();
         };
-        let size_from = |policy: Option<&Policy>| policy?.definition.get(TARGET_SIZE_KEY)?.as_u64();
+        let [policy, operator_policy] = vhost
+            .policies_of(queue)
+            .map(|policy| policy?.definition.get(TARGET_SIZE_KEY)?.as_u64());
         let argument = arguments::integer(&queue.arguments, "x-quorum-target-group-size");
         TargetSizeSources {
-            policy: size_from(vhost.queue_policy(queue)),
-            operator_policy: size_from(vhost.operator_policy(queue)),
+            policy,
+            operator_policy,
             argument: argument.and_then(|size| u64::try_from(size).ok()),
         }
     }
@@ -119,23 +123,27 @@ impl State {
 }
 
 impl VhostState {
-    pub(crate) fn queue_policy(&self, queue: &Queue) -> Option<&Policy> {
-        best_match(self.policies.values(), |policy| policy.applies_to_queue(queue))
+    /// Returns the policy and the operator policy of a queue. Matches no pattern.
+    fn policies_of(&self, queue: &Queue) -> [Option<&Policy>; 2] {
+        let policies = self.queue_policies.get(&queue.name);
+        [0, 1].map(|index| Some(&policies?[index].as_ref()?.policy))
+    }
+
+    /// Matches a queue that is being declared against all policies.
+    pub(crate) fn match_queue(&self, kind: QueueKind, name: &str) -> QueuePolicies {
+        [&self.policies, &self.operator_policies].map(|policies| {
+            best_match(policies.values(), |policy| policy.applies_to_queue(kind, name)).cloned()
+        })
     }
 
     /// Returns the policy that will apply to a queue once it is declared.
     pub(crate) fn policy_for_new_queue(&self, kind: QueueKind, name: &str) -> Option<&Policy> {
-        best_match(self.policies.values(), |policy| policy.applies_to(kind, name))
+        let best = best_match(self.policies.values(), |policy| policy.applies_to_queue(kind, name));
+        best.map(|best| &best.policy)
     }
 
-    pub(crate) fn operator_policy(&self, queue: &Queue) -> Option<&Policy> {
-        best_match(self.operator_policies.values(), |policy| policy.applies_to_queue(queue))
-    }
-
-    pub(crate) fn exchange_policy(&self, exchange: &Exchange) -> Option<&Policy> {
-        best_match(self.policies.values(), |policy| {
-            policy.policy.apply_to.covers_exchanges() && policy.pattern.matches(&exchange.name)
-        })
+    fn exchange_policy(&self, exchange: &Exchange) -> Option<&Policy> {
+        Some(&self.exchange_policies.get(&exchange.name)?.policy)
     }
 
     pub(crate) fn alternate_exchange(&self, exchange: &Exchange) -> Option<Name> {
@@ -149,30 +157,28 @@ impl VhostState {
 
 impl CompiledPolicy {
     /// A policy does not apply if the queue type does not support one of its keys.
-    pub(crate) fn applies_to_queue(&self, queue: &Queue) -> bool {
-        self.applies_to(queue.kind, &queue.name)
+    pub(crate) fn applies_to_queue(&self, kind: QueueKind, name: &str) -> bool {
+        self.policy.apply_to.covers_queue(kind)
+            && self.supported_kinds.contains(&kind)
+            && self.pattern.matches(name)
     }
 
-    fn applies_to(&self, kind: QueueKind, name: &str) -> bool {
-        self.policy.apply_to.covers_queue(kind)
-            && self.pattern.matches(name)
-            && is_supported_by(&self.policy.definition, kind)
+    pub(crate) fn applies_to_exchange(&self, name: &str) -> bool {
+        self.policy.apply_to.covers_exchanges() && self.pattern.matches(name)
     }
 }
 
 /// Returns the matching policy with the highest priority. Ties go to the first name.
-fn best_match<'p>(
-    policies: impl Iterator<Item = &'p std::sync::Arc<CompiledPolicy>>,
+pub(crate) fn best_match<'p>(
+    policies: impl Iterator<Item = &'p Arc<CompiledPolicy>>,
     matches: impl Fn(&CompiledPolicy) -> bool,
-) -> Option<&'p Policy> {
-    let mut best: Option<&Policy> = None;
-    for compiled in policies {
-        let has_higher_priority = best.is_none_or(|best| compiled.policy.priority > best.priority);
-        if has_higher_priority && matches(compiled) {
-            best = Some(&compiled.policy);
-        }
-    }
-    best
+) -> Option<&'p Arc<CompiledPolicy>> {
+    let rank =
+        |entry: &'p Arc<CompiledPolicy>| (entry.policy.priority, Reverse(&entry.policy.name));
+    policies.fold(None, |best, policy| {
+        let is_better = best.is_none_or(|best| rank(policy) > rank(best)) && matches(policy);
+        if is_better { Some(policy) } else { best }
+    })
 }
 
 fn policy_max_age(definition: &Map<String, Value>) -> Option<Millis> {

@@ -155,6 +155,7 @@ impl StateExt for State {
     fn add_user(&mut self, name: &str, configure: &str, write: &str, read: &str) {
         self.apply(Command::PutUser(User {
             incarnation: 0,
+            password_changes: 0,
             name: name.into(),
             password_hash: String::new(),
             hashing_algorithm: HashingAlgorithm::Sha256,

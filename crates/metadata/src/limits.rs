@@ -1,7 +1,8 @@
 //! Limits on what clients can put into the replicated state.
 //!
 //! [`Command::encode_checked`] validates one command before it is proposed.
-//! [`State::check_capacity`] bounds the memory that all of them occupy together. Sizes are
+//! [`State::check_capacity`] bounds the memory that all of them occupy together, and
+//! [`State::check_matching_work`] the time for matching policies. Sizes are
 //! estimates of parsed values, because a one-byte field on the wire takes dozens of bytes in
 //! memory.
 
@@ -16,6 +17,7 @@ use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
 use crate::objects::parameter::Parameter;
 use crate::objects::queue::{Queue, QueueKind};
+use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPolicy, State};
 use crate::state_machine::users;
@@ -42,6 +44,11 @@ const OBJECT_BYTES: usize = 512;
 const QUEUE_BYTES: usize = 4096;
 /// Bytes that a virtual host may use even if others have exhausted the capacity.
 const GUARANTEED_VHOST_BYTES: usize = 1 << 20;
+/// Maximum steps for matching all policies of a virtual host against all its objects, which a start
+/// or the deletion of a policy can take. A step is one byte read by an automaton.
+const MAX_MATCHING_STEPS: usize = 100_000_000;
+/// The steps for starting a match.
+const STEPS_PER_NAME: usize = 8;
 
 impl Command {
     /// Encodes a command after checking everything that does not depend on the state: size, depth,
@@ -63,8 +70,8 @@ impl Command {
             )));
         }
         match self {
-            Self::PutPolicy(put) => drop(policy::compile(put, false)?),
-            Self::PutOperatorPolicy(put) => drop(policy::compile(put, true)?),
+            Self::PutPolicy(put) => drop(policy::compile(put.clone(), false)?),
+            Self::PutOperatorPolicy(put) => drop(policy::compile(put.clone(), true)?),
             Self::PutPermission(put) => drop(users::compile_permission(put.clone())?),
             Self::PutTopicPermission(put) => users::check_topic_permission(put)?,
             _ => {}
@@ -142,6 +149,49 @@ impl State {
         Err(Refusal::precondition(format!(
             "the memory for {label} ({capacity} bytes) is exhausted in vhost '{name}'; \
              delete some or raise memory.limit"
+        )))
+    }
+
+    /// Checks that the policies of a virtual host stay cheap to match after a command. An import
+    /// or restore is exempt, so [`State::apply`] does not repeat this check.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400) if a policy needs backtracking, or the command adds work beyond the limit.
+    pub fn check_matching_work(&self, command: &Command) -> Result {
+        let (vhost_name, new_name, new_policy) = match command {
+            Command::DeclareQueue(new) if self.queue(&new.vhost, &new.name).is_none() => {
+                (&new.vhost, Some(&new.name), None)
+            }
+            Command::DeclareExchange(new) if self.exchange(&new.vhost, &new.name).is_none() => {
+                (&new.vhost, Some(&new.name), None)
+            }
+            Command::PutPolicy(put) => (&put.vhost, None, Some(put)),
+            _ => return Ok(()),
+        };
+        let Some(vhost) = self.vhosts.get(vhost_name) else { return Ok(()) };
+        let names = vhost.queues.len() + vhost.exchanges.len();
+        let bytes = vhost.name_bytes + names * STEPS_PER_NAME + new_name.map_or(0, |new| new.len());
+        let policies = vhost.policies.values().chain(vhost.operator_policies.values());
+        // A declaration compiles nothing, so large imported patterns alone must not prevent it.
+        let compiled = |pattern: &Matcher| if new_name.is_some() { pattern.steps(0) } else { 0 };
+        let mut steps: usize =
+            policies.map(|policy| policy.pattern.steps(bytes) - compiled(&policy.pattern)).sum();
+        if let Some(put) = new_policy {
+            let old = vhost.policies.get(&put.name);
+            if old.is_some_and(|old| old.policy.pattern == put.pattern) {
+                return Ok(());
+            }
+            let new = Matcher::filter(&put.pattern).map_err(|error| {
+                Refusal::invalid(format!("invalid pattern of policy '{}': {error}", put.name))
+            })?;
+            steps = steps - old.map_or(0, |old| old.pattern.steps(bytes)) + new.steps(bytes);
+        }
+        if steps <= MAX_MATCHING_STEPS {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "matching the policies of vhost '{vhost_name}' against its {names} queues and exchanges \
+             would take too long; use fewer policies or objects, or another virtual host"
         )))
     }
 

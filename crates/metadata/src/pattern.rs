@@ -1,10 +1,17 @@
 //! Regular expressions supplied by users: permissions, policies and the filters of the HTTP API.
 //!
-//! Every such expression is compiled here. The engine's own size limit covers neither its parser nor
-//! the parts of an expression with look-around, so the cost is estimated from the syntax tree first.
-//! Expressions match in linear time unless they need backtracking, which has a step limit.
+//! Every such expression is compiled here, to [automata](automata) if possible, which take one step
+//! per byte of a name. Other expressions need a backtracking engine, whose steps have no fixed
+//! cost, so only administrators may use them.
+//!
+//! The engines' size limits cover neither their parsers nor look-around, so the size of an
+//! expression is estimated from its syntax tree first.
+
+mod automata;
 
 use fancy_regex::{Expr, Regex, RegexBuilder};
+
+use self::automata::Automata;
 
 /// Maximum length of an expression, in bytes.
 const MAX_PATTERN_BYTES: usize = 4096;
@@ -20,6 +27,11 @@ pub enum PatternError {
     TooLong,
     #[error("the expression is too complex; use fewer repetitions and classes")]
     TooComplex,
+    #[error(
+        "the expression cannot be matched in linear time; use no back references, look-ahead only \
+         at a fixed distance from ^, look-behind only before $, and fewer counted repetitions"
+    )]
+    NotLinear,
     #[error(transparent)]
     Invalid(Box<fancy_regex::Error>),
 }
@@ -31,7 +43,8 @@ pub struct Matcher(Kind);
 #[derive(Debug, Clone)]
 enum Kind {
     Constant(bool),
-    Regex { regex: Box<Regex>, cost: usize },
+    Linear(Automata),
+    Backtracking { regex: Box<Regex>, cost: usize },
 }
 
 impl Matcher {
@@ -46,8 +59,17 @@ impl Matcher {
         Self::pattern(expression)
     }
 
-    /// Compiles a policy pattern or a filter: the empty expression matches everything.
-    pub fn pattern(expression: &str) -> Result<Self, PatternError> {
+    /// Compiles a filter of a request: the empty expression matches everything.
+    pub fn filter(expression: &str) -> Result<Self, PatternError> {
+        Self::compile(expression, false)
+    }
+
+    /// Compiles a stored pattern, which may need backtracking.
+    pub(crate) fn pattern(expression: &str) -> Result<Self, PatternError> {
+        Self::compile(expression, true)
+    }
+
+    fn compile(expression: &str, may_backtrack: bool) -> Result<Self, PatternError> {
         if matches!(expression, "" | ".*" | "^.*" | "^.*$" | ".*$" | "^") {
             return Ok(Self(Kind::Constant(true)));
         }
@@ -56,27 +78,51 @@ impl Matcher {
         }
         let expression = with_ascii_classes(expression);
         let invalid = |error| PatternError::Invalid(Box::new(error));
-        let cost = cost(&Expr::parse_tree(&expression).map_err(invalid)?.expr);
+        let tree = Expr::parse_tree(&expression).map_err(invalid)?.expr;
+        let cost = cost(&tree);
         if cost > MAX_COST {
             return Err(PatternError::TooComplex);
         }
+        if let Some(automata) = Automata::new(&tree, cost) {
+            return Ok(Self(Kind::Linear(automata)));
+        }
+        if !may_backtrack {
+            return Err(PatternError::NotLinear);
+        }
         let regex = RegexBuilder::new(&expression).backtrack_limit(MAX_BACKTRACK_STEPS).build();
-        Ok(Self(Kind::Regex { regex: Box::new(regex.map_err(invalid)?), cost }))
+        Ok(Self(Kind::Backtracking { regex: Box::new(regex.map_err(invalid)?), cost }))
     }
 
     /// Whether the expression matches anywhere in `name`.
     pub fn matches(&self, name: &str) -> bool {
         match &self.0 {
             Kind::Constant(result) => *result,
-            Kind::Regex { regex, .. } => regex.is_match(name).unwrap_or(false),
+            Kind::Linear(automata) => automata.matches(name),
+            Kind::Backtracking { regex, .. } => regex.is_match(name).unwrap_or(false),
+        }
+    }
+
+    /// Whether the expression is one of the usual ways to write "any name".
+    pub(crate) fn matches_everything(&self) -> bool {
+        matches!(self.0, Kind::Constant(true))
+    }
+
+    /// The steps for compiling the expression and matching names of `name_bytes` in total. For an
+    /// expression that is not linear, this is a typical figure and no upper bound.
+    pub(crate) fn steps(&self, name_bytes: usize) -> usize {
+        match &self.0 {
+            Kind::Constant(_) => name_bytes,
+            Kind::Linear(automata) => automata.steps(name_bytes),
+            Kind::Backtracking { .. } => 32 * name_bytes,
         }
     }
 
     /// Estimated memory of the compiled expression and its search caches, in bytes.
     pub(crate) fn footprint(&self) -> usize {
-        match self.0 {
+        match &self.0 {
             Kind::Constant(_) => 0,
-            Kind::Regex { cost, .. } => (16 << 10) + cost * 512,
+            Kind::Linear(automata) => automata.footprint(),
+            Kind::Backtracking { cost, .. } => (16 << 10) + cost * 512,
         }
     }
 }
@@ -166,6 +212,74 @@ mod tests {
     }
 
     #[test]
+    fn common_expressions_are_linear_and_agree_with_the_backtracking_engine() {
+        let names = [
+            "",
+            "a",
+            "amq.",
+            "amq.gen-1",
+            "x.amq.y",
+            "reply_1",
+            "q_fanout_1",
+            "foo.bar",
+            "foo.baz",
+            "orders.dlq",
+            ".dlq",
+            "orders.dlq.1",
+            "AMQ.x",
+            "xy",
+            "y\nx",
+            "é.bar",
+            "a b",
+            "ab",
+        ];
+        for expression in [
+            r"^(?!amq\.).*",
+            r"^(?!amq\.)",
+            r"(?i)^(?!amq\.).+$",
+            r"^(?!(amq\.)|(.*_fanout_)|(reply_)).*",
+            r"^((?!amq\.).*)$",
+            r"^(?=.*x)(?=.*y)",
+            r"^foo\.(?!bar).*",
+            r"^.\.(?=bar)",
+            r"^((?!amq\.).)*$",
+            r"^x(?:(?!amq|y).)+$",
+            r".*(?<!\.dlq)$",
+            r"^(?!amq\.).+(?<=\.dlq)$",
+            r"^a$|^(?!a).*r$",
+            r"^(?!amq\.)[\w.-]{1,255}$",
+            r"^a\b|(ab|)\Bb",
+            r"(?m)^x$",
+        ] {
+            let matcher = Matcher::filter(expression).expect(expression);
+            let reference =
+                fancy_regex::Regex::new(&super::with_ascii_classes(expression)).unwrap();
+            for name in names {
+                let expected = reference.is_match(name).unwrap();
+                assert_eq!(matcher.matches(name), expected, "{expression} on {name:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn filter_must_be_linear() {
+        for expression in [
+            r"(?:(?=(?:(.*)){150}\d$)a|a)*(?=y)",
+            r"(a)\1",
+            r"^a*(?!b)c",
+            r"(?<!a)b",
+            r"^((?!$).)*$",
+            r"a.{30}$",
+        ] {
+            assert!(matches!(
+                Matcher::pattern(expression).unwrap().0,
+                super::Kind::Backtracking { .. }
+            ));
+            assert!(Matcher::filter(expression).unwrap_err().to_string().contains("linear time"));
+        }
+    }
+
+    #[test]
     fn exceeding_backtrack_limit_is_no_match() {
         assert!(!is_match(r"^(?=a)(a|aa)+\1$b", &"a".repeat(200)));
     }
@@ -180,7 +294,8 @@ mod tests {
         assert!(is_match(r"^(?!amq\.)[\w.-]{1,255}$", "a-b.c_1") && !is_match(r"^[\w-]+$", "é"));
         assert!(is_match(r"(?i)^\D\d\s\S\W[\s\S]\p{L}$", "a1 b.\né") && is_match(r"^\\w$", r"\w"));
         let names: Vec<_> = (0..300).map(|number| format!("queue-{number}")).collect();
-        assert!(is_match(&format!("^({})$", names.join("|")), "queue-299"));
+        let any_of = Matcher::filter(&format!("^({})$", names.join("|"))).unwrap();
+        assert!(any_of.matches("queue-299"));
     }
 
     #[test]

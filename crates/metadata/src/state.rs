@@ -19,7 +19,7 @@ use crate::objects::node::Node;
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::policy::Policy;
-use crate::objects::queue::Queue;
+use crate::objects::queue::{Queue, QueueKind};
 use crate::objects::register::Register;
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
@@ -73,6 +73,12 @@ pub(crate) struct VhostState {
     pub(crate) topic_permissions: OrdMap<(Name, Name), Arc<CompiledTopicPermission>>,
     pub(crate) policies: OrdMap<Name, Arc<CompiledPolicy>>,
     pub(crate) operator_policies: OrdMap<Name, Arc<CompiledPolicy>>,
+    /// The policies that apply, by queue name. Queues without any may be omitted.
+    pub(crate) queue_policies: OrdMap<Name, QueuePolicies>,
+    /// The policy that applies, by exchange name.
+    pub(crate) exchange_policies: OrdMap<Name, Arc<CompiledPolicy>>,
+    /// The total length of the names of the queues and exchanges.
+    pub(crate) name_bytes: usize,
     pub(crate) limits: OrdMap<VhostLimit, i64>,
     /// Keyed by component and name.
     pub(crate) parameters: OrdMap<(Name, Name), Arc<Parameter>>,
@@ -94,7 +100,12 @@ pub(crate) struct CompiledPermission {
 pub(crate) struct CompiledPolicy {
     pub(crate) policy: Policy,
     pub(crate) pattern: Matcher,
+    /// The queue types that support every key of the definition.
+    pub(crate) supported_kinds: Vec<QueueKind>,
 }
+
+/// The policy and the operator policy of a queue, in this order.
+pub(crate) type QueuePolicies = [Option<Arc<CompiledPolicy>>; 2];
 
 impl State {
     /// The lowest queue ID. Lower keyspace IDs are reserved for the broker's own records.
@@ -374,6 +385,9 @@ impl VhostState {
             topic_permissions: OrdMap::new(),
             policies: OrdMap::new(),
             operator_policies: OrdMap::new(),
+            queue_policies: OrdMap::new(),
+            exchange_policies: OrdMap::new(),
+            name_bytes: 0,
             limits: OrdMap::new(),
             footprint: 0,
             parameters: OrdMap::new(),

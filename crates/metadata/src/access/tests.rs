@@ -1,8 +1,12 @@
 //! Tests for authentication and authorization.
 
+use serde_json::json;
+
 use crate::access::{Right, password};
 use crate::command::{Command, DeclareExchange, DeclareQueue};
-use crate::fixture::{StateExt, exchange, queue, state, table, text, to_queue};
+use crate::fixture::{
+    StateExt, exchange, policy, queue, state, table, text, to_exchange, to_queue,
+};
 use crate::objects::permission::TopicPermission;
 use crate::objects::user::{HashingAlgorithm, User};
 use crate::state::State;
@@ -20,6 +24,7 @@ fn password_hashes_match_rabbitmq_and_verify() {
     for algorithm in [HashingAlgorithm::Sha256, HashingAlgorithm::Sha512, HashingAlgorithm::Md5] {
         let user = User {
             incarnation: 0,
+            password_changes: 0,
             name: "u".into(),
             password_hash: password::hash(algorithm, salt, b"pw"),
             hashing_algorithm: algorithm,
@@ -160,4 +165,58 @@ fn invalid_permission_pattern_is_refused() {
     };
     let refusal = state.expect_refusal(Command::PutPermission(permission));
     assert_eq!(refusal.kind, crate::refusal::RefusalKind::Invalid);
+}
+
+#[test]
+fn indirect_routes_obey_topic_permissions() {
+    for (write, is_restricted) in [(r"^own\.", true), (".*", false)] {
+        let mut state = state();
+        state.add_user("u", ".*", ".*", ".*");
+        state.add_exchange("own", "fanout");
+        state.add_exchange("events", "topic");
+        for name in ["events", "declared-later"] {
+            let (vhost, user, exchange) = ("/".into(), "u".into(), name.into());
+            let (write, read) = (write.to_owned(), String::new());
+            let permission = TopicPermission { vhost, user, exchange, write, read };
+            state.apply(Command::PutTopicPermission(permission)).unwrap();
+        }
+        let access = state.access("u", "/").unwrap();
+        let dead_letter = |exchange: &str, key: Option<&str>| {
+            let mut arguments = table([("x-dead-letter-exchange", text(exchange))]);
+            if let Some(key) = key {
+                arguments.insert("x-dead-letter-routing-key".into(), text(key));
+            }
+            let declare = DeclareQueue { arguments, ..queue("q") };
+            state.check_declare_queue(&declare, Some(&access)).map(drop)
+        };
+        let in_policy =
+            |definition| access.check_policy(&state, &policy("p", "", 0, definition).definition);
+        let arguments = table([("alternate-exchange", text("events"))]);
+        let alternate = DeclareExchange { arguments, ..exchange("x", "direct") };
+        for (index, result) in [
+            dead_letter("events", Some("payments.refund")),
+            dead_letter("events", None),
+            dead_letter("declared-later", None),
+            state.check_declare_exchange(&alternate, Some(&access)).map(drop),
+            state.check_bind(&to_exchange("own", "", "events"), None, Some(&access)).map(drop),
+            in_policy(json!({"dead-letter-exchange": "events"})),
+            in_policy(json!({"alternate-exchange": "events"})),
+            in_policy(json!({"dead-letter-routing-key": "payments.refund"})),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            assert_eq!(
+                result.map_err(|refusal| refusal.code).err(),
+                is_restricted.then_some(403),
+                "{index}"
+            );
+        }
+        assert_eq!(dead_letter("events", Some("own.failed")), Ok(()));
+        assert_eq!(dead_letter("own", None), Ok(()));
+
+        let by_administrator = to_exchange("own", "", "events");
+        state.apply(Command::Bind(by_administrator.clone())).unwrap();
+        assert!(state.check_bind(&by_administrator, None, Some(&access)).is_ok(), "it exists");
+    }
 }

@@ -25,6 +25,10 @@ impl CompiledTopicPermission {
         Self { permission, write, read }
     }
 
+    pub(crate) fn allows_all_writes(&self) -> bool {
+        self.write.matches_everything()
+    }
+
     pub(crate) fn allows(&self, right: Right, routing_key: &str) -> bool {
         match right {
             Right::Write => self.write.matches(routing_key),

@@ -39,6 +39,9 @@ impl State {
             }
             Destination::Exchange(name) => {
                 self.require_exchange(&binding.vhost, name)?;
+                if let Some(access) = access.filter(|_| !self.has_binding(binding)) {
+                    access.check_forwarding(self, name, None)?;
+                }
             }
         }
         check_for_exchange_type(source, binding)?;

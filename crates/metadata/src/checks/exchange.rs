@@ -38,7 +38,7 @@ impl State {
             return Ok(Some(Arc::clone(existing)));
         }
         check_not_reserved("exchange", &declare.name)?;
-        check_new_exchange(declare, kind, access)?;
+        check_new_exchange(self, declare, kind, access)?;
         if let Some(queue) = declare.delay_queue() {
             if self.queue(&queue.vhost, &queue.name).is_some() {
                 return Err(Refusal::precondition(format!(
@@ -117,6 +117,7 @@ fn check_equivalent(existing: &Exchange, declare: &DeclareExchange, kind: Exchan
 }
 
 fn check_new_exchange(
+    state: &State,
     declare: &DeclareExchange,
     kind: ExchangeKind,
     access: Option<&Access>,
@@ -127,6 +128,7 @@ fn check_new_exchange(
     {
         access.check_exchange(Right::Read, &declare.name)?;
         access.check_exchange(Right::Write, &alternate)?;
+        access.check_forwarding(state, &alternate, None)?;
     }
     match kind.routing_kind(&declare.arguments) {
         None => Err(Refusal::precondition(

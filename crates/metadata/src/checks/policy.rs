@@ -10,6 +10,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
+use crate::state::CompiledPolicy;
 use crate::{deduplication, interval, placement};
 
 /// The values accepted for a policy key.
@@ -145,16 +146,18 @@ const SETTINGS: &[Setting] = &[
 ];
 
 /// Validates a policy and compiles its pattern.
-pub(crate) fn compile(policy: &Policy, operator: bool) -> Result<Matcher> {
+pub(crate) fn compile(policy: Policy, operator: bool) -> Result<CompiledPolicy> {
     let pattern = Matcher::pattern(&policy.pattern).map_err(|error| {
         validation_failed(&format!("pattern should be regular expression but is invalid: {error}"))
     })?;
     check_definition(&policy.definition, operator).map_err(|text| validation_failed(&text))?;
-    Ok(pattern)
+    let mut supported_kinds = vec![QueueKind::Classic, QueueKind::Quorum, QueueKind::Stream];
+    supported_kinds.retain(|kind| is_supported_by(&policy.definition, *kind));
+    Ok(CompiledPolicy { policy, pattern, supported_kinds })
 }
 
 /// Whether queues of this type support every key in the definition.
-pub(crate) fn is_supported_by(definition: &Map<String, Value>, kind: QueueKind) -> bool {
+fn is_supported_by(definition: &Map<String, Value>, kind: QueueKind) -> bool {
     definition.keys().all(|key| {
         SETTINGS.iter().find(|setting| setting.key == key).is_none_or(|setting| match kind {
             QueueKind::Classic => setting.classic,

@@ -15,7 +15,7 @@ use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{deduplication, quoted};
+use crate::{arguments, deduplication, quoted};
 
 impl State {
     /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
@@ -130,6 +130,8 @@ impl State {
         if let (Some(exchange), Some(access)) = (exchange, access) {
             access.check_queue(Right::Read, &declare.name)?;
             access.check_exchange(Right::Write, &exchange)?;
+            let key = arguments::string(&declare.arguments, "x-dead-letter-routing-key");
+            access.check_forwarding(self, &exchange, key.as_deref())?;
         }
         let arguments = self.resolve_queue_arguments(declare);
         queue_arguments::check(&object, &arguments)?;

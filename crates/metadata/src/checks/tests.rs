@@ -238,10 +238,7 @@ fn locator_and_disconnected_timeout_policies_apply_to_all_types() {
         [json!({"queue-leader-locator": "random"}), json!({"consumer-disconnected-timeout": 0})]
     {
         let policy = policy("p", "", 0, definition);
-        super::policy::compile(&policy, false).unwrap();
-        for kind in [QueueKind::Classic, QueueKind::Quorum, QueueKind::Stream] {
-            assert!(super::policy::is_supported_by(&policy.definition, kind), "{kind} {policy:?}");
-        }
+        assert_eq!(super::policy::compile(policy, false).unwrap().supported_kinds.len(), 3);
     }
 }
 

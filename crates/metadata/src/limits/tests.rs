@@ -8,8 +8,10 @@ use serde_json::json;
 use super::*;
 use crate::command::{DeclareExchange, DeclareQueue};
 use crate::fixture::{StateExt, exchange, policy, queue, records, state, table, text, to_queue};
+use crate::objects::Name;
 use crate::objects::parameter::GlobalParameter;
 use crate::objects::permission::{Permission, TopicPermission};
+use crate::objects::policy::{ApplyTo, Policy};
 use crate::objects::user::{HashingAlgorithm, User};
 use crate::objects::vhost::Vhost;
 use crate::store::{self, MemoryStore, dump};
@@ -99,6 +101,7 @@ fn command() -> impl Strategy<Value = Command> {
                 }),
                 10 => Command::PutUser(User {
                     incarnation: 0,
+                    password_changes: 0,
                     name,
                     password_hash: text,
                     hashing_algorithm: HashingAlgorithm::Md5,
@@ -182,4 +185,59 @@ fn exhausted_capacity_rejects_only_growth_of_large_vhosts() {
     assert!(!fits(&state, Command::DeclareQueue(queue("next"))));
     state.drop_binding(large(0));
     assert!(fits(&state, Command::Bind(large(4))));
+}
+
+#[test]
+fn work_of_matching_policies_is_bounded_per_vhost() {
+    let put = |name: &str, pattern: &str| {
+        Command::PutPolicy(policy(name, pattern, 0, json!({"max-length": 1})))
+    };
+    let long_name = |number: usize| format!("{number:a>255}");
+    let mut state = state();
+    let backtracking = put("p", r"(?:(?=(?:(.*)){150}\d$)a|a)*(?=y)");
+    assert!(state.check_matching_work(&backtracking).unwrap_err().text.contains("linear time"));
+    (0..5000).for_each(|number| drop(state.add_queue(&long_name(number))));
+    // These match no queue type, which keeps the test fast.
+    let on_exchanges = |number: usize| {
+        let policy = policy(&number.to_string(), "x", 0, json!({"alternate-exchange": "a"}));
+        Command::PutPolicy(Policy { apply_to: ApplyTo::Exchanges, ..policy })
+    };
+    while state.check_matching_work(&on_exchanges(state.policies("/").count())).is_ok() {
+        state.apply(on_exchanges(state.policies("/").count())).unwrap();
+    }
+    assert!((50..100).contains(&state.policies("/").count()));
+    // An import can exceed the limit. Then only what adds no work is accepted.
+    (1000..1020).for_each(|number| drop(state.apply(on_exchanges(number)).unwrap()));
+    let declare = |number| Command::DeclareQueue(queue(&long_name(number)));
+    assert_eq!(state.check_matching_work(&declare(5000)).unwrap_err().code, 406);
+    assert_eq!(state.check_matching_work(&declare(0)), Ok(()));
+    assert_eq!(state.check_matching_work(&on_exchanges(0)), Ok(()));
+}
+
+proptest! {
+    #[test]
+    fn stored_policies_equal_those_of_a_fresh_match(
+        steps in vec((0..4u8, select(vec!["a", "b", "ab"]), select(vec!["", "^a", "b"]), 0..2i64), 0..24),
+    ) {
+        let mut state = state();
+        for (action, name, pattern, priority) in steps {
+            let (vhost, definition) = (Name::from("/"), json!({"max-length": 1}));
+            let before = state.clone();
+            let command = match action {
+                0 => Command::PutPolicy(policy(name, pattern, priority, definition)),
+                1 => Command::DeletePolicy { vhost, name: name.into() },
+                2 => Command::DeclareQueue(queue(name)),
+                _ => Command::DeleteQueue { vhost, name: name.into(), id: None, term: None },
+            };
+            let Ok(outcome) = state.apply(command) else { continue };
+            for queue in state.queues("/") {
+                let fresh = state.vhosts["/"].policy_for_new_queue(queue.kind, &queue.name);
+                let stored = state.effective_queue(queue).policy;
+                prop_assert_eq!(stored.as_ref(), fresh.map(|policy| &policy.name));
+                if action < 2 && before.effective_queue(queue).policy != stored {
+                    prop_assert!(outcome.queues_changed.contains(&queue.id));
+                }
+            }
+        }
+    }
 }

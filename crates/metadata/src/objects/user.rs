@@ -17,6 +17,9 @@ pub struct User {
     /// Distinguishes this user from a deleted one of the same name. Assigned by the state machine,
     /// starting at 1; the value in a command is ignored.
     pub incarnation: u64,
+    /// How often the password hash has changed. Assigned like `incarnation`.
+    #[serde(default)]
+    pub password_changes: u64,
 }
 
 impl User {

@@ -18,8 +18,14 @@ impl State {
         let mut next = self.clone();
         next.put_vhost(default_vhost(vhost.clone()), out)?;
         if let Some(DefaultUser { name, password_hash, hashing_algorithm, tags }) = user {
-            let user =
-                User { name: name.clone(), password_hash, hashing_algorithm, tags, incarnation: 0 };
+            let user = User {
+                name: name.clone(),
+                password_hash,
+                hashing_algorithm,
+                tags,
+                incarnation: 0,
+                password_changes: 0,
+            };
             next.put_user(user, out)?;
             let [configure, write, read] = [".*"; 3].map(str::to_owned);
             next.put_permission(Permission { vhost, user: name, configure, write, read }, out)?;

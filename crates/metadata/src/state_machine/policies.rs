@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use imbl::OrdMap;
+
 use crate::checks::policy as check;
+use crate::effective::best_match;
 use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::policy::Policy;
@@ -20,13 +23,10 @@ impl State {
         out: &mut Outcome,
     ) -> Result {
         self.check_vhost_not_deleted(&policy.vhost)?;
-        let pattern = check::compile(&policy, operator)?;
-        let vhost = Arc::clone(&policy.vhost);
-        let new = Arc::new(CompiledPolicy { policy, pattern });
+        let new = Arc::new(check::compile(policy, operator)?);
         out.put_record(Record::Policy(&new.policy, operator));
-        let old = self.insert_policy(Arc::clone(&new), operator);
-        out.created = old.is_none();
-        self.on_policies_changed(&vhost, &[Some(new), old], out);
+        out.created = self.insert_policy(Arc::clone(&new), operator).is_none();
+        self.on_policy_changed(&new.policy.vhost, &new.policy.name, operator, out);
         Ok(())
     }
 
@@ -58,36 +58,72 @@ impl State {
         vhost_state.footprint -= old.footprint();
         out.deleted = true;
         out.delete_record(Record::Policy(&old.policy, operator));
-        self.on_policies_changed(vhost, &[Some(old)], out);
+        self.on_policy_changed(vhost, name, operator, out);
         Ok(())
     }
 
-    /// Reports the queues that match a changed policy and recomputes alternate exchanges.
-    fn on_policies_changed(
-        &mut self,
-        vhost: &str,
-        changed: &[Option<Arc<CompiledPolicy>>],
-        out: &mut Outcome,
-    ) {
+    /// Updates which policy applies to each object after the policy `name` was set or deleted.
+    fn on_policy_changed(&mut self, vhost: &str, name: &str, operator: bool, out: &mut Outcome) {
         self.policy_changes += 1;
-        let Some(vhost_state) = self.vhosts.get(vhost) else { return };
-        for queue in vhost_state.queues.values() {
-            let affected = changed.iter().flatten().any(|policy| policy.applies_to_queue(queue));
-            if affected {
+        let Some(state) = self.vhosts.get_mut(vhost).map(Arc::make_mut) else { return };
+        let all = if operator { &state.operator_policies } else { &state.policies };
+        let change = Change { all, name, new: all.get(name) };
+        for queue in state.queues.values() {
+            let mut policies = state.queue_policies.get(&queue.name).cloned().unwrap_or_default();
+            let applies =
+                |policy: &CompiledPolicy| policy.applies_to_queue(queue.kind, &queue.name);
+            if change.update(&mut policies[usize::from(operator)], applies) {
+                state.queue_policies.insert(Arc::clone(&queue.name), policies);
                 out.queues_changed.push(queue.id);
             }
         }
-        if !changed.iter().flatten().any(|policy| policy.policy.apply_to.covers_exchanges()) {
+        if operator {
             return;
         }
-        let alternates: Vec<_> = vhost_state
-            .exchanges
-            .values()
-            .map(|exchange| (Arc::clone(&exchange.name), vhost_state.alternate_exchange(exchange)))
-            .collect();
-        let routes = self.routes.vhost_mut(vhost);
-        for (exchange, alternate) in alternates {
-            out.routes_changed |= routes.set_alternate(&exchange, alternate);
+        for exchange in state.exchanges.values() {
+            let mut policy = state.exchange_policies.get(&exchange.name).cloned();
+            if change.update(&mut policy, |policy| policy.applies_to_exchange(&exchange.name)) {
+                match policy {
+                    Some(policy) => {
+                        state.exchange_policies.insert(Arc::clone(&exchange.name), policy)
+                    }
+                    None => state.exchange_policies.remove(&exchange.name),
+                };
+                let (routes, alternate) =
+                    (self.routes.vhost_mut(vhost), state.alternate_exchange(exchange));
+                out.routes_changed |= routes.set_alternate(&exchange.name, alternate);
+            }
         }
+    }
+}
+
+/// A policy that was set or deleted.
+struct Change<'a> {
+    /// The policies of its kind after the change.
+    all: &'a OrdMap<Name, Arc<CompiledPolicy>>,
+    name: &'a str,
+    new: Option<&'a Arc<CompiledPolicy>>,
+}
+
+impl Change<'_> {
+    /// Updates the policy of one object, and returns whether it has changed. Matches other patterns
+    /// than the new one only if the object had the changed policy.
+    fn update(
+        &self,
+        current: &mut Option<Arc<CompiledPolicy>>,
+        applies: impl Fn(&CompiledPolicy) -> bool,
+    ) -> bool {
+        if current.as_ref().is_some_and(|current| *current.policy.name == *self.name) {
+            *current = best_match(self.all.values(), applies).cloned();
+            return true;
+        }
+        let is_new = |policy: &CompiledPolicy| *policy.policy.name == *self.name;
+        let best =
+            best_match(current.iter().chain(self.new), |policy| !is_new(policy) || applies(policy));
+        let is_replaced = best.is_some_and(|best| is_new(best));
+        if is_replaced {
+            *current = self.new.cloned();
+        }
+        is_replaced
     }
 }

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use crate::effective::best_match;
 use crate::limits::Footprint as _;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
@@ -26,7 +27,14 @@ impl State {
 
     pub(crate) fn insert_exchange(&mut self, exchange: &Arc<Exchange>) {
         let vhost = self.vhost_mut(&exchange.vhost).expect("the vhost was checked");
+        let policy = best_match(vhost.policies.values(), |policy| {
+            policy.applies_to_exchange(&exchange.name)
+        });
+        if let Some(policy) = policy {
+            vhost.exchange_policies.insert(Arc::clone(&exchange.name), Arc::clone(policy));
+        }
         let alternate = vhost.alternate_exchange(exchange);
+        vhost.name_bytes += exchange.name.len();
         vhost.footprint += exchange.footprint();
         vhost.exchanges.insert(Arc::clone(&exchange.name), Arc::clone(exchange));
         self.routes.vhost_mut(&exchange.vhost).add_exchange(exchange, alternate);
@@ -40,6 +48,11 @@ impl State {
         self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
         self.routes.vhost_mut(&queue.vhost).add_queue(&queue);
         let vhost = self.vhost_mut(&queue.vhost).expect("the vhost was checked");
+        let policies = vhost.match_queue(queue.kind, &queue.name);
+        if policies.iter().any(Option::is_some) {
+            vhost.queue_policies.insert(Arc::clone(&queue.name), policies);
+        }
+        vhost.name_bytes += queue.name.len();
         vhost.footprint += queue.footprint();
         vhost.queues.insert(Arc::clone(&queue.name), queue);
     }
@@ -97,6 +110,8 @@ impl State {
         }
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
         vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
+        vhost.name_bytes -= exchange.name.len();
+        vhost.exchange_policies.remove(&exchange.name);
         let destination = Destination::Exchange(Arc::clone(&exchange.name));
         let incoming = vhost.bindings_to(&destination).cloned().collect();
         self.routes.vhost_mut(&exchange.vhost).remove_exchange(&exchange.name);
@@ -137,6 +152,8 @@ impl State {
         self.routes.vhost_mut(&queue.vhost).remove_queue(&queue.name);
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
         vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
+        vhost.name_bytes -= queue.name.len();
+        vhost.queue_policies.remove(&queue.name);
         out.routes_changed = true;
         out.delete_record(Record::Queue(queue));
         out.queues_deleted.push(Arc::clone(queue));

@@ -24,6 +24,9 @@ impl State {
         if is_argon2(&user.password_hash) {
             user.hashing_algorithm = HashingAlgorithm::Argon2id;
         }
+        user.password_changes = self.user(&user.name).map_or(0, |old| {
+            old.password_changes + u64::from(old.password_hash != user.password_hash)
+        });
         let existing = self.user(&user.name).map(|user| user.incarnation);
         user.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let user = Arc::new(user);

@@ -18,7 +18,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::Queue;
 use crate::objects::register::Register;
 use crate::objects::user::User;
-use crate::state::{CompiledPolicy, State};
+use crate::state::State;
 use crate::state_machine::users;
 use crate::store::StoreError;
 use crate::store::record::{self, VERSION};
@@ -93,9 +93,9 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
             let operator = tag == record::OPERATOR_POLICY;
             let policy: Policy = decode(key, value)?;
             require_vhost(state, key, &policy.vhost)?;
-            let pattern = checks::policy::compile(&policy, operator)
+            let compiled = checks::policy::compile(policy, operator)
                 .map_err(|error| corrupt_record(key, &error))?;
-            state.insert_policy(Arc::new(CompiledPolicy { policy, pattern }), operator);
+            state.insert_policy(Arc::new(compiled), operator);
         }
         record::EXCHANGE => {
             let exchange: Arc<Exchange> = decode(key, value)?;

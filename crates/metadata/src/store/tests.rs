@@ -33,6 +33,7 @@ fn sample_commands() -> Vec<Command> {
         user(|name| {
             Command::PutUser(crate::objects::user::User {
                 incarnation: 0,
+                password_changes: 0,
                 name,
                 password_hash: "AAAA".into(),
                 hashing_algorithm: crate::objects::user::HashingAlgorithm::Sha512,
