@@ -39,8 +39,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::transfer::{Plan, Transfer};
 
-/// Maximum moves that run on a node at once.
+/// Maximum moves of administrators that run on a node at once. All other users share as many.
 const MAX_RUNNING: usize = 8;
+/// Maximum moves that one of the other users runs on a node at once.
+const MAX_RUNNING_PER_USER: usize = 2;
 /// Finished moves that a node remembers.
 const MAX_FINISHED: usize = 100;
 /// How long a shutdown waits for the messages in flight, which may otherwise be duplicated.
@@ -70,6 +72,7 @@ pub trait MoveHost: Send + Sync + 'static {
 #[derive(Debug)]
 struct Entry {
     id: ConnectionId,
+    is_administrator: bool,
     status: watch::Sender<MoveStatus>,
     task: JoinHandle<()>,
 }
@@ -126,20 +129,34 @@ impl Mover {
             started_at: runtime::clock::system_time_ms(),
             ..MoveStatus::default()
         };
+        let is_administrator = user.is_administrator();
         let plan = Plan::new(&host.state(), user, access, request)?;
         let mut entries = self.entries.lock();
-        let running = entries.iter().filter(|entry| !entry.is_finished()).count();
-        if running >= MAX_RUNNING {
-            return Err(Refusal::unavailable(format!(
-                "{MAX_RUNNING} moves are already running on node '{}'; wait for one or cancel it",
-                self.node_name
-            )));
+        let (mut running, mut competing, mut own) = (0, 0, 0);
+        for entry in entries.iter().filter(|entry| !entry.is_finished()) {
+            let status = entry.status.borrow();
+            running += 1;
+            competing += usize::from(entry.is_administrator == is_administrator);
+            own += usize::from(
+                status.user == initial.user && status.user_backend == initial.user_backend,
+            );
+        }
+        let refusal = |moves: String| {
+            let node = &self.node_name;
+            Err(Refusal::unavailable(format!(
+                "{moves} are already running on node '{node}'; wait for one or cancel it"
+            )))
+        };
+        if own >= MAX_RUNNING_PER_USER && !is_administrator {
+            return refusal(format!("{own} moves of user '{}'", initial.user));
+        } else if competing >= MAX_RUNNING {
+            return refusal(format!("{competing} moves"));
         }
         let excess = (entries.len() - running).saturating_sub(MAX_FINISHED);
         entries.extract_if(.., |entry| entry.is_finished()).take(excess).for_each(drop);
         let status = watch::Sender::new(initial.clone());
         let task = runtime::task::spawn(Transfer::new(host, id, plan, status.clone()).run());
-        entries.push(Entry { id, status, task });
+        entries.push(Entry { id, is_administrator, status, task });
         Ok(initial)
     }
 

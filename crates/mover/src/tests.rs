@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use admin_api::browse::{BrowsedMessage, Cursor, MessageState, SeqRange};
+use admin_api::browse::{BrowsedMessage, MessageState};
 use admin_api::moves::SkipReasons;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
-use metadata::objects::user::HashingAlgorithm;
+use metadata::objects::user::{HashingAlgorithm, User};
+use model::cursor::{Cursor, SeqRange};
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
@@ -167,7 +168,7 @@ impl Fixture {
 
     /// Like [`Self::new`], and declares both queues with `arguments`.
     fn with_arguments(count: u64, arguments: &FieldTable) -> Self {
-        let tags = vec!["management".into()];
+        let tags = vec!["administrator".into()];
         let user = DefaultUser {
             name: "guest".into(),
             password_hash: String::new(),
@@ -365,6 +366,28 @@ async fn batch_is_charged_to_the_memory_budget_until_the_move_ends() {
 
     fixture.queues.lock().capacity = None;
     assert_eq!((fixture.finished().await.moved, pool.used()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenants_leave_places_for_each_other_and_for_administrators() {
+    let fixture = Fixture::new(0);
+    let access = MoveHost::state(&*fixture.queues).access("guest", "/").unwrap();
+    let started = |name: String| {
+        let user = User {
+            name: name.into(),
+            tags: vec!["management".into()],
+            ..User::clone(&access.user)
+        };
+        let mut access = access.clone();
+        access.user = Arc::new(user);
+        let start = |_: &usize| {
+            let (queues, user) = (Arc::clone(&fixture.queues), Principal::internal(&access.user));
+            fixture.mover.start(queues, ID, user, access.clone(), request()).is_ok()
+        };
+        (0..MAX_RUNNING).filter(start).count()
+    };
+    assert_eq!([0, 1, 2, 3, 4].map(|number| started(format!("tenant{number}"))), [2, 2, 2, 2, 0]);
+    fixture.start(ID, request()).unwrap();
 }
 
 #[tokio::test(start_paused = true)]

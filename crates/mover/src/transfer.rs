@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
+use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
 use auth::Principal;
 use metadata::access::Access;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::cursor::{Cursor, SeqRange};
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
 use model::settings::Overflow;
@@ -304,7 +305,13 @@ impl<H: MoveHost> Transfer<H> {
             self.status.send_modify(|status| status.waiting = Some(reason));
         }
         let page_bytes = Page::TARGET_BYTES as u64 + self.host.max_message_bytes();
-        self.unless_cancelled(pool.reserve(BATCH_MEMORY_FACTOR * page_bytes)).await
+        let (user, bytes) = (&self.plan.user, BATCH_MEMORY_FACTOR * page_bytes);
+        let reserve = if user.is_administrator() {
+            pool.reserve(bytes).with_priority()
+        } else {
+            pool.share(&user.name).reserve(bytes)
+        };
+        self.unless_cancelled(reserve).await
     }
 
     /// The number of messages that the limit still allows.

@@ -21,8 +21,10 @@ const MIN_OVERFLOW_BYTES: u64 = 24 << 20;
 pub struct MemoryBudget {
     /// Connections that have not authenticated yet: 1/16 of the limit.
     pub handshakes: Pool,
-    /// Bodies of HTTP requests and responses: 1/8.
+    /// Bodies of the HTTP requests and responses of administrators: 1/8.
     pub http: Pool,
+    /// The same for all other users, each of whom has a [share](Pool::share): 1/8.
+    pub http_tenants: Pool,
     /// Partly received messages and uncommitted transactions: 1/4.
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
@@ -54,6 +56,7 @@ impl MemoryBudget {
         Self {
             handshakes: share(16),
             http: share(8),
+            http_tenants: share(8),
             incoming: share(4),
             deliveries: share(4),
             consumer_credit: share(16),
@@ -66,11 +69,21 @@ impl MemoryBudget {
         }
     }
 
+    /// Resizes the pools for a new `memory.limit`.
+    pub fn set_limit(&self, memory_limit: u64) {
+        let sizes = Self::new(memory_limit);
+        for ((_, pool), (_, size)) in self.pools().into_iter().zip(sizes.pools()) {
+            pool.set_capacity(size.capacity());
+        }
+        self.deduplication.set_capacity(sizes.deduplication.capacity());
+    }
+
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 10] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 11] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
+            ("http_tenants", &self.http_tenants),
             ("incoming", &self.incoming),
             ("deliveries", &self.deliveries),
             ("consumer_credit", &self.consumer_credit),

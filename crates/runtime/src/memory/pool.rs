@@ -21,7 +21,7 @@ pub struct Pool(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    capacity: u64,
+    capacity: AtomicU64,
     used: AtomicU64,
     waiters: Mutex<Waiters>,
     /// The pool of which this one is a share.
@@ -44,7 +44,7 @@ impl Pool {
 
     fn with_parent(capacity: u64, parent: Option<Self>) -> Self {
         Self(Arc::new(Shared {
-            capacity: capacity.max(1),
+            capacity: AtomicU64::new(capacity.max(1)),
             used: AtomicU64::new(0),
             waiters: Mutex::default(),
             parent,
@@ -69,7 +69,17 @@ impl Pool {
 
     /// The capacity in bytes.
     pub fn capacity(&self) -> u64 {
-        self.0.capacity
+        self.0.capacity.load(SeqCst)
+    }
+
+    /// Changes the capacity of this pool and its shares. Existing reservations stay valid.
+    pub fn set_capacity(&self, capacity: u64) {
+        self.0.capacity.store(capacity.max(1), SeqCst);
+        self.serve_waiters();
+        let shares = self.0.shares.lock().unwrap_or_else(PoisonError::into_inner);
+        for share in shares.values().filter_map(Weak::upgrade) {
+            Self(share).set_capacity(capacity / SHARE_DIVISOR);
+        }
     }
 
     /// The bytes that are reserved now.
@@ -120,17 +130,22 @@ impl Pool {
     /// Returns bytes to this pool, but not to its parent.
     fn release(&self, bytes: u64) {
         let before = self.0.used.fetch_sub(bytes, SeqCst);
-        if before >= self.capacity() && before - bytes < self.capacity() {
-            let mut waiters = self.waiters();
-            let mut woken = Vec::new();
-            while let Some(first) = waiters.queue.first_entry()
-                && self.try_add(first.get().0)
-            {
-                woken.push(first.remove().1);
-            }
-            drop(waiters);
-            woken.into_iter().for_each(Waker::wake);
+        let capacity = self.capacity();
+        if before >= capacity && before - bytes < capacity {
+            self.serve_waiters();
         }
+    }
+
+    fn serve_waiters(&self) {
+        let mut waiters = self.waiters();
+        let mut woken = Vec::new();
+        while let Some(first) = waiters.queue.first_entry()
+            && self.try_add(first.get().0)
+        {
+            woken.push(first.remove().1);
+        }
+        drop(waiters);
+        woken.into_iter().for_each(Waker::wake);
     }
 
     fn try_add(&self, bytes: u64) -> bool {
@@ -226,6 +241,10 @@ impl Reservation {
         self.bytes
     }
 
+    pub fn pool(&self) -> &Pool {
+        &self.pool
+    }
+
     /// Sets the size. Growing always succeeds, like [`Pool::charge`].
     pub fn resize(&mut self, bytes: u64) {
         for pool in self.pool.with_ancestors() {
@@ -314,6 +333,19 @@ mod tests {
         assert!(poll(&mut served).is_ready());
         drop(served);
         assert_eq!((share.used(), pool.used()), (0, 0));
+    }
+
+    #[test]
+    fn raising_the_capacity_serves_the_waiters_of_shares() {
+        let pool = Pool::new(40);
+        let poll =
+            |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(Waker::noop()));
+        let (_held, mut waiting) = (pool.share("a").charge(40), pool.share("a").reserve(1));
+        assert!(poll(&mut waiting).is_pending());
+        pool.set_capacity(200);
+        assert!(poll(&mut waiting).is_ready());
+        pool.set_capacity(40);
+        assert!(pool.try_reserve(1).is_none());
     }
 
     #[test]

@@ -9,35 +9,44 @@ use parking_lot::Mutex;
 /// none can push another below an equal share. Clones refer to the same quota.
 #[derive(Debug, Clone)]
 pub struct Quota {
-    capacity: u64,
     usage: Arc<Mutex<Usage>>,
 }
 
 #[derive(Debug, Default)]
 struct Usage {
+    capacity: u64,
     by_holder: BTreeMap<u64, u64>,
     total: u64,
 }
 
 impl Quota {
     pub fn new(capacity: u64) -> Self {
-        Self { capacity, usage: Arc::default() }
+        Self { usage: Arc::new(Mutex::new(Usage { capacity, ..Usage::default() })) }
+    }
+
+    pub(super) fn capacity(&self) -> u64 {
+        self.usage.lock().capacity
+    }
+
+    /// Takes effect with the next report.
+    pub(super) fn set_capacity(&self, capacity: u64) {
+        self.usage.lock().capacity = capacity;
     }
 
     /// Records that `holder` uses `bytes`. If that exceeds the capacity, returns the holders that
     /// must shrink, each with the bytes that it may keep, and assumes that they do.
     pub fn report(&self, holder: u64, bytes: u64) -> Vec<(u64, u64)> {
-        let Usage { by_holder, total } = &mut *self.usage.lock();
+        let Usage { capacity, by_holder, total } = &mut *self.usage.lock();
         let previous =
             if bytes == 0 { by_holder.remove(&holder) } else { by_holder.insert(holder, bytes) };
         *total = *total - previous.unwrap_or(0) + bytes;
-        if *total <= self.capacity {
+        if *total <= *capacity {
             return Vec::new();
         }
         let mut holders: Vec<_> = by_holder.iter_mut().collect();
         holders.sort_by_key(|(_, bytes)| std::cmp::Reverse(**bytes));
         // The margin keeps the next report from exceeding the capacity again.
-        let target = self.capacity - self.capacity / 8;
+        let target = *capacity - *capacity / 8;
         let mut excess = Vec::new();
         *total = 0;
         // Smallest first, so that the larger holders share what the smaller ones leave.

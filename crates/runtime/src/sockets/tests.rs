@@ -58,6 +58,20 @@ async fn authenticated_users_cannot_fill_the_http_listener() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_so_many_connections_of_a_tenant_are_protected() {
+    let (budget, tenant, mut held) = (SocketBudget::default(), Arc::from("tenant"), Vec::new());
+    for _ in 0..=MAX_TENANT_CONNECTIONS {
+        held.extend(
+            admit(&budget, Protocol::Http, 1).await.inspect(|permit| permit.mark_tenant(&tenant)),
+        );
+    }
+    assert_eq!(budget.handshakes.used(), Protocol::Http.handshake_bytes());
+    held.swap_remove(0);
+    held[0].mark_tenant(&tenant);
+    assert_eq!(budget.handshakes.used(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn unread_responses_are_bounded() {
     let (budget, mut held) = (SocketBudget::new(1024, Pool::new(1 << 20)), Vec::new());
     for _ in 0..3 {

@@ -1,8 +1,8 @@
 //! Tests of the cursor against a model of a stream.
 
-use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use admin_api::shovels::ShovelSpec;
 use amqp_codec::properties::Properties;
+use model::stream::RESTORE_OFFSETS_PER_SECOND;
 use serde_json::{Value, json};
 use stream_core::log::LOST_OFFSETS;
 
