@@ -1,43 +1,38 @@
 //! The interface through which the HTTP API accesses the broker.
 //!
 //! Metadata is read from immutable snapshots. Users, virtual hosts, policies and other plain
-//! metadata are changed through [`AdminApi::submit`]. Queues, exchanges and bindings have dedicated
-//! methods, which apply the same checks and return the same errors as for AMQP clients; only a
-//! definitions import bypasses them.
+//! metadata are changed through [`AdminApi::submit`]. Queues, exchanges and bindings are changed through
+//! [`AdminApi::perform`], with the same checks and errors as for AMQP clients; only a definitions
+//! import bypasses it. Operations on one node, or on each, are [requests](crate::request).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use auth::Principal;
+use client_api::request::PublishOutcome;
+use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
-use metadata::declarations::Declarations;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
+use model::counters::{GlobalCounters, QueueExchangeCounter};
 use model::id::{NodeId, QueueId};
+use model::stream::{OffsetCommand, OffsetReply};
+use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 
-use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
 use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
-use crate::members::DrainReport;
+use crate::members::MemberChangeResult;
 use crate::moves::{MoveRequest, MoveStatus};
+use crate::request::{Nodes, Outcome, Request};
 use crate::shovels::ShovelStatus;
-use crate::stream::{OffsetCommand, OffsetReply};
-use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
-use crate::view::config::{ConfigSetting, ReloadReport};
-use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use crate::view::counters::{GlobalCounters, QueueExchangeCounter};
-use crate::view::declaration::{
-    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
-};
-use crate::view::message::{
-    FetchedMessage, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
-};
+use crate::stats_query::StatsQuery;
+use crate::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishRequest};
 use crate::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use crate::view::raft::{MemberReport, RaftMember};
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
@@ -47,7 +42,7 @@ use crate::view::report::{NodeReport, QueueSum};
 ///
 /// Any returned future may be dropped. A change that has started may then complete or not, as after
 /// a lost connection.
-pub trait AdminApi: Send + Sync + 'static {
+pub trait AdminApi: Nodes + Send + 'static {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
@@ -107,43 +102,21 @@ pub trait AdminApi: Send + Sync + 'static {
         password: &str,
     ) -> impl Future<Output = Result<(HashingAlgorithm, String), Refusal>> + Send;
 
-    /// Performs `queue.declare`. Returns `true` if the queue was created.
-    fn declare_queue(
+    /// Performs a client's request, such as `queue.declare`, as `user` on a temporary connection.
+    fn perform(
         &self,
-        declaration: QueueDeclaration,
-    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
-
-    /// Performs `queue.delete`. Fails with 404 if the queue does not exist.
-    fn delete_queue(
-        &self,
-        deletion: QueueDeletion,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Performs `queue.purge`. Returns the number of purged messages.
-    fn purge_queue(
-        &self,
-        vhost: &str,
-        queue: &str,
         user: &Principal,
-    ) -> impl Future<Output = Result<u64, Refusal>> + Send;
-
-    /// Performs `exchange.declare`. Returns `true` if the exchange was created.
-    fn declare_exchange(
-        &self,
-        declaration: ExchangeDeclaration,
-    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
-
-    /// Performs `exchange.delete`. Fails with 404 if the exchange does not exist.
-    fn delete_exchange(
-        &self,
-        deletion: ExchangeDeletion,
+        vhost: &str,
+        request: client_api::request::Request,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Performs `queue.bind` or `exchange.bind`. Idempotent.
-    fn bind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Performs `queue.unbind` or `exchange.unbind`.
-    fn unbind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
+    /// Like [`Nodes::call`], and writes the request to the audit log in the name of `user`.
+    fn call_audited<R: Request>(
+        &self,
+        node: NodeId,
+        request: R,
+        user: &str,
+    ) -> impl Future<Output = Outcome<R>> + Send;
 
     /// Performs a mandatory `basic.publish` on a temporary channel and waits for the confirm.
     fn publish(
@@ -196,9 +169,6 @@ pub trait AdminApi: Send + Sync + 'static {
 
     /// This node's members of quorum queues.
     fn raft_members(&self) -> Vec<RaftMember>;
-
-    /// Returns the quorum queues for which a responding member node has no data.
-    fn lost_members(&self) -> impl Future<Output = BTreeSet<QueueId>> + Send;
 
     /// The number of times a local member has entered hibernation since the node started.
     fn hibernations(&self) -> u64;
@@ -333,9 +303,6 @@ pub trait AdminApi: Send + Sync + 'static {
         request: MoveRequest,
     ) -> Result<MoveStatus, Refusal>;
 
-    /// Collects the running and recently finished moves of all nodes that respond.
-    fn moves(&self) -> impl Future<Output = Vec<MoveStatus>> + Send;
-
     /// Asks the node that runs a move for its status, after cancelling it if `cancel` is set.
     /// Returns `None` if that node does not know the move.
     ///
@@ -347,25 +314,8 @@ pub trait AdminApi: Send + Sync + 'static {
         cancel: bool,
     ) -> impl Future<Output = Result<Option<MoveStatus>, Refusal>> + Send;
 
-    /// Collects the shovels of all nodes that respond, in no particular order. A shovel that is
-    /// changing nodes may be missing or appear twice.
-    fn shovels(&self) -> impl Future<Output = Vec<ShovelStatus>> + Send;
-
     /// The shovels that run on this node.
     fn local_shovels(&self) -> Vec<ShovelStatus>;
-
-    /// Begins to restart a shovel on the node that runs it.
-    ///
-    /// # Errors
-    /// `NotFound` if the shovel is not defined, and `Unavailable` if no reachable node runs it.
-    fn restart_shovel(
-        &self,
-        vhost: &str,
-        name: &str,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Runs [`Self::sync_metadata`] on every other connected node.
-    fn sync_peer_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// The memory budget for the history of statistics.
     fn sample_history_bytes(&self) -> usize;
@@ -378,114 +328,26 @@ pub trait AdminApi: Send + Sync + 'static {
     /// The connected nodes that are eligible to host queues, which may include this node.
     fn running_nodes(&self) -> Vec<NodeId>;
 
-    /// Puts a node into maintenance mode, closing its client connections and transferring its
-    /// leaders.
-    ///
-    /// # Errors
-    /// Fails if the node does not respond or the metadata store is unavailable.
-    fn drain(&self, node: NodeId) -> impl Future<Output = Result<DrainReport, Refusal>> + Send;
-
-    /// Takes a node out of maintenance mode.
-    ///
-    /// # Errors
-    /// See [`AdminApi::drain`].
-    fn revive(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Lists the configuration that a node uses, with secrets hidden.
-    ///
-    /// # Errors
-    /// Fails if the node does not respond.
-    fn node_config(
-        &self,
-        node: NodeId,
-    ) -> impl Future<Output = Result<Vec<ConfigSetting>, Refusal>> + Send;
-
-    /// Makes a node read its configuration again. `user` is written to the audit log.
-    ///
-    /// # Errors
-    /// Fails like [`AdminApi::node_config`], or without any change if the configuration is invalid.
-    fn reload_config(
-        &self,
-        node: NodeId,
-        user: &str,
-    ) -> impl Future<Output = Result<ReloadReport, Refusal>> + Send;
-
-    /// Overrides a key until the node's next reload or restart. `value` is plain text, such as
-    /// `2GiB`.
-    ///
-    /// # Errors
-    /// Fails like [`AdminApi::node_config`], or if the key is not reloadable or the value invalid.
-    fn set_config(
-        &self,
-        node: NodeId,
-        key: &str,
-        value: &str,
-        user: &str,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Begins a clean shutdown of a node, without waiting for it to exit.
-    ///
-    /// # Errors
-    /// See [`AdminApi::node_config`].
-    fn shut_down(
-        &self,
-        node: NodeId,
-        user: &str,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Checks with the metadata leader that `node` can be forgotten, without changing anything.
-    ///
-    /// # Errors
-    /// See [`AdminApi::forget`].
-    fn check_forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
-
-    /// Makes `node` read its member of a quorum queue in full. Returns `false` if the member is
-    /// damaged or not running, or the node does not respond.
-    fn is_member_intact(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
-
     /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
     /// Only changes the metadata, since there is no leader to contact.
     fn delete_lost_queue(&self, queue: QueueId)
     -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Removes a stopped node from the cluster. The caller removes its quorum queue members first.
+    /// Removes a stopped node from the cluster, or with `dry_run` only checks that it could. The
+    /// caller removes its quorum queue members first.
     ///
     /// # Errors
     /// Fails if the node is running, local or unknown, or if the metadata store is unavailable.
-    fn forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
+    fn forget(
+        &self,
+        node: NodeId,
+        dry_run: bool,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// The local status of each named journal assigned to this node.
     fn journal_copies(&self) -> Vec<JournalCopy> {
         Vec::new()
     }
-
-    /// Collects [`AdminApi::journal_copies`] from all nodes that respond.
-    fn all_journal_copies(&self) -> impl Future<Output = Vec<NodeCopies>> + Send;
-
-    /// Modifies a journal copy and returns a description of its previous state.
-    ///
-    /// # Errors
-    /// Fails if the node does not respond, or if the copy does not exist or is in use.
-    fn amend_copy(
-        &self,
-        node: NodeId,
-        uid: &str,
-        amendment: CopyAmendment,
-    ) -> impl Future<Output = Result<String, Refusal>> + Send;
-
-    /// Lists, for each node that responds, the journals that are on its disk but not in the
-    /// metadata.
-    fn abandoned_journals(&self) -> impl Future<Output = Vec<NodeAbandonedJournals>> + Send;
-
-    /// Reads the declarations stored with an abandoned journal.
-    ///
-    /// # Errors
-    /// Fails if the node does not respond or cannot read the declarations.
-    fn abandoned_declarations(
-        &self,
-        node: NodeId,
-        uid: &str,
-    ) -> impl Future<Output = Result<Declarations, Refusal>> + Send;
 
     /// Waits until [`AdminApi::state`] includes every change committed before this call.
     ///
@@ -500,12 +362,6 @@ pub trait AdminApi: Send + Sync + 'static {
     /// The status of this node's reconciler.
     fn local_reconciliation_report(&self) -> ReconciliationReport;
 
-    /// Collects the reconciler status of all nodes that respond, sorted by name.
-    fn reconciliation_reports(&self) -> impl Future<Output = Vec<ReconciliationReport>> + Send;
-
-    /// Starts a reconciliation pass on all connected nodes. Returns each node's name and result.
-    fn reconcile_now(&self) -> impl Future<Output = Vec<(String, AdminResult)>> + Send;
-
     /// Performs a reconciliation dry run on the leader of a quorum queue.
     ///
     /// # Errors
@@ -514,10 +370,6 @@ pub trait AdminApi: Send + Sync + 'static {
         &self,
         queue: QueueId,
     ) -> impl Future<Output = Result<PlanReport, Refusal>> + Send;
-
-    /// Closes a connection on any node with 320 `CONNECTION_FORCED`, without waiting for the
-    /// client. Returns `false` if no connection has that name.
-    fn close_connection(&self, name: &str, reason: &str) -> impl Future<Output = bool> + Send;
 
     fn counters(&self) -> GlobalCounters;
 

@@ -12,18 +12,14 @@
 use amqp_codec::properties::Properties;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use model::DecodeError;
+use model::cursor::{Cursor, SeqRange};
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
 
-use crate::delayed::DelayedPosition;
-
 /// The global parameter that exists while a restore is unfinished. Its value identifies the run.
 pub const RESTORE_PARAMETER: &str = "restore_in_progress";
-/// A restored stream continues at this many offsets for each second since 1970, which is more than
-/// a stream assigns on average.
-pub const RESTORE_OFFSETS_PER_SECOND: u64 = 1 << 20;
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -34,30 +30,6 @@ pub struct BrowseQuery {
     pub max_messages: usize,
     /// Truncates bodies to this size, keeping UTF-8 valid.
     pub max_body_bytes: Option<usize>,
-}
-
-/// Selects messages. The broker keeps no state for a cursor.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Cursor {
-    /// Messages in all states, in order of arrival. The page reflects every confirmed publish.
-    Range(SeqRange),
-    /// The ready message at a zero-based position in delivery order. Does not wake a hibernating
-    /// queue, and may therefore be served by a deposed leader.
-    Position(u64),
-    /// The pending messages of a delay queue after a position, in due order. Not sent to peers.
-    #[serde(skip)]
-    Due(DelayedPosition),
-}
-
-/// An inclusive range of sequence numbers. It stays valid across restarts and failovers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeqRange {
-    pub first: u64,
-    pub last: u64,
-}
-
-impl SeqRange {
-    pub const ALL: Self = Self { first: 0, last: u64::MAX };
 }
 
 /// The state of a message in its queue. The last four are pending dead letters, by reason.

@@ -10,13 +10,13 @@ use std::sync::Arc;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use model::address::short_node_name;
+use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use model::id::{ConnectionId, NodeId, QueueId};
 use smallvec::{SmallVec, smallvec};
 
-use crate::admin_request::StatsQuery;
+use crate::stats_query::StatsQuery;
 use crate::view::connection::{ChannelInfo, ConnectionInfo};
 use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
-use crate::view::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use crate::view::node::NodeStats;
 use crate::view::queue::{QueueState, QueueStats};
 use crate::view::report::{

@@ -1,16 +1,8 @@
 //! Listing of the pending messages of a delayed exchange, in due order.
 
+use model::cursor::DelayedPosition;
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
-
-/// The place of a message in due order. The default precedes every message.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct DelayedPosition {
-    /// Milliseconds since the Unix epoch, by the clock of the delay queue.
-    pub due_ms: u64,
-    /// The sequence number in the delay queue.
-    pub id: u64,
-}
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

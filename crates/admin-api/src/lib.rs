@@ -1,10 +1,11 @@
 //! The interface between the HTTP API and the node.
 //!
 //! [`AdminApi`] defines the operations and [`view`] the data that they return. Nodes query each
-//! other with [`admin_request`], and [`cluster_stats`] merges the results.
+//! other with a [`request`], and [`cluster_stats`] merges the results. The HTTP API and
+//! `leveretctl` share the types in [`body`].
 
-pub mod admin_request;
 mod api;
+pub mod body;
 pub mod browse;
 pub mod cluster_stats;
 pub mod delayed;
@@ -12,9 +13,10 @@ pub mod from_json;
 pub mod member_health;
 pub mod members;
 pub mod moves;
+pub mod request;
 pub mod shovels;
-pub mod stream;
-pub mod unacknowledged;
+pub mod stats_query;
+pub mod version;
 pub mod view;
 
 pub use api::AdminApi;

@@ -80,17 +80,26 @@ pub enum MemberError {
     Failed(String),
 }
 
-/// The result of putting a node into maintenance mode.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DrainReport {
-    /// The number of closed connections.
-    pub connections: usize,
-    /// The number of quorum queues whose leadership was transferred.
-    pub leaders_moved: usize,
-    /// Queues that the node still leads: virtual host, name, reason.
-    pub leaders_remaining: Vec<(String, String, String)>,
-    /// The number of journals that were switched over.
-    pub journals_moved: usize,
-    /// Journals that the node still serves: name, reason.
-    pub journals_remaining: Vec<(String, String)>,
+impl MemberError {
+    /// A sentence for people. Some errors display as RabbitMQ's codes instead.
+    pub fn explanation(&self) -> String {
+        match self {
+            Self::LastMember => "the last node cannot be removed",
+            Self::TimedOut => "the operation timed out and may not have been completed",
+            Self::NodeNotRunning => "the node is not running",
+            Self::NoLocalMember => {
+                "the node has no usable member of the queue; choose a node from `leveretctl \
+                 quorum_status`, or if the nodes of all members were wiped, run `leveretctl \
+                 delete_queue` and declare the queue again"
+            }
+            Self::ChangeInProgress => {
+                "another membership change is in progress (cluster_change_not_permitted)"
+            }
+            other => return other.to_string(),
+        }
+        .to_owned()
+    }
 }
+
+/// The result of a quorum queue membership change.
+pub type MemberChangeResult = Result<MemberChangeOutcome, MemberError>;

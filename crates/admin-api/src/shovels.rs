@@ -16,6 +16,7 @@ use std::time::Duration;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use utoipa::ToSchema;
 
 pub use self::admission::{Owner, admit, refusals, with_exported_owner};
 pub use self::position::{Fingerprint, LOCK_PREFIX, Position, StreamPosition, lock_id};
@@ -209,7 +210,7 @@ pub struct ShovelProgress {
 }
 
 /// A message that a shovel has left in its source.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnforwardableMessage {
     /// Describes the message by its route, ID, stream offset and size.
     pub message: String,
@@ -217,7 +218,7 @@ pub struct UnforwardableMessage {
 }
 
 /// The states that RabbitMQ reports.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ShovelState {
     #[default]

@@ -6,10 +6,6 @@
 pub mod config;
 pub mod connection;
 pub mod consumer;
-pub mod copy;
-pub mod counters;
-pub mod declaration;
-pub mod discards;
 pub mod message;
 pub mod node;
 pub mod queue;

@@ -8,18 +8,24 @@ mod golden;
 
 use std::fmt::Debug;
 
-use admin_api::admin_request::{AdminRequest, MemberChangeResult, decode, encode};
+use admin_api::body::cluster::DrainReport;
 use admin_api::browse::BrowseError;
 use admin_api::member_health::NodeProgress;
-use admin_api::members::DrainReport;
+use admin_api::members::MemberChangeResult;
+use admin_api::request::AdminRequest;
 use admin_api::shovels::ShovelStatus;
-use admin_api::view::copy::{NodeAbandonedJournals, NodeCopies};
 use admin_api::view::raft::RaftMember;
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
+use journal_activation::status::{NodeAbandonedJournals, NodeCopies};
+use model::refusal::Refusal;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, from_slice as decode};
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).unwrap()
+}
 
 /// Whether `new` equals `old` apart from additional fields.
 fn is_extension(new: &Value, old: &Value) -> bool {
@@ -52,6 +58,7 @@ fn requests_match_golden() {
 
 #[test]
 fn responses_match_golden() {
+    assert_compatible::<Result<(), Refusal>>("admin-outcomes");
     assert_compatible::<NodeReport>("admin-statistics");
     assert_compatible::<RaftMember>("admin-member-status");
     assert_compatible::<MemberChangeResult>("admin-member-changes");
@@ -67,11 +74,11 @@ fn responses_match_golden() {
 
 #[test]
 fn statistics_ignore_unknown_fields() {
-    let known = examples::examples::<NodeReport>()[0].encode();
+    let known = encode(&examples::examples::<NodeReport>()[0]);
     // The added value is also a valid entry of the maps of virtual hosts.
     let extended = String::from_utf8_lossy(&known).replace("{\"", "{\"added\":{},\"");
-    let mut report = NodeReport::decode(extended.as_bytes()).unwrap();
+    let mut report: NodeReport = decode(extended.as_bytes()).unwrap();
     report.vhosts.remove("added");
     report.vhost_bytes.remove("added");
-    assert_eq!(report.encode(), known);
+    assert_eq!(encode(&report), known);
 }

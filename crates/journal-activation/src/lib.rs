@@ -21,6 +21,7 @@
 pub mod register;
 pub mod replication;
 pub mod sequence;
+pub mod status;
 
 pub mod class;
 pub mod copy_state;

@@ -29,8 +29,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::MemberChangeResult;
-use admin_api::members::{MemberChangeOutcome, MemberError};
+use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use metadata::command::{Command, MemberRef};
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::node::NodeRole;

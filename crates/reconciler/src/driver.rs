@@ -6,8 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::MemberChangeResult;
-use admin_api::members::MemberError;
+use admin_api::members::{MemberChangeResult, MemberError};
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use metadata::command::{Command, MemberRef};

@@ -24,8 +24,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest, MemberChangeResult};
-use admin_api::members::MemberError;
+use admin_api::members::{MemberChangeResult, MemberError};
+use admin_api::request::{AddMember, DeleteMember, ForceShrink, Request};
 use admin_api::view::raft::RaftRole;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
@@ -156,7 +156,7 @@ impl MembershipService {
         if !self.is_up(node) {
             return Err(MemberError::NodeNotRunning);
         }
-        self.forward(node, AdminRequest::ForceShrink(queue)).await
+        self.forward(node, ForceShrink { queue }).await
     }
 
     /// Force-shrinks `queue` to the local replica.
@@ -178,15 +178,12 @@ impl MembershipService {
                 Some(leader) if leader == self.cluster.local.node => {
                     self.executor.execute(queue, node, change).await
                 }
-                Some(leader) => {
-                    let request = match change {
-                        MemberChange::Add => AdminRequest::AddMember { queue, node },
-                        MemberChange::Delete { force } => {
-                            AdminRequest::DeleteMember { queue, node, force }
-                        }
-                    };
-                    self.forward(leader, request).await
-                }
+                Some(leader) => match change {
+                    MemberChange::Add => self.forward(leader, AddMember { queue, node }).await,
+                    MemberChange::Delete { force } => {
+                        self.forward(leader, DeleteMember { queue, node, force }).await
+                    }
+                },
                 None => Err(MemberError::NoLeader),
             };
             match result {
@@ -231,13 +228,15 @@ impl MembershipService {
         newest_leader(requests).await
     }
 
-    async fn forward(&self, to: NodeId, request: AdminRequest) -> MemberChangeResult {
-        match request_peer(&self.cluster, to, request, REMOTE_CHANGE_TIMEOUT).await {
-            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
-                .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
-            // The outcome is unknown: the peer may have applied the change before failing.
-            None => Err(MemberError::TimedOut),
-        }
+    async fn forward(
+        &self,
+        to: NodeId,
+        request: impl Request<Response = MemberChangeResult>,
+    ) -> MemberChangeResult {
+        // Without a response the outcome is unknown: the peer may have applied the change.
+        request_peer(&self.cluster, to, request, REMOTE_CHANGE_TIMEOUT)
+            .await
+            .unwrap_or(Err(MemberError::TimedOut))
     }
 
     /// Adds a member to a queue that this node leads.

@@ -7,10 +7,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest};
 use admin_api::member_health::{ClusterHealth, NodeProgress};
+use admin_api::request::{MemberStatus, Payload, Progress, Request};
 use admin_api::view::raft::{RaftMember, RaftRole};
-use bytes::Bytes;
 use cluster::metadata_store::MetadataStore;
 use cluster::{Cluster, channel};
 use metadata::command::Command;
@@ -229,15 +228,16 @@ impl MembershipBackend for NodeBackend {
     }
 }
 
-/// Sends an admin request to a peer. Returns `None` if there is no response.
-pub(crate) async fn request_peer(
+/// Runs a request on a peer. Returns `None` if it fails or does not respond within `timeout`.
+pub(crate) async fn request_peer<R: Request>(
     cluster: &Cluster,
     node: NodeId,
-    request: AdminRequest,
+    request: R,
     timeout: Duration,
-) -> Option<Bytes> {
-    let payload = Bytes::from(request.encode());
-    cluster.transport.request(node, channel::ADMIN_REQUESTS, payload, timeout).await
+) -> Option<R::Response> {
+    let payload = request.into().encode();
+    let reply = cluster.transport.request(node, channel::ADMIN_REQUESTS, payload, timeout).await?;
+    Payload::decode_outcome(reply).ok()
 }
 
 /// Fetches the status of a peer's replica. Returns `None` if the request fails, there is no
@@ -250,9 +250,7 @@ pub(crate) async fn fetch_member(
     if node == cluster.local.node {
         return None;
     }
-    let request = AdminRequest::MemberStatus(queue);
-    let response = request_peer(cluster, node, request, STATUS_TIMEOUT).await?;
-    admin_request::decode::<Option<RaftMember>>(&response).ok()?
+    request_peer(cluster, node, MemberStatus { queue }, STATUS_TIMEOUT).await?
 }
 
 /// Like [`fetch_member`] for each of `nodes`. Omits those that do not respond promptly.
@@ -276,9 +274,8 @@ pub(crate) async fn fetch_progress(
     peers: Vec<NodeId>,
 ) -> BTreeMap<NodeId, NodeProgress> {
     let requests = peers.into_iter().map(|node| async move {
-        let request = AdminRequest::Progress { queue: Some(queue.0) };
-        let response = request_peer(cluster, node, request, POLL_TIMEOUT).await?;
-        Some((node, admin_request::decode::<NodeProgress>(&response).ok()?))
+        let request = Progress { queue: Some(queue) };
+        Some((node, request_peer(cluster, node, request, POLL_TIMEOUT).await?))
     });
     futures_util::future::join_all(requests).await.into_iter().flatten().collect()
 }

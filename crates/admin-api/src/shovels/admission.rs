@@ -140,7 +140,7 @@ pub fn admit(state: &State, mut command: Command, limit: Option<u64>) -> Result<
         && state.global_parameter(RESTORE_PARAMETER).is_none()
         && shovels(state, vhost).count() as u64 >= limit
     {
-        return Err(Refusal::precondition(format!(
+        return Err(Refusal::limit_reached(format!(
             "cannot create shovel '{name}': vhost '{vhost}' has reached its limit of {limit} \
              shovels; delete one, or raise limits.shovels_per_vhost"
         )));
@@ -197,6 +197,7 @@ mod tests {
             hashing_algorithm: HashingAlgorithm::default(),
             tags: vec![tag.to_owned()],
             incarnation: 0,
+            password_changes: 0,
         };
         let (configure, write, read) = (".*".into(), ".*".into(), ".*".into());
         let permission = Permission { vhost: "/".into(), user: "u".into(), configure, write, read };

@@ -1,10 +1,9 @@
 //! Client connections and their channels.
 
 use amq_protocol_types::FieldTable;
+use model::counters::{ByteCounters, MessageCounters};
 use model::id::ConnectionId;
 use serde::{Deserialize, Serialize};
-
-use super::counters::MessageCounters;
 
 /// A client connection that has completed `connection.open`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -51,6 +50,12 @@ pub struct ConnectionInfo {
     pub sent_count: u64,
     /// Bytes waiting to be sent.
     pub send_pending: u64,
+}
+
+impl ConnectionInfo {
+    pub fn bytes(&self) -> ByteCounters {
+        ByteCounters { received: self.received_bytes, sent: self.sent_bytes }
+    }
 }
 
 /// The `state` field of a connection.

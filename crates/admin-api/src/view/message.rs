@@ -2,6 +2,8 @@
 
 use auth::Principal;
 use model::message::Message;
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 /// `POST /exchanges/VHOST/NAME/publish`: a mandatory publish in confirm mode.
 #[derive(Debug)]
@@ -11,21 +13,6 @@ pub struct PublishRequest {
     pub message: Message,
     /// The user whose AMQP permissions apply.
     pub user: Principal,
-}
-
-/// The result of a publish.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PublishOutcome {
-    /// At least one queue accepted the message, durably if it is persistent.
-    Routed,
-    /// The message was not routed to any queue.
-    Unroutable,
-    /// A full queue with `reject-publish` refused the message (`basic.nack`).
-    Rejected,
-    /// The confirm did not arrive in time.
-    TimedOut,
-    /// Publishers are blocked by a resource alarm.
-    Blocked,
 }
 
 /// `POST /queues/VHOST/NAME/get`: fetches up to `count` messages, then settles them.
@@ -41,16 +28,21 @@ pub struct GetRequest {
     pub user: Principal,
 }
 
-/// How fetched messages are settled (`ackmode`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How fetched messages are settled. The `false` modes remove the messages, and
+/// `reject_requeue_false` dead-letters them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 pub enum GetMode {
-    /// `ack_requeue_true`: requeued with `basic.nack`.
+    /// Requeued with `basic.nack`.
+    #[serde(rename = "ack_requeue_true")]
     NackRequeue,
-    /// `ack_requeue_false`: removed, as with `no_ack`.
+    /// Removed, as with `no_ack`.
+    #[serde(rename = "ack_requeue_false")]
     Ack,
-    /// `reject_requeue_true`: requeued with `basic.reject`.
+    /// Requeued with `basic.reject`.
+    #[serde(rename = "reject_requeue_true")]
     RejectRequeue,
-    /// `reject_requeue_false`: dead-lettered or dropped.
+    /// Dead-lettered or dropped.
+    #[serde(rename = "reject_requeue_false")]
     Reject,
 }
 

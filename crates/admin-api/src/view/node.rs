@@ -4,10 +4,8 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use model::latency::LatencyHistogram;
+use model::counters::{AuthCounters, ByteCounters, JournalStats};
 use serde::{Deserialize, Serialize};
-
-use super::counters::{AuthCounters, ByteCounters};
 
 /// The current resource usage, limits and listeners of a node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -101,11 +99,14 @@ pub struct NodeStats {
 
 /// Another cluster node, as seen from the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct RemoteNodeStatus {
     /// Such as `leveret@host`.
     pub name: String,
     /// Whether the node is connected.
     pub running: bool,
+    /// Whether its process is known to have ended. Otherwise it may still serve clients.
+    pub has_stopped: bool,
     /// The reason for the disconnection, if known.
     pub error: Option<String>,
     /// As last reported by the node.
@@ -153,37 +154,4 @@ pub struct CertificateFile {
     pub path: Option<PathBuf>,
     /// The end of each certificate's validity, in milliseconds since the Unix epoch.
     pub expires_at_ms: Vec<u64>,
-}
-
-/// Sums over the node's own journal and its open copies of named journals.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct JournalStats {
-    /// Segment files on disk, the reserve included.
-    pub segments: u64,
-    /// Total size of the segment files.
-    pub disk_bytes: u64,
-    /// Bytes of records that have not been released.
-    pub live_bytes: u64,
-    pub written_bytes: u64,
-    pub writes: u64,
-    /// Records that have not been released.
-    pub live_records: u64,
-    pub syncs: u64,
-    /// Total time spent in syncs, in microseconds.
-    pub sync_micros: u64,
-    /// The durations that add up to `sync_micros`. Not sent to other nodes.
-    #[serde(skip)]
-    pub sync_latency: LatencyHistogram,
-    /// Total time spent in writes, in microseconds.
-    #[serde(default)]
-    pub write_micros: u64,
-    /// Total time spent in reads, in microseconds.
-    #[serde(default)]
-    pub read_micros: u64,
-    pub reads: u64,
-    pub read_bytes: u64,
-    pub scrubbed_bytes: u64,
-    pub scrub_passes: u64,
-    /// Files that the scrub found corrupt, truncated or deleted.
-    pub damaged_files: u64,
 }

@@ -1,10 +1,10 @@
 //! Queue statistics.
 
+use model::counters::MessageCounters;
+use model::stream::StreamStats;
 use serde::{Deserialize, Serialize};
 
-use super::counters::MessageCounters;
-use super::report::is_zero;
-use crate::stream::StreamStats;
+use super::report::{QueueSum, is_zero};
 
 /// The runtime statistics of a queue, without metadata such as its name, arguments and policy.
 ///
@@ -98,6 +98,32 @@ pub struct QueueStats {
     /// Changes when `counters` and `evicted` start again from zero. Zero if unknown.
     #[serde(skip_serializing_if = "is_zero")]
     pub counters_id: u64,
+}
+
+/// Message counts of one or more queues.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueueDepth {
+    pub ready: u64,
+    pub unsettled: u64,
+    /// All messages, including delayed ones and pending dead letters.
+    pub total: u64,
+}
+
+impl QueueDepth {
+    pub fn from_stats(stats: &QueueStats) -> Self {
+        Self { ready: stats.ready, unsettled: stats.unsettled, total: stats.messages() }
+    }
+
+    pub fn from_sum(sum: &QueueSum) -> Self {
+        Self { ready: sum.ready, unsettled: sum.unsettled, total: sum.messages }
+    }
+
+    /// Adds the depth of another queue.
+    pub fn add(&mut self, other: Self) {
+        self.ready += other.ready;
+        self.unsettled += other.unsettled;
+        self.total += other.total;
+    }
 }
 
 /// The availability of a queue.

@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 
 use amq_protocol_types::FieldTable;
+use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use super::connection::{ChannelInfo, ConnectionInfo};
-use super::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use super::node::NodeStats;
 use super::queue::QueueStats;
 
@@ -161,19 +161,6 @@ impl NodeReport {
             churn: ChurnCounters::default(),
             node: None,
         }
-    }
-
-    pub fn encode(&self) -> Vec<u8> {
-        // Preallocate the estimated size, to avoid repeatedly copying a buffer of several
-        // megabytes.
-        let capacity = 1024 + self.queues.len() * 384 + self.members.len() * 24;
-        let mut text = Vec::with_capacity(capacity);
-        serde_json::to_writer(&mut text, self).expect("all map keys are strings");
-        text
-    }
-
-    pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(bytes)
     }
 }
 

@@ -2,27 +2,15 @@
 
 use std::fmt;
 
-use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
-use journal_activation::register::{Adoption, FencingToken, Incarnation, Register, RegisterView};
-use journal_activation::sequence::ActivationSequence;
-use metadata::state::State;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
-/// Reads a journal's register and lock holder from the metadata.
-pub fn register_view(state: &State, uid: &str) -> RegisterView {
-    let reading = state.coordination_view(uid);
-    let register = reading.register.and_then(|register| Register::from_signed(register.value));
-    let incarnation = reading.register.map_or(reading.cluster_id, |register| register.incarnation);
-    let adopted = reading.register.and_then(|register| register.adopted).and_then(|adopted| {
-        let sequence = Register::from_signed(adopted.value)?.sequence();
-        Some(Adoption { incarnation: Incarnation(adopted.incarnation), sequence })
-    });
-    let holder = reading.lock_token.map(FencingToken);
-    RegisterView { register, incarnation: Incarnation(incarnation), adopted, holder }
-}
+use crate::copy_state::{CopyState, LocalState, StateRecord};
+use crate::register::Incarnation;
+use crate::sequence::ActivationSequence;
 
-/// A node's status for a named journal. The field names are part of the HTTP API.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// A node's status for a named journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JournalCopy {
     /// The journal's UID.
     pub uid: String,
@@ -53,9 +41,8 @@ pub struct JournalCopy {
     pub saved: Vec<SavedCopy>,
 }
 
-/// The state of a named journal on one node. The HTTP API, the CLI and the metrics show the name
-/// of the variant in snake case.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The state of a named journal on one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum JournalState {
     #[default]
@@ -105,7 +92,7 @@ impl fmt::Display for JournalState {
 }
 
 /// A copy that was kept on disk when another copy replaced it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SavedCopy {
     /// The directory name, made of the sequence and an increasing number.
     pub name: String,
@@ -120,7 +107,7 @@ pub struct SavedCopy {
 }
 
 /// A journal that exists on a node's disk but not in the metadata.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AbandonedJournalInfo {
     pub name: String,
     pub uid: String,
@@ -128,7 +115,7 @@ pub struct AbandonedJournalInfo {
     pub sequence: Option<u64>,
     /// A human-readable summary of the state file.
     pub state_file_summary: String,
-    /// The number of declared queues; `None` if the declarations cannot be read.
+    /// The number of declared queues; null if the declarations cannot be read.
     pub queues: Option<usize>,
     /// The error from reading the declarations, if any.
     pub reason: Option<String>,
@@ -142,7 +129,7 @@ pub struct NodeAbandonedJournals {
 }
 
 /// The status recorded in a copy's state file.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum StateFileStatus {
     /// There is no state file.
@@ -161,7 +148,7 @@ pub enum StateFileStatus {
 }
 
 /// Event counters of a journal on one node, since the node started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CopyCounters {
     pub activations: u64,
     /// Repairs of this node's own uncommitted claim before an activation.

@@ -1,0 +1,78 @@
+//! The selection of statistics that a request needs.
+
+use model::id::QueueId;
+use serde::{Deserialize, Serialize};
+
+/// Selects the statistics to collect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent selection flags")]
+pub struct StatsQuery {
+    /// Query all nodes instead of only the local node.
+    #[serde(skip)]
+    pub cluster_wide: bool,
+    /// Queues with their consumers.
+    pub queues: bool,
+    /// Quorum queue members, used to determine which are online.
+    pub members: bool,
+    /// Only this queue.
+    pub only_queue: Option<u64>,
+    /// Only these queues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_queues: Option<Vec<u64>>,
+    /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums).
+    #[serde(default)]
+    pub queue_sums: bool,
+    /// Connections and channels.
+    pub clients: bool,
+    /// Node statistics.
+    pub nodes: bool,
+    /// Exchange counters.
+    pub exchanges: bool,
+    /// Read the oldest message of classic queues from disk if their timestamp needs it.
+    pub head_timestamps: bool,
+}
+
+impl StatsQuery {
+    /// Everything except exchange counters, `queue_sums` and `head_timestamps`.
+    pub const ALL: Self = Self {
+        cluster_wide: true,
+        queues: true,
+        members: true,
+        only_queue: None,
+        only_queues: None,
+        queue_sums: false,
+        clients: true,
+        nodes: true,
+        exchanges: false,
+        head_timestamps: false,
+    };
+    /// All counters, for the sampler and for metrics.
+    pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
+    pub const EXCHANGES: Self =
+        Self { queues: false, clients: false, nodes: false, ..Self::TOTALS };
+    /// Queues and consumers.
+    pub const QUEUES: Self =
+        Self { clients: false, nodes: false, head_timestamps: true, ..Self::ALL };
+    /// Connections and channels.
+    pub const CLIENTS: Self = Self { queues: false, nodes: false, ..Self::ALL };
+    pub const NODES: Self = Self { queues: false, clients: false, ..Self::ALL };
+
+    /// One queue and its consumers.
+    pub fn queue(queue: QueueId) -> Self {
+        Self { only_queue: Some(queue.0), ..Self::QUEUES }
+    }
+
+    /// Restricts the query to the local node.
+    #[must_use]
+    pub fn local_only(self) -> Self {
+        Self { cluster_wide: false, ..self }
+    }
+
+    /// The queues to which the query is restricted, in ascending order; `None` means all queues.
+    pub fn selected_queues(&self) -> Option<Vec<QueueId>> {
+        let ids = self.only_queue.map(|id| vec![id]).or_else(|| self.only_queues.clone())?;
+        let mut ids: Vec<QueueId> = ids.into_iter().map(QueueId).collect();
+        ids.sort_unstable();
+        Some(ids)
+    }
+}
