@@ -188,11 +188,12 @@ def wait_until_ready(nodes, node):
 
 
 def fetch_description(node, with_columns):
-    text = node.request("GET", "openapi.json").text
-    # Without the `columns` parameter, missing fields can be detected too.
-    if not with_columns:
-        text = text.replace('"x-required-without-columns"', '"required"')
-    description = json.loads(text)
+    def make_optional(schema):
+        is_field_list = isinstance(schema.get("required"), list)
+        return schema | {"required": []} if is_field_list and with_columns else schema
+
+    # The `columns` parameter can remove any field.
+    description = node.request("GET", "openapi.json").json(object_hook=make_optional)
     for item in description["paths"].values():
         for operation in item.values():
             # The description states these statuses once, in its introduction.
@@ -205,7 +206,7 @@ def fetch_description(node, with_columns):
 def fuzz(nodes, node, directory, seconds):
     """Runs one round against `node`. Returns whether it passed."""
     is_first = node is nodes[0]
-    description = fetch_description(node, with_columns=node is not nodes[-1])
+    description = fetch_description(node, with_columns=node is nodes[-1])
     (directory / "openapi.json").write_text(json.dumps(description))
     (directory / "schemathesis.toml").write_text(CONFIG)
     command = [sys.executable, "-m", "schemathesis.cli", "run", "openapi.json", "--url", node.url]

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! To add an endpoint, annotate its handler with `#[utoipa::path]` and list it, with the access it
-//! requires, in the `routes` function of its module. Its doc comment appears in
-//! `/api/openapi.json`.
+//! requires, in the `routes` function of its module. Its doc comment and the types of its bodies
+//! appear in `/api/openapi.json`.
 
 pub mod context;
 pub mod definitions;
@@ -23,8 +23,8 @@ mod browse;
 mod cluster;
 mod confirmation;
 mod connections;
-mod consumers;
 mod delayed;
+mod erlang;
 mod exchanges;
 mod features;
 mod health;
@@ -47,7 +47,7 @@ mod reconciliation;
 mod replicas;
 mod routing;
 mod shovels;
-mod stats;
+pub mod tenants;
 mod unacknowledged;
 mod users;
 mod vhosts;

@@ -1,15 +1,14 @@
 //! Cluster-wide status of named journals: classifies each copy and explains which nodes may
 //! activate. Performs no I/O. A member here is a node assigned to the journal.
 
+use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::ClusterHealth;
-use admin_api::view::copy::{
-    JournalCopy, JournalState, NodeCopies, StateFileStatus, register_view,
-};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::LocalState;
 use journal_activation::register::{Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::{JournalCopy, JournalState, NodeCopies, StateFileStatus};
 use metadata::objects::journal::Journal;
 use metadata::state::State;
 use model::address::short_node_name;
@@ -38,31 +37,6 @@ pub struct JournalMember {
     pub class: Option<CopyClass>,
 }
 
-/// The overall status of a journal.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum JournalHealth {
-    /// Active, and the backup, if configured, is in sync.
-    Healthy,
-    /// Active, but the backup is not in sync.
-    Degraded,
-    /// Inactive, but a copy is eligible for activation.
-    Starting,
-    /// Inactive, and no reachable copy is eligible for activation.
-    Down,
-}
-
-impl JournalHealth {
-    /// The name used in the HTTP API.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Starting => "starting",
-            Self::Down => "down",
-        }
-    }
-}
-
 impl<'s> JournalInfo<'s> {
     /// Combines the metadata of `journal` with the copies that the nodes reported.
     pub fn new(
@@ -71,7 +45,7 @@ impl<'s> JournalInfo<'s> {
         reports: &[NodeCopies],
         journal: &'s Journal,
     ) -> Self {
-        let view = journal.paired.then(|| register_view(state, &journal.uid));
+        let view = journal.paired.then(|| state.register_view(&journal.uid));
         let find_copy =
             |node: &NodeCopies| node.copies.iter().find(|copy| *copy.uid == *journal.uid).cloned();
         let mut members: Vec<JournalMember> = journal

@@ -23,7 +23,6 @@ pub mod sampler;
 pub mod scrape;
 pub mod server;
 pub mod session;
-pub mod version;
 
 mod clock;
 mod problems;

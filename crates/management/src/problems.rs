@@ -13,67 +13,13 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use metadata::objects::queue::Queue;
-use serde::Serialize;
-use utoipa::ToSchema;
+use admin_api::body::health::{
+    Problem, ProblemExample, ProblemObject, ProblemObjectType, ProblemSeverity,
+};
 
-use self::kind::{ProblemKind, ProblemObjectType, ProblemSeverity};
+use self::kind::ProblemKind;
 
 const MAX_EXAMPLES: usize = 5;
-
-/// A condition that affects one object, or several objects for the same reason.
-#[derive(Debug, Serialize, ToSchema)]
-pub(crate) struct Problem {
-    kind: ProblemKind,
-    pub(crate) severity: ProblemSeverity,
-    object: ProblemObject,
-    /// The number of affected objects.
-    count: usize,
-    /// Up to five of the affected objects that the user may see.
-    examples: Vec<ProblemExample>,
-    /// One line of text.
-    summary: String,
-    cause: String,
-    remedy: &'static str,
-    /// A `leveretctl` command for the first example that helps to investigate or fix the problem,
-    /// quoted for a POSIX shell.
-    command: Option<String>,
-}
-
-/// The subject of a problem.
-#[derive(Debug, Serialize, ToSchema)]
-struct ProblemObject {
-    #[serde(rename = "type")]
-    kind: ProblemObjectType,
-    /// Null unless `name` is that of a queue or shovel.
-    vhost: Option<String>,
-    /// Null for the cluster, for several objects, and for a queue that the user may not see.
-    name: Option<String>,
-}
-
-/// An affected object.
-#[derive(Debug, Clone, Default, Serialize, ToSchema)]
-struct ProblemExample {
-    /// Null unless the object is a queue or shovel.
-    vhost: Option<String>,
-    name: String,
-    /// Facts that apply only to this object, as text.
-    detail: Option<String>,
-}
-
-impl ProblemExample {
-    fn named(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
-    }
-
-    fn queue(queue: &Queue) -> Self {
-        Self { vhost: Some(queue.vhost.to_string()), ..Self::named(&queue.name) }
-    }
-
-    fn with_detail(self, detail: String) -> Self {
-        Self { detail: Some(detail), ..self }
-    }
-}
 
 /// The affected objects by severity, kind and cause, before they are filtered for a user.
 #[derive(Debug, Default)]
@@ -111,59 +57,49 @@ impl Findings {
             };
             if count > 0 {
                 let examples = visible().take(MAX_EXAMPLES).cloned().collect();
-                problems.push(Problem::new(*kind, cause, count, examples));
+                problems.push(describe(*kind, cause, count, examples));
             }
         }
         problems
     }
 }
 
-impl Problem {
-    pub(crate) fn concerns_shovels(&self) -> bool {
-        self.object.kind == ProblemObjectType::Shovel
+fn describe(
+    kind: ProblemKind,
+    cause: &str,
+    count: usize,
+    mut examples: Vec<ProblemExample>,
+) -> Problem {
+    let description = kind.description();
+    let noun = description.object;
+    let is_cluster = description.object == ProblemObjectType::Cluster;
+    if is_cluster {
+        examples.clear();
     }
-
-    fn new(
-        kind: ProblemKind,
-        cause: &str,
-        count: usize,
-        mut examples: Vec<ProblemExample>,
-    ) -> Self {
-        let description = kind.description();
-        let noun = description.object.as_str();
-        let is_cluster = description.object == ProblemObjectType::Cluster;
-        if is_cluster {
-            examples.clear();
+    let only = examples.first().filter(|_| count == 1);
+    let subject = match only {
+        Some(ProblemExample { vhost: Some(vhost), name, .. }) => {
+            format!("{noun} '{name}' in vhost '{vhost}'")
         }
-        let only = examples.first().filter(|_| count == 1);
-        let subject = match only {
-            Some(ProblemExample { vhost: Some(vhost), name, .. }) => {
-                format!("{noun} '{name}' in vhost '{vhost}'")
-            }
-            Some(ProblemExample { name, .. }) => format!("{noun} '{name}'"),
-            None if is_cluster => "the cluster".to_owned(),
-            None if count == 1 => format!("1 {noun}"),
-            None => format!("{count} {noun}s"),
-        };
-        Self {
-            kind,
-            severity: description.severity,
-            object: ProblemObject {
-                kind: description.object,
-                vhost: only.and_then(|only| only.vhost.clone()),
-                name: only.map(|only| only.name.clone()),
-            },
-            count,
-            summary: format!(
-                "{} {}",
-                description.title,
-                subject.replace(char::is_control, "\u{fffd}")
-            ),
-            cause: cause.to_owned(),
-            remedy: description.remedy,
-            command: command(description.command, examples.first()),
-            examples,
-        }
+        Some(ProblemExample { name, .. }) => format!("{noun} '{name}'"),
+        None if is_cluster => "the cluster".to_owned(),
+        None if count == 1 => format!("1 {noun}"),
+        None => format!("{count} {noun}s"),
+    };
+    Problem {
+        kind: kind.to_string(),
+        severity: description.severity,
+        object: ProblemObject {
+            kind: description.object,
+            vhost: only.and_then(|only| only.vhost.clone()),
+            name: only.map(|only| only.name.clone()),
+        },
+        count,
+        summary: format!("{} {}", description.title, subject.replace(char::is_control, "\u{fffd}")),
+        cause: cause.to_owned(),
+        remedy: description.remedy.to_owned(),
+        command: command(description.command, examples.first()),
+        examples,
     }
 }
 

@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::body::statistics::SamplePair;
 use admin_api::cluster_stats::{self, NodeInfo, NodeNames};
-use admin_api::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
-use admin_api::view::queue::QueueStats;
-use admin_api::view::report::{NodeReport, QueueReport, QueueSum};
+use admin_api::view::queue::QueueDepth;
+use admin_api::view::report::{NodeReport, QueueReport};
+use model::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use model::id::{ConnectionId, QueueId};
 use parking_lot::{Mutex, MutexGuard};
-use serde_json::{Value, json};
 
 use crate::history::History;
 use crate::history::readings::Readings;
@@ -55,8 +55,7 @@ pub struct Sample {
     pub queues: BTreeMap<QueueId, (MessageCounters, QueueDepth)>,
     /// Exchanges by virtual host and name.
     pub exchanges: BTreeMap<(String, String), ExchangeCounters>,
-    /// Connections: bytes received and sent.
-    pub connections: BTreeMap<ConnectionId, (u64, u64)>,
+    pub connections: BTreeMap<ConnectionId, ByteCounters>,
     /// Channels by connection and channel number.
     pub channels: BTreeMap<(ConnectionId, u16), MessageCounters>,
 }
@@ -77,9 +76,9 @@ impl Sample {
                 ((*id, *term), (stats.counters, depth))
             }));
             let connections = report.connections.iter();
-            sample.connections.extend(connections.map(|connection| {
-                (connection.id, (connection.received_bytes, connection.sent_bytes))
-            }));
+            sample
+                .connections
+                .extend(connections.map(|connection| (connection.id, connection.bytes())));
             let channels = report.channels.iter();
             sample.channels.extend(
                 channels.map(|channel| ((channel.connection, channel.number), channel.counters)),
@@ -96,32 +95,6 @@ impl Sample {
             sample.depth.add(*depth);
         }
         sample
-    }
-}
-
-/// Message counts of one or more queues.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct QueueDepth {
-    pub ready: u64,
-    pub unsettled: u64,
-    /// All messages, including delayed ones and pending dead letters.
-    pub total: u64,
-}
-
-impl QueueDepth {
-    pub fn from_stats(stats: &QueueStats) -> Self {
-        Self { ready: stats.ready, unsettled: stats.unsettled, total: stats.messages() }
-    }
-
-    pub fn from_sum(sum: &QueueSum) -> Self {
-        Self { ready: sum.ready, unsettled: sum.unsettled, total: sum.messages }
-    }
-
-    /// Adds the depth of another queue.
-    pub fn add(&mut self, other: Self) {
-        self.ready += other.ready;
-        self.unsettled += other.unsettled;
-        self.total += other.total;
     }
 }
 
@@ -171,23 +144,14 @@ impl Rates {
         self.previous = std::mem::replace(&mut self.latest, Arc::new(sample));
     }
 
-    /// The increase of a counter per second; 0 if it decreased or is missing from either sample.
-    pub fn counter_rate(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
-        self.signed_rate(total).max(0.0)
-    }
-
-    /// Like [`Rates::counter_rate`], but negative if the value decreased.
-    pub fn signed_rate(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
-        self.map(total).both_or_default().signed_rate(|value| *value)
-    }
-
-    /// Applies `extract` to both samples.
-    pub fn map<T>(&self, extract: impl Fn(&Sample) -> T) -> SamplePair<T> {
+    /// Applies `extract` to both samples. The rate is 0 if it returns `None` for either.
+    pub fn map<T: Default>(&self, extract: impl Fn(&Sample) -> Option<T>) -> SamplePair<T> {
         let elapsed_ms = match self.previous.at_ms {
             0 => 0,
             before => self.latest.at_ms.saturating_sub(before),
         };
-        SamplePair { before: extract(&self.previous), after: extract(&self.latest), elapsed_ms }
+        SamplePair { before: &self.previous, after: &self.latest, elapsed_ms }
+            .map(|sample| extract(sample))
     }
 
     /// The history of all objects. Unlike the rates, it includes later samples.
@@ -196,49 +160,10 @@ impl Rates {
     }
 }
 
-/// Values derived from two consecutive samples, and the time between them.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct SamplePair<T> {
-    before: T,
-    after: T,
-    elapsed_ms: u64,
-}
-
-impl<T> SamplePair<T> {
-    /// The change per second; 0 until two samples exist.
-    pub fn signed_rate(&self, total: impl Fn(&T) -> u64) -> f64 {
-        rate(total(&self.before), total(&self.after), self.elapsed_ms)
-    }
-}
-
-impl<T: Default> SamplePair<Option<T>> {
-    /// Unwraps both values, or returns a pair with a rate of 0 if either is missing.
-    pub fn both_or_default(self) -> SamplePair<T> {
-        match (self.before, self.after) {
-            (Some(before), Some(after)) => {
-                SamplePair { before, after, elapsed_ms: self.elapsed_ms }
-            }
-            _ => SamplePair::default(),
-        }
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "rates are shown with a few digits")]
-fn rate(before: u64, after: u64, elapsed_ms: u64) -> f64 {
-    if elapsed_ms == 0 {
-        return 0.0;
-    }
-    let delta = after as f64 - before as f64;
-    delta * 1000.0 / elapsed_ms as f64
-}
-
-/// The `*_details` object of a rate.
-pub fn rate_details(rate: f64) -> Value {
-    json!({ "rate": rate })
-}
-
 #[cfg(test)]
 mod tests {
+    use admin_api::body::statistics::Kind;
+    use admin_api::view::queue::QueueStats;
     use model::id::NodeId;
 
     use super::*;
@@ -276,21 +201,24 @@ mod tests {
         assert_eq!(sample.depth.ready, 30);
     }
 
+    fn publish_rate(rates: &Rates) -> serde_json::Value {
+        let samples = rates.map(|sample| Some(sample.messages.publish));
+        samples.rate(Kind::Gauges, |count| *count).rate.into()
+    }
+
     #[test]
     fn rates_are_growth_per_second() {
         let mut rates = Rates::default();
-        let publish = |sample: &Sample| Some(sample.messages.publish);
-        assert!(rates.counter_rate(publish) == 0.0);
         rates.push(sample(1_000, 50));
-        assert!(rates.counter_rate(publish) == 0.0, "one sample gives no rate");
+        assert_eq!(publish_rate(&rates), 0.0, "one sample gives no rate");
+        rates.push(sample(1_000, 90));
         rates.push(sample(6_000, 100));
-        assert!((rates.counter_rate(publish) - 10.0).abs() < 1e-9);
+        assert_eq!(publish_rate(&rates), 10.0);
     }
 
     #[test]
     fn missing_node_report_does_not_distort_rates() {
         let mut rates = Rates::default();
-        let publish = |sample: &Sample| Some(sample.messages.publish);
         let with = |at_ms, b: Option<u64>| {
             let mut sample = sample(at_ms, 100);
             sample.nodes.extend(b.map(|b| ("b".to_owned(), published(b))));
@@ -298,21 +226,9 @@ mod tests {
         };
         rates.push(with(1_000, Some(5_000)));
         rates.push(with(2_000, None));
-        assert!(rates.signed_rate(publish) == 0.0);
+        assert_eq!(publish_rate(&rates), 0.0);
         rates.push(with(3_000, Some(5_010)));
-        assert!((rates.signed_rate(publish) - 10.0).abs() < 1e-9);
-    }
-
-    #[test]
-    fn rates_are_finite_and_never_negative() {
-        let mut rates = Rates::default();
-        let publish = |sample: &Sample| Some(sample.messages.publish);
-        rates.push(sample(1_000, 50));
-        rates.push(sample(1_000, 90));
-        rates.push(sample(2_000, 20));
-        assert!(rates.counter_rate(publish) == 0.0);
-        assert!(rates.signed_rate(publish) < 0.0);
-        assert!(rates.counter_rate(|_| None) == 0.0);
+        assert_eq!(publish_rate(&rates), 10.0);
     }
 
     #[test]
@@ -320,22 +236,5 @@ mod tests {
         assert_eq!(interval(1000), MIN_INTERVAL);
         assert_eq!(interval(3000), Duration::from_secs(15));
         assert_eq!(interval(usize::MAX), MAX_INTERVAL);
-    }
-
-    #[test]
-    fn value_missing_from_one_sample_has_zero_rate() {
-        let pair = |before, after| SamplePair { before, after, elapsed_ms: 1000 };
-        assert_eq!(
-            pair(None, Some(5)).both_or_default().signed_rate(|value: &u64| *value).to_bits(),
-            0
-        );
-        assert_eq!(
-            pair(Some(5), None).both_or_default().signed_rate(|value: &u64| *value).to_bits(),
-            0
-        );
-        assert_eq!(
-            pair(Some(2), Some(5)).both_or_default().signed_rate(|value| *value).to_bits(),
-            3.0_f64.to_bits()
-        );
     }
 }

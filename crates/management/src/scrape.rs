@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::report::NodeReport;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
@@ -81,7 +81,7 @@ fn parse_selection(query: &Query) -> Result<Selection, String> {
     let queue = match query.get("queue") {
         None | Some("") => None,
         Some(pattern) => Some(
-            Matcher::pattern(pattern).map_err(|error| format!("invalid queue pattern: {error}"))?,
+            Matcher::filter(pattern).map_err(|error| format!("invalid queue pattern: {error}"))?,
         ),
     };
     Ok(Selection {

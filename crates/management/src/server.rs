@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::stats_query::StatsQuery;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Path, Request};
@@ -34,16 +34,16 @@ use tower_http::compression::predicate::{NotForContentType, Predicate as _, Size
 use tower_http::compression::{CompressionLayer, CompressionLevel};
 
 use crate::api::context::Api;
+use crate::api::tenants::Tenants;
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
-use crate::console;
 use crate::http::browser;
 use crate::http::client::Client;
 use crate::http::error::ApiError;
 use crate::http::upload::Upload;
 use crate::sampler::{self, Sample, SharedRates};
-use crate::scrape;
 use crate::session::SessionKey;
+use crate::{console, scrape};
 
 #[cfg(test)]
 mod tests;
@@ -81,11 +81,15 @@ pub async fn serve<N: AdminApi>(
 ) -> io::Result<()> {
     let client_runtime = Handle::current();
     let (config, session_key) = (Arc::new(config), Arc::new(session_key));
+    let tenant_thread =
+        if is_simulated(&listeners) { None } else { Some(TenantThread::start(&client_runtime)?) };
     run_on_dedicated_thread("http", listeners, move |listeners| async move {
+        let tenant_runtime = tenant_thread.as_ref().map(|thread| thread.runtime.clone());
+        let tenants = Arc::new(Tenants::new(tenant_runtime.unwrap_or_else(Handle::current)));
         let control = control.map(|socket| (socket, Arc::<str>::from(config.path_prefix.as_str())));
         let rates = Arc::new(SharedRates::default());
         let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
-        let router = router(Api { node, config, session_key, rates, client_runtime });
+        let router = router(Api { node, config, session_key, rates, client_runtime, tenants });
         accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown).await;
         sampler.abort();
     })
@@ -122,6 +126,30 @@ pub async fn serve_unavailable(
     accept_loop(listeners, control, router, sockets, Protocol::Http, std::future::pending()).await;
 }
 
+/// A simulation has no threads.
+fn is_simulated(listeners: &[Listener]) -> bool {
+    listeners.iter().any(|listener| matches!(listener.socket, TcpListener::Simulated { .. }))
+}
+
+/// The thread for the requests of [`Tenants`]. It ends when this is dropped.
+struct TenantThread {
+    runtime: Handle,
+    _stop: oneshot::Sender<()>,
+}
+
+impl TenantThread {
+    fn start(node_runtime: &Handle) -> io::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (handle, node_runtime) = (runtime.handle().clone(), node_runtime.clone());
+        let (stop, stopped) = oneshot::channel();
+        std::thread::Builder::new().name("http-tenants".to_owned()).spawn(move || {
+            runtime::task::set_node_runtime(node_runtime);
+            drop(runtime.block_on(stopped));
+        })?;
+        Ok(Self { runtime: handle, _stop: stop })
+    }
+}
+
 /// Runs a server on a new thread with its own runtime. Dropping the future does not stop the
 /// server.
 async fn run_on_dedicated_thread<F>(
@@ -132,8 +160,7 @@ async fn run_on_dedicated_thread<F>(
 where
     F: Future<Output = ()>,
 {
-    if listeners.iter().any(|listener| matches!(listener.socket, TcpListener::Simulated { .. })) {
-        // A simulation has no threads.
+    if is_simulated(&listeners) {
         serve(listeners).await;
         return Ok(());
     }

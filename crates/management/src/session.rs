@@ -2,7 +2,7 @@
 //!
 //! A token is `USER.ISSUED_AT.SIGNATURE`: the user name in Base64, Unix milliseconds, and an
 //! HMAC-SHA256 in Base64. The signature also covers the user's incarnation and password hash, so a
-//! token becomes invalid when either changes.
+//! token becomes invalid when either changes, even if the change is reverted.
 //!
 //! Only its backend can tell whether the login of an external user is still valid. Such a token is
 //! therefore the credentials and the time, encrypted with AES-256-GCM.
@@ -128,7 +128,8 @@ impl SessionKey {
 
 fn signed_text(user: &User, issued_at_ms: u64) -> String {
     let algorithm = user.hashing_algorithm.as_str();
-    json!([user.name, user.incarnation, algorithm, user.password_hash, issued_at_ms]).to_string()
+    let password = json!([algorithm, user.password_hash, user.password_changes]);
+    json!([user.name, user.incarnation, password, issued_at_ms]).to_string()
 }
 
 /// Cookies ignore ports, so each cluster has its own name. It is public, and therefore must not be

@@ -165,28 +165,32 @@ impl<N: AdminApi> RequestContext<N> {
     /// Checks that the virtual host exists and that the user may view its objects.
     pub(super) fn require_vhost_visible(&self, vhost: &str) -> ApiResult<()> {
         if self.state.vhost(vhost).is_none() {
-            return Err(ApiError::not_found());
+            return Err(no_such_vhost(ApiError::not_found(), vhost));
         }
-        if self.can_view_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
+        if self.can_view_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error(vhost)) }
     }
 
     /// Checks that the virtual host exists and that the user may view its limits and clients.
     pub(super) fn require_vhost_monitoring(&self, vhost: &str) -> ApiResult<()> {
         if self.state.vhost(vhost).is_none() {
-            return Err(ApiError::not_found());
+            return Err(no_such_vhost(ApiError::not_found(), vhost));
         }
-        if self.can_monitor_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
+        if self.can_monitor_vhost(vhost) { Ok(()) } else { Err(hidden_vhost_error(vhost)) }
     }
 
     /// Checks that the virtual host exists and has a permission entry for the user. Administrators
     /// are not exempt.
     fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
         self.require_vhost_exists(vhost)?;
-        if self.has_vhost_access(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
+        if self.has_vhost_access(vhost) { Ok(()) } else { Err(hidden_vhost_error(vhost)) }
     }
 
     pub(super) fn require_vhost_exists(&self, vhost: &str) -> ApiResult<()> {
-        if self.state.vhost(vhost).is_some() { Ok(()) } else { Err(ApiError::vhost_not_found()) }
+        if self.state.vhost(vhost).is_some() {
+            Ok(())
+        } else {
+            Err(no_such_vhost(ApiError::vhost_not_found(), vhost))
+        }
     }
 
     /// Whether the user may view the objects in the virtual host.
@@ -240,6 +244,11 @@ fn require(is_allowed: bool, reason: &str) -> ApiResult<()> {
 }
 
 /// Users without access to a virtual host get 404, as if it did not exist.
-fn hidden_vhost_error() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "not_found", "Not Found")
+fn hidden_vhost_error(vhost: &str) -> ApiError {
+    no_such_vhost(ApiError::new(StatusCode::NOT_FOUND, "not_found", "Not Found"), vhost)
+}
+
+fn no_such_vhost(error: ApiError, vhost: &str) -> ApiError {
+    error
+        .with_detail(format!("Virtual host '{vhost}' does not exist, or the user cannot access it"))
 }

@@ -3,25 +3,31 @@
 //! Reads are linearizable by default, so they need a majority of the cluster.
 
 use admin_api::AdminApi;
-use admin_api::view::copy::{CopyAmendment, register_view};
+use admin_api::body::NumberOrText;
+use admin_api::body::journals::{
+    Activation, ActivationCopy, AdoptedCopy, ClassChange, CopyChange, CopyRequest, JournalLock,
+    SequenceChange,
+};
+use admin_api::request::JournalCopies;
 use axum::http::StatusCode;
 use journal_activation::class::CopyClass;
 use journal_activation::copy_state::CopyState;
 use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::CopyAmendment;
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::Name;
 use metadata::state::State;
-use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
-use super::confirmation::Confirmation;
+use super::confirmation::{check_confirmed, is_confirmed};
 use super::context::RequestContext;
 use super::journals::{amend_copy, fetch_info, reachable_copy, target_node_name};
 use super::router::Route;
+use crate::http::body::missing_field;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -40,21 +46,24 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 ///
 /// With `stale=true`, uses this node's metadata, which needs no majority and commits no entry.
 #[utoipa::path(get, path = "/activation",
-    params(list::ListParams, ("stale" = Option<bool>, Query)))]
+    params(list::ListParams, ("stale" = Option<bool>, Query)),
+    responses((status = 200, body = Vec<Activation>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if !cx.query.is_true("stale") {
         cx.node.sync_metadata().await?;
     }
     let (state, names) = (cx.node.state(), cx.node.node_names());
-    let reports = cx.node.all_journal_copies().await;
+    let reports = cx.node.collect(JournalCopies).await;
     let infos = state.journals().map(|journal| JournalInfo::new(&state, &names, &reports, journal));
-    list::respond(infos.map(|info| to_json(&cx, &state, &info)), &cx.query)
+    list::respond(infos.map(|info| describe(&cx, &state, &info)), &cx.query)
 }
 
 /// Returns the activation state of a journal.
 ///
 /// With `stale=true`, uses this node's metadata, which needs no majority and commits no entry.
-#[utoipa::path(get, path = "/activation/{journal}", params(("stale" = Option<bool>, Query)))]
+#[utoipa::path(get, path = "/activation/{journal}",
+    params(("stale" = Option<bool>, Query), list::ItemParams),
+    responses((status = 200, body = Activation)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     if !cx.query.is_true("stale") {
@@ -62,62 +71,69 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
-    Ok(list::respond_one(to_json(&cx, &state, &info), &cx.query))
+    Ok(list::respond_one(describe(&cx, &state, &info), &cx.query))
 }
 
-fn to_json<N: AdminApi>(cx: &RequestContext<N>, state: &State, info: &JournalInfo<'_>) -> Value {
-    let names = cx.node.node_names();
+fn describe<N: AdminApi>(
+    cx: &RequestContext<N>,
+    state: &State,
+    info: &JournalInfo<'_>,
+) -> Activation {
     let journal = info.journal;
     let register = info.view.and_then(|view| view.register);
     let lock = state.lock(&journal.uid).and_then(|lock| {
         let holder = lock.holder.as_ref()?;
-        let node = names.name_of(model::id::NodeId(holder.node)).to_owned();
-        Some(json!({ "node": node, "token": lock.token, "lease": holder.lease_ms }))
+        let node = cx.node.node_names().name_of(model::id::NodeId(holder.node)).to_owned();
+        Some(JournalLock { node, token: lock.token, lease: holder.lease_ms })
     });
-    let adopted = info.view.and_then(|view| view.adopted).map(|adopted| {
-        json!({ "incarnation": format_incarnation(adopted.incarnation), "sequence": adopted.sequence.get() })
+    let adopted = info.view.and_then(|view| view.adopted).map(|adopted| AdoptedCopy {
+        incarnation: format_incarnation(adopted.incarnation),
+        sequence: adopted.sequence.get(),
     });
     let copies = info.members.iter().map(|member| {
         let copy = member.copy.as_ref();
-        json!({
-            "node": member.name,
-            "running": copy.is_some(),
-            "local_sequence": copy.and_then(|copy| copy.sequence),
-            "state_file_summary": copy.map(|copy| &copy.state_file_summary),
-            "incarnation": copy.and_then(|copy| copy.incarnation.as_ref()),
-            "class": member.class.map(CopyClass::as_str),
-            "serves": member.is_serving(),
-            "may_activate": info.may_activate(member),
-            "state": copy.map(|copy| copy.state),
-            "wait_reason": info.wait_reason(member),
-            "details": copy,
-        })
+        ActivationCopy {
+            node: member.name.clone(),
+            running: copy.is_some(),
+            local_sequence: copy.and_then(|copy| copy.sequence),
+            state_file_summary: copy.map(|copy| copy.state_file_summary.clone()),
+            incarnation: copy.and_then(|copy| copy.incarnation.clone()),
+            class: class_name(member.class),
+            serves: member.is_serving(),
+            may_activate: info.may_activate(member),
+            state: copy.map(|copy| copy.state),
+            wait_reason: info.wait_reason(member),
+            details: copy.cloned(),
+        }
     });
-    json!({
-        "journal": &*journal.name,
-        "uid": &*journal.uid,
-        "paired": journal.paired,
-        "coordinated_sequence": register.map(Register::signed),
-        "claim_open": matches!(register, Some(Register::Claimed(_))),
-        "incarnation": info.view.filter(|_| register.is_some()).map(|view| format_incarnation(view.incarnation)),
-        "adopted": adopted,
-        "lock": lock,
-        "copies": copies.collect::<Vec<_>>(),
-        "health": info.health().as_str(),
-        "summary": info.summary(),
-    })
+    Activation {
+        journal: journal.name.to_string(),
+        uid: journal.uid.to_string(),
+        paired: journal.paired,
+        coordinated_sequence: register.map(Register::signed),
+        claim_open: matches!(register, Some(Register::Claimed(_))),
+        incarnation: register.and(info.view).map(|view| format_incarnation(view.incarnation)),
+        adopted,
+        lock,
+        copies: copies.collect(),
+        health: info.health(),
+        summary: info.summary(),
+    }
+}
+
+fn class_name(class: Option<CopyClass>) -> Option<String> {
+    class.map(|class| class.as_str().to_owned())
 }
 
 fn format_incarnation(incarnation: Incarnation) -> String {
     format!("{:016x}", incarnation.0)
 }
 
-fn parse_target_sequence<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ActivationSequence> {
-    let to = cx.body.required_integer("to")?;
-    let to = u64::try_from(to).ok().and_then(ActivationSequence::new_forced);
-    to.ok_or_else(|| {
+/// Validates the field `key` of a request.
+pub(super) fn parse_sequence(key: &str, sequence: Option<u64>) -> ApiResult<ActivationSequence> {
+    ActivationSequence::new_forced(sequence.ok_or_else(|| missing_field(key))?).ok_or_else(|| {
         ApiError::bad_request(format!(
-            "'to' must be an activation sequence from 0 to {}",
+            "'{key}' must be an activation sequence from 0 to {}",
             ActivationSequence::MAX_FORCED
         ))
     })
@@ -127,12 +143,12 @@ fn parse_target_sequence<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<Activ
 ///
 /// `node` selects a copy if several have that sequence. A change that may lose messages requires
 /// `force`, and the journal's name as `confirm`. `dry_run` only reports the effect on each copy.
-#[utoipa::path(put, path = "/activation/{journal}/coordinated",
-    responses((status = 200), (status = 409), (status = 412)))]
+#[utoipa::path(put, path = "/activation/{journal}/coordinated", request_body = CopyRequest,
+    responses((status = 200, body = SequenceChange), (status = 409), (status = 412)))]
 async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let confirmation = Confirmation::from_request(&cx, name)?;
-    let to = parse_target_sequence(&cx)?;
+    let request: CopyRequest = cx.decode()?;
+    let to = parse_sequence("to", request.to)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
@@ -141,10 +157,9 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             "journal '{name}' never had a backup, so it has no coordinated sequence"
         ))
     })?;
-    let node_name = cx.body.string_or("node", "")?;
     let force = ForcedSequence {
         to,
-        adopted_incarnation: incarnation_to_adopt(&info, to, &node_name)?
+        adopted_incarnation: incarnation_to_adopt(&info, to, &request.node)?
             .unwrap_or(view.incarnation),
         incarnation: Incarnation(rand::random()),
     };
@@ -154,23 +169,21 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let register = from.map_or("absent".to_owned(), |from| from.to_string());
     let action =
         format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
-    confirmation.check(&action, &risks)?;
-    if !confirmation.dry_run {
+    check_confirmed(&request, name, &action, &risks)?;
+    if !request.dry_run {
         force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, from, to = %force.to, by = cx.username(), ?risks,
+            journal = %name, from, to = %force.to, by = cx.actor.as_str(), ?risks,
             "the coordinated sequence was set by an operator"
         );
     }
     let copies = info.members.iter().map(|member| {
         let after = member.local_state().map(|local| force.classify(&local));
-        let class = |class: Option<CopyClass>| class.map(CopyClass::as_str);
-        json!({ "node": member.name, "before": class(member.class), "after": class(after) })
+        let (before, after) = (class_name(member.class), class_name(after));
+        ClassChange { node: member.name.clone(), before, after }
     });
-    Ok(ApiResponse::Json(json!({
-        "from": from, "to": force.to.get(), "risks": risks,
-        "copies": copies.collect::<Vec<_>>(), "done": !confirmation.dry_run,
-    })))
+    let (copies, done) = (copies.collect(), !request.dry_run);
+    Ok(ApiResponse::json(&SequenceChange { done, risks, from, to: to.get(), copies }))
 }
 
 /// Overwrites the journal's register.
@@ -195,7 +208,7 @@ pub(super) async fn force_register<N: AdminApi>(
     };
     cx.submit(Command::Coordinate(change)).await?;
     let state = cx.node.state();
-    let current = register_view(&state, uid);
+    let current = state.register_view(uid);
     if current.incarnation == force.incarnation {
         return Ok(());
     }
@@ -278,15 +291,15 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
 /// Sets the sequence of an unused copy to `to`.
 ///
 /// `node` defaults to this node. Increasing the sequence requires `force` and `confirm`.
-#[utoipa::path(put, path = "/activation/{journal}/local",
-    responses((status = 200), (status = 409), (status = 412)))]
+#[utoipa::path(put, path = "/activation/{journal}/local", request_body = CopyRequest,
+    responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let confirmation = Confirmation::from_request(&cx, name)?;
-    let to = parse_target_sequence(&cx)?;
+    let request: CopyRequest = cx.decode()?;
+    let to = parse_sequence("to", request.to)?;
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
-    let (member, copy) = reachable_copy(&info, &target_node_name(&cx)?)?;
+    let (member, copy) = reachable_copy(&info, &target_node_name(&cx, &request.node))?;
     let copy_state = copy.local_state().map(|local| local.record.state);
     let mut risks = Vec::new();
     if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
@@ -300,18 +313,21 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         "set the sequence of the copy of journal '{name}' on {} from {} to {to}",
         member.name, copy.state_file_summary
     );
-    confirmation.check(&action, &risks)?;
+    check_confirmed(&request, name, &action, &risks)?;
     let mut from = copy.state_file_summary.clone();
-    if !confirmation.dry_run {
-        let amendment = CopyAmendment::SetSequence { to: to.get(), forced: confirmation.confirmed };
+    if !request.dry_run {
+        let amendment =
+            CopyAmendment::SetSequence { to: to.get(), forced: is_confirmed(&request, name) };
         from = amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         tracing::warn!(
-            journal = %name, node = member.name, %from, to = %to, by = cx.username(),
+            journal = %name, node = member.name, %from, to = %to, by = cx.actor.as_str(),
             "the local sequence was set by an operator"
         );
     }
-    Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": from, "to": to.get(), "risks": risks,
-        "done": !confirmation.dry_run,
-    })))
+    let (from, to) = (Some(from), Some(NumberOrText::Number(to.get())));
+    Ok(ApiResponse::json(&CopyChange {
+        from,
+        to,
+        ..CopyChange::new(&member.name, &request, risks)
+    }))
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use admin_api::AdminApi;
+use admin_api::{AdminApi, response};
 use auth::Principal;
 use axum::body::Body;
 use axum::extract::State;
@@ -10,19 +10,21 @@ use axum::http::request::Parts;
 use axum::http::{HeaderName, StatusCode, header};
 use metadata::access::LoginRefusal;
 use model::address::ClientAddress;
-use serde_json::json;
+use serde::Deserialize;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::Api;
 use super::router::Route;
 use crate::clock::now_ms;
+use crate::config::SingleSignOn;
+use crate::http::body::decode;
 use crate::http::client::{ControlSocket, Https};
 use crate::http::credentials::Credentials;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::upload::Upload;
-use crate::http::uri::Query;
 use crate::session::{self, Session};
 
 /// Maximum size of a login body. Kept small because the request is unauthenticated.
@@ -44,22 +46,43 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// The credentials of a login.
+#[derive(Deserialize, ToSchema)]
+struct LoginForm {
+    username: String,
+    password: String,
+}
+
+response! {
+    /// How the web console logs in.
+    struct AuthSettings<'a>(oauth: Option<&'a SingleSignOn>) {
+        /// Whether the console offers single sign-on. If not, the other fields are absent.
+        oauth_enabled: bool = oauth.is_some(),
+    } optional {
+        oauth_client_id: &'a str = oauth.map(|oauth| &*oauth.client_id),
+        oauth_provider_url: &'a str = oauth.map(|oauth| &*oauth.provider_url),
+        /// Separated by spaces.
+        oauth_scopes: &'a str = oauth.map(|oauth| &*oauth.scopes),
+        oauth_resource_id: &'a str = oauth.map(|oauth| &*oauth.resource_id),
+    }
+}
+
 /// Verifies `username` and `password` from a form and starts a login session.
 ///
 /// The response sets a cookie, which authenticates same-origin requests that have the header
 /// `X-Requested-With`. If the credentials are valid but the cookie would exceed 4,096 bytes, the
 /// status is 400 and the error is `cookie_too_large`.
-#[utoipa::path(post, path = "/login")]
+#[utoipa::path(post, path = "/login",
+    request_body(content = LoginForm, content_type = "application/x-www-form-urlencoded"),
+    responses((status = 200, body = String, content_type = "application/json"), (status = 401)))]
 async fn login<N: AdminApi>(
     State(api): State<Api<N>>,
     parts: Parts,
     body: Body,
 ) -> ApiResult<(SetCookie, ApiResponse)> {
     let bytes = Upload::read(body, MAX_LOGIN_BYTES, None).await?.bytes;
-    let form = Query::parse(&String::from_utf8_lossy(&bytes));
-    let (Some(user), Some(password)) = (form.get("username"), form.get("password")) else {
-        return Err(ApiError::bad_request("username and password are required"));
-    };
+    let form = form_urlencoded::parse(&bytes).map(|(key, value)| (key.into(), value.into()));
+    let LoginForm { username: user, password } = &decode(&form.collect())?;
     let principal = check_credentials(&*api.node, &parts, user, Some(password.as_bytes())).await?;
     let token = if principal.is_internal() {
         api.session_key.issue(&principal, now_ms())
@@ -76,7 +99,7 @@ async fn login<N: AdminApi>(
         );
         return Err(ApiError::new(StatusCode::BAD_REQUEST, "cookie_too_large", reason));
     }
-    Ok((cookie, ApiResponse::Json(json!("ok"))))
+    Ok((cookie, ApiResponse::json(&"ok")))
 }
 
 /// Clears the session cookie.
@@ -104,18 +127,9 @@ fn set_cookie<N: AdminApi>(
 }
 
 /// Returns the authentication settings.
-#[utoipa::path(get, path = "/auth")]
+#[utoipa::path(get, path = "/auth", responses((status = 200, body = AuthSettings<'_>)))]
 async fn settings<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
-    ApiResponse::Json(match &api.config.oauth {
-        Some(oauth) => json!({
-            "oauth_enabled": true,
-            "oauth_client_id": oauth.client_id,
-            "oauth_provider_url": oauth.provider_url,
-            "oauth_scopes": oauth.scopes,
-            "oauth_resource_id": oauth.resource_id,
-        }),
-        None => json!({"oauth_enabled": false}),
-    })
+    ApiResponse::json(&AuthSettings::new(api.config.oauth.as_ref()))
 }
 
 /// Authenticates a request by its socket, bearer token, session cookie or Basic credentials.

@@ -3,16 +3,19 @@
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
-use admin_api::browse::{BrowseQuery, Cursor, Page, RESTORE_PARAMETER, SeqRange};
-use admin_api::stream::OffsetCommand;
+use admin_api::browse::{BrowseQuery, Page, RESTORE_PARAMETER};
+use admin_api::request::SyncMetadata;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use metadata::command::{Command, JournalChange};
 use metadata::refusal::Refusal;
 use metadata::store::dump;
+use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
+use model::stream::OffsetCommand;
 use runtime::memory::Reservation;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -41,6 +44,12 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// The binary format of `leveretctl backup`.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "only describes bodies")]
+struct BackupData(Vec<u8>);
+
 /// A response body that counts against the memory budget until it has been sent.
 struct ReservedBody {
     bytes: Vec<u8>,
@@ -59,15 +68,16 @@ fn respond(bytes: Vec<u8>, mut memory: Reservation) -> ApiResponse {
 }
 
 fn queue_not_found() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found")
+    ApiError::new(StatusCode::NOT_FOUND, "queue_not_found", "the queue does not exist")
 }
 
 /// Returns a binary snapshot of the metadata, including password hashes.
-#[utoipa::path(get, path = "/backup/definitions")]
+#[utoipa::path(get, path = "/backup/definitions",
+    responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
 async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     cx.node.sync_metadata().await?;
-    tracing::info!(target: "audit", by = cx.username(), "read definitions for a backup or restore");
-    let memory = cx.node.memory().http.reserve(0).await;
+    tracing::info!(target: "audit", by = cx.actor.as_str(), "read definitions for a backup or restore");
+    let memory = cx.memory.pool.reserve(0).await;
     let mut snapshot = BytesMut::new();
     dump::write(&cx.node.state(), &mut snapshot);
     Ok(respond(snapshot.into(), memory))
@@ -75,14 +85,15 @@ async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Returns a binary page of the messages with sequence numbers from `first` to `last`.
 #[utoipa::path(get, path = "/backup/queues/{id}",
-    params(("first" = u64, Query), ("last" = u64, Query)))]
+    params(("first" = u64, Query), ("last" = u64, Query, description = "Inclusive.")),
+    responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
 async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let first = parse_number(cx.query.get("first"))?;
     let last = parse_number(cx.query.get("last"))?;
     let queue = find_by_id(&cx).await?;
     // The client chooses the range, so auditing only the first page could be evaded.
-    tracing::info!(target: "audit", by = cx.username(), queue_id = queue.0, first, "read messages");
-    let memory = cx.node.memory().http.reserve(2 * Page::TARGET_BYTES as u64).await;
+    tracing::info!(target: "audit", by = cx.actor.as_str(), queue_id = queue.0, first, "read messages");
+    let memory = cx.memory.pool.reserve(2 * Page::TARGET_BYTES as u64).await;
     let cursor = Cursor::Range(SeqRange { first, last });
     let query =
         BrowseQuery { queue, cursor, max_messages: MAX_PAGE_MESSAGES, max_body_bytes: None };
@@ -91,10 +102,11 @@ async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the tracked offsets of a stream, as a JSON object from consumer names to offsets.
-#[utoipa::path(get, path = "/backup/queues/{id}/offsets")]
+#[utoipa::path(get, path = "/backup/queues/{id}/offsets",
+    responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
 async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_by_id(&cx).await?;
-    let memory = cx.node.memory().http.reserve(offsets::LIST_BYTES as u64).await;
+    let memory = cx.memory.pool.reserve(offsets::LIST_BYTES as u64).await;
     let listed = offsets::execute(&*cx.node, queue, OffsetCommand::List).await;
     cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
     let by_name: serde_json::Value =
@@ -103,7 +115,8 @@ async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the offset that the next message of a stream will get, in decimal.
-#[utoipa::path(get, path = "/backup/queues/{id}/next-offset")]
+#[utoipa::path(get, path = "/backup/queues/{id}/next-offset",
+    responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
 async fn read_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_by_id(&cx).await?;
     let offset = offsets::next_offset(&*cx.node, queue).await;
@@ -138,7 +151,10 @@ fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
 }
 
 /// Applies encoded metadata commands, one per line, and waits until all nodes have applied them.
+///
+/// In every request of a restore, `run` is its ID, which is empty before it has started.
 #[utoipa::path(post, path = "/restore/definitions", params(("run" = String, Query)),
+    request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
 async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     check_run(&cx)?;
@@ -160,14 +176,14 @@ async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             _ => {}
         }
         let object = command.object_name();
-        cx.node.submit_imported(command, cx.username()).await.map_err(|refusal| Refusal {
+        cx.node.submit_imported(command, &cx.actor).await.map_err(|refusal| Refusal {
             text: format!("failed to restore {object}: {}", refusal.text),
             ..refusal
         })?;
     }
     // A node that lacks a binding or policy would drop the dead letters that are restored next.
     if in_progress {
-        cx.node.sync_peer_metadata().await?;
+        cx.node.broadcast(SyncMetadata).await.into_iter().try_for_each(|(_, outcome)| outcome)?;
     }
     Ok(ApiResponse::NoContent)
 }
@@ -202,6 +218,7 @@ fn is_definition(command: &Command) -> bool {
 
 /// Appends a binary page of messages to a queue. After 503, none of them was enqueued.
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}", params(("run" = String, Query)),
+    request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
 async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_restored(&cx)?;
@@ -215,7 +232,9 @@ async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Sets up to 1,024 tracked offsets of a stream, given as a JSON object from names to offsets.
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}/offsets",
-    params(("run" = String, Query)), responses((status = 204)))]
+    params(("run" = String, Query)),
+    request_body(content = BackupData, content_type = "application/octet-stream"),
+    responses((status = 204)))]
 async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_restored(&cx)?;
     let too_many = || ApiError::bad_request("too many offsets; send them in several requests");
@@ -239,7 +258,9 @@ async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Continues a stream at the offset that is given in decimal.
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}/next-offset",
-    params(("run" = String, Query)), responses((status = 204)))]
+    params(("run" = String, Query)),
+    request_body(content = BackupData, content_type = "application/octet-stream"),
+    responses((status = 204)))]
 async fn restore_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_restored(&cx)?;
     let next_offset = serde_json::from_slice(&cx.raw_body)

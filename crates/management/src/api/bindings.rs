@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use admin_api::AdminApi;
-use admin_api::view::declaration::BindingRequest;
+use admin_api::{AdminApi, response};
+use client_api::request::{self, Request};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -35,20 +37,46 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// Lists bindings, including each queue's implicit binding to the default exchange.
-#[utoipa::path(get, path = "/bindings", params(list::ListParams))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let mut items = Vec::new();
-    for vhost in cx.visible_vhosts(cx.param("vhost"))? {
-        let queues = cx.state.queues(&vhost.name);
-        items.extend(queues.filter_map(default_binding).map(|binding| to_json(&binding)));
-        items.extend(cx.state.bindings(&vhost.name).map(|binding| to_json(binding)));
+response! {
+    #[schema(as = Binding)]
+    struct BindingBody(binding: &Binding) {
+        vhost: String = binding.vhost.to_string(),
+        /// Empty for the default exchange.
+        source: String = binding.source.to_string(),
+        destination: String = binding.destination.name().to_string(),
+        /// `queue` or `exchange`.
+        destination_type: &'static str = binding.destination.type_name(),
+        routing_key: String = binding.routing_key.to_string(),
+        arguments: Map<String, Value> = table::to_json(&binding.arguments),
+        /// Identifies the binding among those with the same source and destination.
+        properties_key: String = binding.properties_key(),
     }
+}
+
+/// The key and arguments of a new binding.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default)]
+#[schema(examples(json!({"routing_key": "created"})))]
+struct BindingRequest {
+    routing_key: String,
+    arguments: Map<String, Value>,
+}
+
+/// Lists bindings, including each queue's implicit binding to the default exchange.
+#[utoipa::path(get, path = "/bindings", params(list::ListParams),
+    responses((status = 200, body = Vec<BindingBody>)))]
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let items = cx.visible_vhosts(cx.param("vhost"))?.into_iter().flat_map(|vhost| {
+        let implicit = cx.state.queues(&vhost.name).filter_map(default_binding);
+        let stored = cx.state.bindings(&vhost.name).map(|binding| BindingBody::new(binding));
+        implicit.map(|binding| BindingBody::new(&binding)).chain(stored)
+    });
     list::respond(items, &cx.query)
 }
 
 /// Lists the bindings of a queue; empty for an unknown queue.
-#[utoipa::path(get, path = "/queues/{vhost}/{name}/bindings", params(list::ListParams))]
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/bindings", params(list::ListParams),
+    responses((status = 200, body = Vec<BindingBody>)))]
 async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
@@ -56,57 +84,58 @@ async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         return list::respond(Vec::<Value>::new(), &cx.query);
     };
     let destination = Destination::Queue(Arc::clone(&queue.name));
-    let mut items: Vec<Value> = default_binding(queue).iter().map(to_json).collect();
-    items.extend(cx.state.bindings_to(vhost, &destination).map(|binding| to_json(binding)));
+    let mut items: Vec<_> = default_binding(queue).iter().map(BindingBody::new).collect();
+    items
+        .extend(cx.state.bindings_to(vhost, &destination).map(|binding| BindingBody::new(binding)));
     list::respond(items, &cx.query)
 }
 
 /// Lists the bindings whose source is an exchange; empty for an unknown exchange.
-#[utoipa::path(
-    get,
-    path = "/exchanges/{vhost}/{exchange}/bindings/source",
-    params(list::ListParams)
-)]
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/bindings/source",
+    params(list::ListParams), responses((status = 200, body = Vec<BindingBody>)))]
 async fn list_from_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     if name.is_empty() {
         let bindings = cx.state.queues(vhost).filter_map(default_binding);
-        return list::respond(bindings.map(|binding| to_json(&binding)), &cx.query);
+        return list::respond(bindings.map(|binding| BindingBody::new(&binding)), &cx.query);
     }
-    list::respond(cx.state.bindings_from(vhost, name).map(|binding| to_json(binding)), &cx.query)
+    list::respond(
+        cx.state.bindings_from(vhost, name).map(|binding| BindingBody::new(binding)),
+        &cx.query,
+    )
 }
 
 /// Lists the bindings whose destination is an exchange; empty for an unknown exchange.
-#[utoipa::path(
-    get,
-    path = "/exchanges/{vhost}/{exchange}/bindings/destination",
-    params(list::ListParams)
-)]
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/bindings/destination",
+    params(list::ListParams), responses((status = 200, body = Vec<BindingBody>)))]
 async fn list_to_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let destination = Destination::Exchange(name.into());
-    let items = cx.state.bindings_to(vhost, &destination).map(|binding| to_json(binding));
+    let items = cx.state.bindings_to(vhost, &destination).map(|binding| BindingBody::new(binding));
     list::respond(items, &cx.query)
 }
 
 /// Lists the bindings between a source and a destination.
-#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}", params(list::ListParams))]
+#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}", params(list::ListParams),
+    responses((status = 200, body = Vec<BindingBody>)))]
 async fn list_between<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find_between(&cx, endpoints)?;
-    list::respond(found.iter().map(to_json), &cx.query)
+    list::respond(found.iter().map(BindingBody::new), &cx.query)
 }
 
-/// Creates a binding with `routing_key` and `arguments`.
+/// Creates a binding.
 ///
 /// Returns 201 with a `Location` header, even if the binding already exists.
-#[utoipa::path(post, path = "/bindings/{vhost}/e/{source}/q/{queue}", responses((status = 201)))]
+#[utoipa::path(post, path = "/bindings/{vhost}/e/{source}/q/{queue}",
+    request_body = BindingRequest, responses((status = 201)))]
 async fn post<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    let routing_key = validate_short_string("routing_key", cx.body.string_or("routing_key", "")?)?;
-    let arguments = table::from_json(&cx.body.object("arguments")?)?;
+    let request: BindingRequest = cx.decode()?;
+    let routing_key = validate_short_string("routing_key", request.routing_key)?;
+    let arguments = table::from_json(&request.arguments)?;
     let binding = Binding {
         vhost: endpoints.vhost.as_str().into(),
         source: endpoints.source.as_str().into(),
@@ -114,16 +143,17 @@ async fn post<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         routing_key: routing_key.as_str().into(),
         arguments,
     };
-    cx.node.bind(build_request(&cx, &binding)).await?;
+    cx.node.perform(&cx.user, &binding.vhost, Request::Bind(to_request(&binding))).await?;
     let key = uri::encode(&binding.properties_key());
     Ok(ApiResponse::CreatedAt(format!("{}/{key}", uri::encode(&endpoints.destination))))
 }
 
 /// Returns the binding with a properties key.
-#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}")]
+#[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}",
+    params(list::ItemParams), responses((status = 200, body = BindingBody)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    Ok(list::respond_one(to_json(&find(&cx, endpoints)?), &cx.query))
+    Ok(list::respond_one(BindingBody::new(&find(&cx, endpoints)?), &cx.query))
 }
 
 /// Deletes the binding with a properties key.
@@ -132,7 +162,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find(&cx, endpoints)?;
-    cx.node.unbind(build_request(&cx, &found)).await?;
+    cx.node.perform(&cx.user, &found.vhost, Request::Unbind(to_request(&found))).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -156,15 +186,14 @@ fn default_binding(queue: &Arc<Queue>) -> Option<Binding> {
     queue.delayed_exchange.is_none().then(|| State::default_binding(queue))
 }
 
-fn build_request<N>(cx: &RequestContext<N>, binding: &Binding) -> BindingRequest {
-    BindingRequest {
-        vhost: binding.vhost.to_string(),
+fn to_request(binding: &Binding) -> request::Binding {
+    request::Binding {
+        channel: 0,
         source: binding.source.to_string(),
         destination: binding.destination.name().to_string(),
         to_queue: matches!(binding.destination, Destination::Queue(_)),
         routing_key: binding.routing_key.to_string(),
         arguments: binding.arguments.clone(),
-        user: cx.user.clone(),
     }
 }
 
@@ -203,16 +232,4 @@ fn find<N: AdminApi>(cx: &RequestContext<N>, endpoints: &BindingEndpoints) -> Ap
     };
     let binding = find_by_key(&key.decoded).or_else(|| find_by_key(&key.raw));
     binding.cloned().ok_or_else(ApiError::not_found)
-}
-
-pub(super) fn to_json(binding: &Binding) -> Value {
-    json!({
-        "source": &*binding.source,
-        "vhost": &*binding.vhost,
-        "destination": &**binding.destination.name(),
-        "destination_type": binding.destination.type_name(),
-        "routing_key": &*binding.routing_key,
-        "arguments": table::to_json(&binding.arguments),
-        "properties_key": binding.properties_key(),
-    })
 }

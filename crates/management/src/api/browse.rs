@@ -6,14 +6,14 @@
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::browse::{
-    BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
-};
+use admin_api::body::messages::{MessageProperties, PayloadEncoding};
+use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
 use amqp_codec::properties::{MessageHeaders, Properties};
 use axum::extract::{OriginalUri, Query};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
 use model::message::Message;
 use serde::de::DeserializeOwned;
@@ -27,7 +27,8 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::{properties, reserved, table};
+use crate::http::response::ApiResponse;
+use crate::http::{properties, table};
 
 const DEFAULT_COUNT: usize = 50;
 const MAX_COUNT: usize = 500;
@@ -118,13 +119,13 @@ struct QueuedMessage {
     routing_key: String,
     /// The AMQP properties, with the headers in `headers`. The `BCC` header is hidden.
     #[serde(serialize_with = "serialize_properties")]
-    #[schema(value_type = Object)]
+    #[schema(value_type = MessageProperties)]
     properties: Vec<u8>,
     /// Whether `headers` was left out because it exceeds 256 KiB.
     headers_omitted: bool,
     /// The body, possibly truncated.
     payload: String,
-    payload_encoding: QueuedPayloadEncoding,
+    payload_encoding: PayloadEncoding,
     /// The size of the complete body.
     payload_bytes: u32,
     payload_truncated: bool,
@@ -140,20 +141,12 @@ enum QueuedState {
     DeadLetter,
 }
 
-/// `string` if the payload is valid UTF-8.
-#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum QueuedPayloadEncoding {
-    String,
-    Base64,
-}
-
 /// Lists or searches the messages of a queue without changing them.
 ///
 /// Requires read permission on the queue, which must not be exclusive. One request examines up to
 /// 10,000 messages or about 32 MiB, for about two seconds.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
-    responses((status = 200, body = QueuedMessagePage), (status = 400), (status = 503)))]
+    responses((status = 200, body = QueuedMessagePage)))]
 async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
     let queue = find_readable(&cx).await?;
     let params: BrowseParams = parse_query(&uri.0)?;
@@ -161,16 +154,16 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
         return Err(ApiError::bad_request("header_value requires header"));
     }
     let range = parse_cursor(params.cursor.as_deref())?;
-    let memory = reserved::reserve(&cx.node.memory().http, peak_bytes(MAX_RESULT_BYTES)).await?;
+    let _memory = cx.memory.reserve(peak_bytes(MAX_RESULT_BYTES)).await?;
     let page = scan(&*cx.node, queue, range, &params).await?;
-    Ok(reserved::json(&page, memory))
+    Ok(ApiResponse::json(&page))
 }
 
 /// Returns a message without changing it.
 ///
 /// Requires read permission on the queue, which must not be exclusive.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
-    responses((status = 200, body = QueuedMessage), (status = 400), (status = 503)))]
+    responses((status = 200, body = QueuedMessage)))]
 async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
     let queue = find_readable(&cx).await?;
     let params: MessageParams = parse_query(&uri.0)?;
@@ -178,10 +171,10 @@ async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult 
     let not_found = || ApiError::new(StatusCode::NOT_FOUND, "not_found", "message_not_found");
     let [_, _, id] = cx.params();
     let seq: u64 = id.parse().map_err(|_| not_found())?;
-    let memory = reserved::reserve(&cx.node.memory().http, peak_bytes(truncate)).await?;
+    let _memory = cx.memory.reserve(peak_bytes(truncate)).await?;
     let page = read_page(&*cx.node, queue, SeqRange { first: seq, last: seq }, 1, truncate).await?;
     let entry = page.messages.first().ok_or_else(not_found)?;
-    Ok(reserved::json(&QueuedMessage::new(entry, truncate), memory))
+    Ok(ApiResponse::json(&QueuedMessage::new(entry, truncate)))
 }
 
 /// Looks up the queue with the checks of `basic.get`.
@@ -339,10 +332,7 @@ impl QueuedMessage {
         let stored = Properties::parse(message.properties()).unwrap_or_default();
         let headers = visible_headers(message);
         let body = &message.body()[..truncated_len(message.body(), truncate)];
-        let (payload, payload_encoding) = match std::str::from_utf8(body) {
-            Ok(text) => (text.to_owned(), QueuedPayloadEncoding::String),
-            Err(_) => (STANDARD.encode(body), QueuedPayloadEncoding::Base64),
-        };
+        let (payload, payload_encoding) = encode_payload(body);
         Self {
             id: entry.seq.to_string(),
             state,
@@ -359,6 +349,13 @@ impl QueuedMessage {
             payload_bytes: entry.body_bytes,
             payload_truncated: body.len() < entry.body_bytes as usize,
         }
+    }
+}
+
+pub(super) fn encode_payload(body: &[u8]) -> (String, PayloadEncoding) {
+    match std::str::from_utf8(body) {
+        Ok(text) => (text.to_owned(), PayloadEncoding::String),
+        Err(_) => (STANDARD.encode(body), PayloadEncoding::Base64),
     }
 }
 

@@ -7,14 +7,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult};
+use admin_api::body::members::{LeaderCount, QueueResult, QueueSelection, RebalanceResult};
+use admin_api::body::{NumberOrText, with_fields};
+use admin_api::request::{Drain, JournalCopies, Revive, VerifyMember};
+use admin_api::stats_query::StatsQuery;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use metadata::objects::journal::Journal;
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::{Location, Queue};
 use model::id::NodeId;
-use serde_json::{Value, json};
 use tokio::time::Instant;
 use utoipa_axum::routes;
 
@@ -36,26 +39,11 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Puts a node into maintenance mode.
-#[utoipa::path(post, path = "/nodes/{node}/drain")]
+#[utoipa::path(post, path = "/nodes/{node}/drain", responses((status = 200, body = DrainReport)))]
 async fn drain<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = replicas::resolve_node(&cx, name)?;
-    let report = cx.node.drain(node).await?;
-    let leaders = report
-        .leaders_remaining
-        .iter()
-        .map(|(vhost, name, reason)| json!({"vhost": vhost, "name": name, "reason": reason}));
-    let journals = report
-        .journals_remaining
-        .iter()
-        .map(|(name, reason)| json!({"name": name, "reason": reason}));
-    Ok(ApiResponse::Json(json!({
-        "connections": report.connections,
-        "leaders_moved": report.leaders_moved,
-        "leaders_stayed": leaders.collect::<Vec<_>>(),
-        "journals_moved": report.journals_moved,
-        "journals_stayed": journals.collect::<Vec<_>>(),
-    })))
+    Ok(ApiResponse::json(&cx.node.call(node, Drain).await?))
 }
 
 /// Takes a node out of maintenance mode.
@@ -63,20 +51,17 @@ async fn drain<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = replicas::resolve_node(&cx, name)?;
-    cx.node.revive(node).await?;
+    cx.node.call(node, Revive).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Removes a node's quorum queue members, then forgets the node.
-///
-/// `"force": true` accepts the loss of data stored only on that node. `"keep_members": true` leaves
-/// the members in place, for the reconciler or an operator to remove later.
-#[utoipa::path(delete, path = "/nodes/{node}",
-    responses((status = 200), (status = 412), (status = 503)))]
+#[utoipa::path(delete, path = "/nodes/{node}", request_body = ForgetRequest,
+    responses((status = 200, body = ForgetResult), (status = 412)))]
 async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let nodes = replicas::resolve_incarnations(&cx, name)?;
-    let force = cx.body.bool_or("force", false)?;
+    let ForgetRequest { force, keep_members } = cx.decode()?;
     let names = cx.node.node_names();
     let (local_name, others) = (cx.node.stats().name, cx.node.other_nodes());
     let is_running = |node: &NodeId| {
@@ -96,14 +81,14 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             || cx.state.all_queues().any(|queue| queue.member(*node).is_some())
     };
     if !nodes.iter().any(is_known) {
-        return Err(ApiError::not_found());
+        return Err(ApiError::unknown_node(name));
     }
     let queues = cx.state.all_queues().map(|queue| &**queue);
     let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
     if !lost_queues.is_empty() && !force {
         let reason = format!(
-            "{} queues are only on {name} and would be lost, such as {}; use force to accept the \
-             loss",
+            "{} queues are only on {name} and would be lost, such as {}; use --force to accept \
+             the loss",
             lost_queues.len(),
             examples(&lost_queues)
         );
@@ -113,18 +98,17 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if !journals.is_empty() && !force {
         let reason = format!(
             "journals or their latest confirmed messages would be lost, because no other running \
-             node has a copy in sync: {}; use force to accept the loss",
+             node has a copy in sync: {}; use --force to accept the loss",
             journals.join(", ")
         );
         return Err(ApiError::precondition_failed(reason));
     }
-    let keep_members = cx.body.bool_or("keep_members", false)?;
     let recorded: Vec<NodeId> =
         nodes.iter().copied().filter(|node| cx.state.node(*node).is_some()).collect();
     // The node may be unreachable only from here. Check with the metadata leader before removing
     // any members.
     for node in &recorded {
-        cx.node.check_forget(*node).await?;
+        cx.node.forget(*node, true).await?;
     }
     // Removing a member makes this check, but not once its node has been forgotten.
     if keep_members && !force {
@@ -133,7 +117,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             let reason = format!(
                 "{name} may have the only intact copy of {} queues, such as {}, because fewer than \
                  half of the members run on other nodes, or the most up-to-date one is damaged; \
-                 start the other nodes, or use force to accept the loss",
+                 start the other nodes, or use --force to accept the loss",
                 at_risk.len(),
                 examples(&at_risk)
             );
@@ -145,27 +129,27 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     } else {
         replicas::shrink_all(&cx, &nodes, false, |queue| !is_only_on(queue, &nodes)).await
     };
-    let failed = rows.iter().filter(|row| row["result"] != "ok").count();
+    let failed = rows.iter().filter(|row| !row.is_ok()).count();
     if failed > 0 {
         let reason = format!(
             "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
-             keep_members to forget the node anyway, which abandons the data of those members and \
-             also needs force if they may have the only intact copy"
+             --keep-members to forget the node anyway, which abandons the data of those members \
+             and also needs --force if they may have the only intact copy"
         );
-        let body = json!({"error": "service_unavailable", "reason": reason, "queues": rows});
+        let body = with_fields(ApiError::unavailable(reason).body(), ForgetResult { queues: rows });
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
     for queue in lost_queues.into_iter().filter(|queue| queue.has_raft_group() && !keep_members) {
         cx.node.delete_lost_queue(queue.id).await?;
-        let (vhost, name) = (&*queue.vhost, &*queue.name);
-        rows.push(json!({"vhost": vhost, "name": name, "size": 0, "result": "lost"}));
+        let (result, size) = ("lost".to_owned(), Some(NumberOrText::Number(0)));
+        rows.push(QueueResult { result, size, ..QueueResult::new(queue, None) });
     }
     for node in recorded {
-        cx.node.forget(node).await?;
+        cx.node.forget(node, false).await?;
     }
-    Ok(ApiResponse::Json(json!({ "queues": rows })))
+    Ok(ApiResponse::json(&ForgetResult { queues: rows }))
 }
 
 fn examples(queues: &[&Queue]) -> String {
@@ -219,7 +203,9 @@ async fn has_other_intact_copy<N: AdminApi>(
     }
     let newest = voters.iter().map(|(_, last)| *last).max();
     for (node, last) in voters {
-        if Some(last) == newest && cx.node.is_member_intact(queue.id, node).await {
+        if Some(last) == newest
+            && cx.node.call(node, VerifyMember { queue: queue.id }).await.is_ok()
+        {
             return true;
         }
     }
@@ -233,7 +219,7 @@ async fn journals_at_risk<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId])
         return Vec::new();
     }
     let names = cx.node.node_names();
-    let reports = cx.node.all_journal_copies().await;
+    let reports = cx.node.collect(JournalCopies).await;
     let journals = cx.state.journals().filter(has_copy_on_nodes).filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
         let mut others = info.members.iter().filter(|member| !nodes.contains(&member.node));
@@ -258,9 +244,10 @@ const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
 #[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),
-    responses((status = 200), (status = 204)))]
+    request_body = QueueSelection,
+    responses((status = 200, body = RebalanceResult), (status = 204)))]
 async fn rebalance<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let queues = replicas::matching_queues(&cx)?;
+    let queues = replicas::matching_queues(&cx, &cx.decode()?)?;
     let token = cx.node.begin_rebalance().await?;
     let result = rebalance_leaders(&cx, queues, token).await;
     cx.node.end_rebalance(token).await;
@@ -311,10 +298,9 @@ async fn rebalance_leaders<N: AdminApi>(
             *count += 1;
         }
     }
-    let row =
-        |(node, count): (&str, u64)| json!({"Node name": node, "Number of quorum queues": count});
-    let rows: Vec<Value> = counts.into_iter().map(row).collect();
-    Ok(ApiResponse::Json(json!({"nodes": rows, "failed": failed})))
+    let nodes =
+        counts.into_iter().map(|(node, count)| LeaderCount { node: node.to_owned(), count });
+    Ok(ApiResponse::json(&RebalanceResult { nodes: nodes.collect(), failed }))
 }
 
 /// A queue, its leader, and the nodes eligible to lead it.

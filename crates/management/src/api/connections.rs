@@ -1,22 +1,29 @@
-//! `/connections` and `/channels`.
+//! `/connections`, `/channels` and `/consumers`.
 
-use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
-use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
-use serde_json::{Value, json};
+use admin_api::body::statistics::{MessageStats, Statistics as _, Traffic};
+use admin_api::body::with_fields;
+use admin_api::cluster_stats::ClusterStats;
+use admin_api::request::CloseConnection;
+use admin_api::stats_query::StatsQuery;
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo, TlsInfo};
+use admin_api::view::consumer::ConsumerInfo;
+use admin_api::{AdminApi, response};
+use futures_util::future::join_all;
+use serde_json::{Map, Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::erlang::{PROCESS_STATS, ProcessStats};
 use super::history::HistoryWriter;
+use super::replicas::resolve_node;
 use super::router::Route;
-use super::{consumers, stats};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table};
-use crate::sampler::{Rates, rate_details};
+use crate::sampler::Rates;
 
 const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
@@ -27,14 +34,167 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::Management, routes!(get)),
         Route::new(Access::Management, routes!(close)),
         Route::new(Access::Management, routes!(close_for_user)),
+        Route::new(Access::Administrator, routes!(close_in_vhost)),
         Route::new(Access::Management, routes!(list_connection_channels)),
         Route::new(Access::Management, routes!(list_channels)).alias("/vhosts/{vhost}/channels"),
         Route::new(Access::Management, routes!(get_channel)),
+        Route::new(Access::Management, routes!(list_consumers)).alias("/consumers/{vhost}"),
     ]
 }
 
+response! {
+    /// An AMQP connection.
+    struct Connection<'a>(info: &'a ConnectionInfo, tls: Option<&'a TlsInfo>, rates: &Rates) {
+        name: &'a str = &info.name,
+        node: &'a str = &info.node,
+        vhost: &'a str = &info.vhost,
+        user: &'a str = &info.user,
+        user_who_performed_action: &'a str = &info.user,
+        protocol: &'a str = "AMQP 0-9-1",
+        r#type: &'a str = "network",
+        host: &'a str = &info.host,
+        port: u16 = info.port,
+        peer_host: &'a str = &info.peer_host,
+        peer_port: u16 = info.peer_port,
+        ssl: bool = tls.is_some(),
+        ssl_protocol: Option<&'a str> = tls.map(|tls| &*tls.protocol),
+        ssl_key_exchange: Option<&'a str> = tls.and_then(|tls| tls.key_exchange.as_deref()),
+        ssl_cipher: Option<&'a str> = tls.map(|tls| &*tls.cipher),
+        ssl_hash: Option<String> =
+            tls.and_then(|tls| tls.cipher.rsplit('_').next()).map(str::to_ascii_lowercase),
+        peer_cert_subject: Option<&'a str> = tls.and_then(|tls| tls.peer_subject.as_deref()),
+        peer_cert_issuer: Option<&'a str> = tls.and_then(|tls| tls.peer_issuer.as_deref()),
+        peer_cert_validity: Option<&'a str> = tls.and_then(|tls| tls.peer_validity.as_deref()),
+        auth_mechanism: &'a str = &info.auth_mechanism,
+        /// `running`, `flow`, `blocking`, `blocked` or `closing`.
+        state: &'a str = info.state.as_str(),
+        channels: u32 = info.channels,
+        channel_max: u16 = info.channel_max,
+        /// In bytes.
+        frame_max: u32 = info.frame_max,
+        /// The heartbeat timeout in seconds; 0 if disabled.
+        timeout: u16 = info.heartbeat_s,
+        /// Milliseconds since the Unix epoch.
+        connected_at: u64 = info.connected_at_ms,
+        client_properties: Map<String, Value> = table::to_json(&info.client_properties),
+        #[serde(flatten)]
+        traffic: Traffic = Traffic::new(
+            &info.bytes(),
+            &rates.map(|sample| sample.connections.get(&info.id).copied()),
+        ),
+        /// Frames received.
+        recv_cnt: u64 = info.received_count,
+        /// Frames sent.
+        send_cnt: u64 = info.sent_count,
+        /// Bytes waiting to be sent.
+        send_pend: u64 = info.send_pending,
+        #[serde(flatten)]
+        #[schema(ignore)]
+        erlang: ProcessStats = PROCESS_STATS,
+    } optional {
+        /// The client property `connection_name`, normally a string.
+        user_provided_name: Value =
+            info.client_properties.inner().get("connection_name").map(table::value_to_json),
+    }
+}
+
+response! {
+    /// Identifies a connection.
+    pub(super) struct ConnectionReference<'a>(name: &'a str, host: &'a str, port: u16) {
+        name: &'a str = name,
+        peer_host: &'a str = host,
+        peer_port: u16 = port,
+    }
+}
+
+response! {
+    /// An AMQP channel.
+    struct Channel<'a>(info: &'a ChannelInfo, rates: &Rates) {
+        name: String = info.name(),
+        number: u16 = info.number,
+        node: &'a str = &info.node,
+        vhost: &'a str = &info.vhost,
+        user: &'a str = &info.user,
+        user_who_performed_action: &'a str = &info.user,
+        /// `running` or `flow`.
+        state: &'a str = if info.in_flow { "flow" } else { "running" },
+        /// Whether publisher confirms are enabled.
+        confirm: bool = info.confirm,
+        transactional: bool = info.transactional,
+        consumer_count: u32 = info.consumers,
+        /// The limit per consumer; 0 is unlimited.
+        prefetch_count: u32 = info.prefetch_count,
+        /// The limit for the channel; 0 is unlimited.
+        global_prefetch_count: u32 = info.global_prefetch_count,
+        /// Deliveries that the client has not acknowledged.
+        messages_unacknowledged: u64 = info.unacknowledged,
+        /// Publishes that the broker has not confirmed.
+        messages_unconfirmed: u64 = info.unconfirmed,
+        /// Publishes in the open transaction.
+        messages_uncommitted: u64 = info.uncommitted,
+        /// Acknowledgements in the open transaction.
+        acks_uncommitted: u64 = info.acks_uncommitted,
+        #[schema(ignore)]
+        pending_raft_commands: u64 = 0,
+        connection_details: ConnectionReference<'a> =
+            ConnectionReference::new(&info.connection_name, &info.peer_host, info.peer_port),
+        message_stats: MessageStats = MessageStats::for_channel(
+            &info.counters,
+            &rates.map(|sample| sample.channels.get(&(info.connection, info.number)).copied()),
+        ),
+        #[serde(flatten)]
+        #[schema(ignore)]
+        erlang: ProcessStats = PROCESS_STATS,
+    } optional {
+        /// Not in listings.
+        consumer_details: Vec<Consumer<'a>>,
+    }
+}
+
+response! {
+    /// A consumer of a queue.
+    pub(super) struct Consumer<'a>(info: &'a ConsumerInfo) {
+        consumer_tag: &'a str = &info.tag,
+        /// Whether the consumer receives deliveries.
+        active: bool = info.activity.is_active(),
+        /// `up`, `single_active`, `waiting` or `timeout`.
+        activity_status: &'a str = info.activity.as_str(),
+        ack_required: bool = info.ack_required,
+        exclusive: bool = info.exclusive,
+        /// 0 is unlimited.
+        prefetch_count: u32 = info.prefetch_count,
+        arguments: Map<String, Value> = table::to_json(&info.arguments),
+        /// In milliseconds; 0 is no timeout.
+        consumer_timeout: u64 = info.timeout_ms.unwrap_or(0),
+        queue: QueueReference<'a> = QueueReference::new(info),
+        channel_details: ChannelReference<'a> = ChannelReference::new(info),
+    }
+}
+
+response! {
+    /// The queue of a consumer.
+    pub(super) struct QueueReference<'a>(info: &'a ConsumerInfo) {
+        vhost: &'a str = &info.vhost,
+        name: &'a str = &info.queue,
+    }
+}
+
+response! {
+    /// The channel of a consumer.
+    pub(super) struct ChannelReference<'a>(info: &'a ConsumerInfo) {
+        name: String = format!("{} ({})", info.connection_name, info.channel),
+        number: u16 = info.channel,
+        connection_name: &'a str = &info.connection_name,
+        node: &'a str = &info.node,
+        peer_host: &'a str = &info.peer_host,
+        peer_port: u16 = info.peer_port,
+        user: &'a str = &info.user,
+    }
+}
+
 /// Lists connections.
-#[utoipa::path(get, path = "/connections", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/connections", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<Connection<'_>>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
@@ -44,67 +204,114 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     connections.retain(|connection| {
         cx.can_view_object(connection) && vhost.is_none_or(|name| connection.vhost == name)
     });
-    respond_with_connections(&cx, connections)
+    respond_with_connections(&cx, &connections)
 }
 
 /// Lists the connections of a user.
-#[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<Connection<'_>>)))]
 async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_owner_or_monitor(user == cx.username())?;
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| connection.user == user && cx.can_view_object(connection));
-    respond_with_connections(&cx, connections)
+    respond_with_connections(&cx, &connections)
 }
 
 /// Returns a connection.
-#[utoipa::path(get, path = "/connections/{name}", params(RangeParams))]
+#[utoipa::path(get, path = "/connections/{name}", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = Connection<'_>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
-    let item = to_json(&connection, &cx.rates);
+    let item = Connection::new(&connection, connection.tls.as_ref(), &cx.rates);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Connection(connection.id)])
 }
 
 /// Closes a connection. The `X-Reason` header sets the reply text of `connection.close`.
-#[utoipa::path(delete, path = "/connections/{name}", responses((status = 204)))]
+#[utoipa::path(delete, path = "/connections/{name}", params(("X-Reason" = Option<String>, Header)),
+    responses((status = 204)))]
 async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let connection = find(&cx, name).await?;
+    let stats = cx.node.cluster_stats(StatsQuery::CLIENTS).await;
+    if stats.connections.iter().all(|connection| connection.name != name) {
+        require_all_reported(&cx, &stats)?;
+    }
+    let connection = find_in(&cx, stats, name)?;
     if !cx.owns(&connection) {
         cx.require_administrator()?;
     }
-    cx.node.close_connection(name, close_reason(&cx)).await;
+    close_on_its_node(&cx, &connection).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Closes the connections of a user. Only administrators may close those of other users.
-#[utoipa::path(delete, path = "/connections/username/{user}", responses((status = 204)))]
+#[utoipa::path(delete, path = "/connections/username/{user}",
+    params(("X-Reason" = Option<String>, Header)), responses((status = 204)))]
 async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     if user != cx.username() {
         cx.require_administrator()?;
     }
-    for connection in cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections {
-        if connection.user == user && (cx.user.is_administrator() || cx.owns(&connection)) {
-            cx.node.close_connection(&connection.name, close_reason(&cx)).await;
+    close_all(&cx, |it| it.user == user && (cx.user.is_administrator() || cx.owns(it))).await
+}
+
+/// Closes the connections to a virtual host.
+#[utoipa::path(delete, path = "/vhosts/{vhost}/connections",
+    params(("X-Reason" = Option<String>, Header)), responses((status = 204)))]
+async fn close_in_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost] = cx.params();
+    cx.require_vhost_visible(vhost)?;
+    close_all(&cx, |connection| connection.vhost == vhost).await
+}
+
+async fn close_all<N: AdminApi>(
+    cx: &RequestContext<N>,
+    is_selected: impl Fn(&ConnectionInfo) -> bool,
+) -> ApiResult {
+    let stats = cx.node.cluster_stats(StatsQuery::CLIENTS).await;
+    let mut requests = Vec::new();
+    for connection in &stats.connections {
+        if is_selected(connection) {
+            requests.push(close_on_its_node(cx, connection));
         }
     }
+    // One node that does not respond must not keep the connections on the others open.
+    join_all(requests).await.into_iter().collect::<ApiResult<()>>()?;
+    require_all_reported(cx, &stats)?;
     Ok(ApiResponse::NoContent)
 }
 
+/// Fails if `stats` lacks a node that may have clients.
+fn require_all_reported<N: AdminApi>(
+    cx: &RequestContext<N>,
+    stats: &ClusterStats,
+) -> ApiResult<()> {
+    let mut others = cx.node.other_nodes().into_iter();
+    match others.find(|node| !node.has_stopped && !stats.nodes.contains_key(&node.name)) {
+        Some(node) => Err(ApiError::unavailable(format!(
+            "node {} did not respond, so its connections may still be open; repeat the request \
+             when it is reachable or has stopped",
+            node.name
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Lists the channels of a connection.
-#[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<Channel<'_>>)))]
 async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
-    respond_with_channels(&cx, channels)
+    respond_with_channels(&cx, &channels)
 }
 
 /// Lists channels.
-#[utoipa::path(get, path = "/channels", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/channels", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<Channel<'_>>)))]
 async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
@@ -114,11 +321,12 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     channels.retain(|channel| {
         cx.can_view_object(channel) && vhost.is_none_or(|name| channel.vhost == name)
     });
-    respond_with_channels(&cx, channels)
+    respond_with_channels(&cx, &channels)
 }
 
 /// Returns a channel with its consumers.
-#[utoipa::path(get, path = "/channels/{name}", params(RangeParams))]
+#[utoipa::path(get, path = "/channels/{name}", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = Channel<'_>)))]
 async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
@@ -128,132 +336,67 @@ async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
     });
-    let consumer_details: Value = channel_consumers.map(consumers::to_json).collect();
-    let mut item = channel_to_json(channel, &cx.rates);
-    item["consumer_details"] = consumer_details;
-    item["publishes"] = json!([]);
-    item["deliveries"] = json!([]);
+    let consumer_details = Some(channel_consumers.map(Consumer::new).collect());
+    let item = Channel { consumer_details, ..Channel::new(channel, &cx.rates) };
+    let item = with_fields(item, json!({"publishes": [], "deliveries": []}));
     let object = Object::Channel(channel.connection, channel.number);
     HistoryWriter::new(&cx)?.respond_one(item, &[object])
 }
 
-fn respond_with_connections<N>(cx: &RequestContext<N>, items: Vec<ConnectionInfo>) -> ApiResult {
+/// Lists consumers.
+#[utoipa::path(get, path = "/consumers", params(list::ListParams),
+    responses((status = 200, body = Vec<Consumer<'_>>)))]
+async fn list_consumers<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let vhost = cx.param("vhost");
+    if let Some(vhost) = vhost {
+        cx.require_vhost_monitoring(vhost)?;
+    }
+    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let consumers = cluster_stats.consumers().filter(|&consumer| {
+        cx.can_view_object(consumer) && vhost.is_none_or(|name| consumer.vhost == name)
+    });
+    list::respond(consumers.map(Consumer::new), &cx.query)
+}
+
+fn respond_with_connections<N>(cx: &RequestContext<N>, items: &[ConnectionInfo]) -> ApiResult {
     HistoryWriter::new(cx)?.respond(
         items,
-        |connection| to_json(connection, &cx.rates),
+        |connection| Connection::new(connection, connection.tls.as_ref(), &cx.rates),
         |connection| Object::Connection(connection.id),
     )
 }
 
-fn respond_with_channels<N>(cx: &RequestContext<N>, items: Vec<ChannelInfo>) -> ApiResult {
+fn respond_with_channels<N>(cx: &RequestContext<N>, items: &[ChannelInfo]) -> ApiResult {
     HistoryWriter::new(cx)?.respond(
         items,
-        |channel| channel_to_json(channel, &cx.rates),
+        |channel| Channel::new(channel, &cx.rates),
         |channel| Object::Channel(channel.connection, channel.number),
     )
 }
 
-fn close_reason<N>(cx: &RequestContext<N>) -> &str {
-    cx.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(DEFAULT_CLOSE_REASON)
+/// Names are unique only within a node, because clients on different hosts can use loopback.
+async fn close_on_its_node<N: AdminApi>(
+    cx: &RequestContext<N>,
+    connection: &ConnectionInfo,
+) -> ApiResult<()> {
+    let reason = cx.headers.get("x-reason").and_then(|value| value.to_str().ok());
+    let reason = reason.unwrap_or(DEFAULT_CLOSE_REASON).to_owned();
+    let node = resolve_node(cx, &connection.node)?;
+    cx.node.call(node, CloseConnection { name: connection.name.clone(), reason }).await?;
+    Ok(())
 }
 
 async fn find<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
-    let connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
-    let found = connections.into_iter().find(|connection| connection.name == name);
-    let found = found.ok_or_else(ApiError::not_found)?;
+    find_in(cx, cx.node.cluster_stats(StatsQuery::CLIENTS).await, name)
+}
+
+fn find_in<N: AdminApi>(
+    cx: &RequestContext<N>,
+    stats: ClusterStats,
+    name: &str,
+) -> ApiResult<ConnectionInfo> {
+    let found = stats.connections.into_iter().find(|connection| connection.name == name);
+    let found = found.ok_or_else(|| ApiError::missing("Connection", name))?;
     cx.require_object_visible(&found)?;
     Ok(found)
-}
-
-fn to_json(connection: &ConnectionInfo, rates: &Rates) -> Value {
-    let id = connection.id;
-    let received = rates.counter_rate(|sample| sample.connections.get(&id).map(|bytes| bytes.0));
-    let sent = rates.counter_rate(|sample| sample.connections.get(&id).map(|bytes| bytes.1));
-    let client_properties = table::to_json(&connection.client_properties);
-    let mut item = json!({
-        "name": connection.name,
-        "node": connection.node,
-        "vhost": connection.vhost,
-        "user": connection.user,
-        "user_who_performed_action": connection.user,
-        "protocol": "AMQP 0-9-1",
-        "type": "network",
-        "host": connection.host,
-        "port": connection.port,
-        "peer_host": connection.peer_host,
-        "peer_port": connection.peer_port,
-        "ssl": connection.tls.is_some(),
-        "ssl_protocol": null,
-        "ssl_key_exchange": null,
-        "ssl_cipher": null,
-        "ssl_hash": null,
-        "peer_cert_subject": null,
-        "peer_cert_issuer": null,
-        "peer_cert_validity": null,
-        "auth_mechanism": connection.auth_mechanism,
-        "state": connection.state.as_str(),
-        "channels": connection.channels,
-        "channel_max": connection.channel_max,
-        "frame_max": connection.frame_max,
-        "timeout": connection.heartbeat_s,
-        "connected_at": connection.connected_at_ms,
-        "recv_oct": connection.received_bytes,
-        "recv_oct_details": rate_details(received),
-        "recv_cnt": connection.received_count,
-        "send_oct": connection.sent_bytes,
-        "send_oct_details": rate_details(sent),
-        "send_cnt": connection.sent_count,
-        "send_pend": connection.send_pending,
-        "reductions": 0,
-        "reductions_details": rate_details(0.0),
-        "garbage_collection": stats::PLACEHOLDER_GC_STATS,
-    });
-    if let Some(name) = client_properties.get("connection_name") {
-        item["user_provided_name"] = name.clone();
-    }
-    if let Some(tls) = &connection.tls {
-        item["ssl_protocol"] = json!(tls.protocol);
-        item["ssl_cipher"] = json!(tls.cipher);
-        item["ssl_hash"] = json!(tls.cipher.rsplit('_').next().map(str::to_ascii_lowercase));
-        item["ssl_key_exchange"] = json!(tls.key_exchange);
-        item["peer_cert_subject"] = json!(tls.peer_subject);
-        item["peer_cert_issuer"] = json!(tls.peer_issuer);
-        item["peer_cert_validity"] = json!(tls.peer_validity);
-    }
-    item["client_properties"] = client_properties;
-    item
-}
-
-fn channel_to_json(channel: &ChannelInfo, rates: &Rates) -> Value {
-    let key = (channel.connection, channel.number);
-    json!({
-        "name": channel.name(),
-        "number": channel.number,
-        "node": channel.node,
-        "vhost": channel.vhost,
-        "user": channel.user,
-        "user_who_performed_action": channel.user,
-        "state": if channel.in_flow { "flow" } else { "running" },
-        "confirm": channel.confirm,
-        "transactional": channel.transactional,
-        "consumer_count": channel.consumers,
-        "prefetch_count": channel.prefetch_count,
-        "global_prefetch_count": channel.global_prefetch_count,
-        "messages_unacknowledged": channel.unacknowledged,
-        "messages_unconfirmed": channel.unconfirmed,
-        "messages_uncommitted": channel.uncommitted,
-        "acks_uncommitted": channel.acks_uncommitted,
-        "pending_raft_commands": 0,
-        "connection_details": {
-            "name": channel.connection_name,
-            "peer_host": channel.peer_host,
-            "peer_port": channel.peer_port,
-        },
-        "message_stats": stats::for_channel(&channel.counters, rates, |sample| {
-            sample.channels.get(&key)
-        }),
-        "reductions": 0,
-        "reductions_details": rate_details(0.0),
-        "garbage_collection": stats::PLACEHOLDER_GC_STATS,
-    })
 }

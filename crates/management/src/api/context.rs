@@ -14,18 +14,23 @@ use metadata::command::Command;
 use metadata::objects::Name;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::address::{qualified_node_name, short_node_name};
 use runtime::memory::Reservation;
 use runtime::sockets::Permit;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
+use super::tenants::Tenants;
 use super::{admission, authentication, health};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode};
+use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
+use crate::http::reserved::UserMemory;
+use crate::http::upload::{BODY_COPIES, MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
 use crate::sampler::{Rates, SharedRates};
 use crate::session::SessionKey;
@@ -44,6 +49,7 @@ pub struct Api<N> {
     pub rates: Arc<SharedRates>,
     /// The runtime that serves AMQP clients.
     pub client_runtime: Handle,
+    pub tenants: Arc<Tenants>,
 }
 
 impl<N> Clone for Api<N> {
@@ -54,6 +60,7 @@ impl<N> Clone for Api<N> {
             session_key: Arc::clone(&self.session_key),
             rates: Arc::clone(&self.rates),
             client_runtime: self.client_runtime.clone(),
+            tenants: Arc::clone(&self.tenants),
         }
     }
 }
@@ -69,12 +76,15 @@ pub struct RequestContext<N> {
     pub state: Arc<State>,
     /// The authenticated user.
     pub user: Principal,
+    /// The user as the audit log names it, with the backend of an external user.
+    pub(super) actor: String,
+    pub(super) memory: UserMemory,
     /// The virtual hosts that admit an external user, among those that the request can concern.
     pub(super) external_vhosts: BTreeSet<Name>,
     pub query: Query,
     pub headers: HeaderMap,
     /// The body; an empty object if there is none.
-    pub body: JsonBody,
+    pub body: JsonObject,
     /// The body of a route that decodes it itself.
     pub(super) raw_body: bytes::Bytes,
     /// The path parameters by name, in path order.
@@ -84,6 +94,11 @@ pub struct RequestContext<N> {
 impl<N> RequestContext<N> {
     pub fn username(&self) -> &str {
         &self.user.name
+    }
+
+    /// Converts the body to the type that the route declares. Fails with 400.
+    pub(super) fn decode<T: DeserializeOwned>(&self) -> ApiResult<T> {
+        decode(&self.body)
     }
 
     /// The first `COUNT` path parameters. Panics if the route declares fewer.
@@ -113,7 +128,7 @@ impl<N: AdminApi> FromRequestParts<Api<N>> for RequestContext<N> {
 impl<N: AdminApi> RequestContext<N> {
     /// Applies a metadata command on behalf of the user. Returns `true` if it created an object.
     pub(super) async fn submit(&self, command: Command) -> Result<bool, Refusal> {
-        self.node.submit(command, self.username()).await
+        self.node.submit(command, &self.actor).await
     }
 
     /// Authorises the request, then reads and parses its body. Returns the memory reserved for it.
@@ -130,7 +145,7 @@ impl<N: AdminApi> RequestContext<N> {
             discard(body).await;
             return if is_required { allowed.map(|()| None) } else { Ok(None) };
         }
-        let pool = &self.node.memory().http;
+        let pool = &self.memory.pool;
         let (max, max_structure) = match options.body {
             BodyKind::Definitions => {
                 (MAX_BODY_BYTES, usize::try_from(pool.capacity()).unwrap_or(usize::MAX))
@@ -143,6 +158,7 @@ impl<N: AdminApi> RequestContext<N> {
             BodyKind::Message => (MAX_BODY_BYTES, MAX_STRUCTURE_BYTES),
             BodyKind::Object => (MAX_OBJECT_BYTES, MAX_STRUCTURE_BYTES),
         };
+        let max = self.memory.max_body_bytes().map_or(max, |bytes| max.min(bytes / BODY_COPIES));
         let mut upload = Upload::read(body, max, Some(pool)).await?;
         if options.body == BodyKind::Definitions {
             upload.bytes = super::definitions::extract_json(&self.headers, upload.bytes)?;
@@ -173,10 +189,17 @@ pub(super) async fn guard<N: AdminApi>(
     admission::admit(&*api.node, &template, &parts).await?;
     let state = api.node.state();
     let user = authentication::authenticate(&api, &parts).await?;
-    if let Some(permit) = parts.extensions.get::<Permit>() {
-        permit.mark_authenticated();
+    let tenants = (!user.is_administrator()).then_some(api.tenants);
+    // A request that waits for the tenants' thread must not hold the socket of an evicted client.
+    match parts.extensions.remove::<Permit>() {
+        Some(permit) if tenants.is_some() => permit.mark_tenant(&user.name),
+        Some(permit) => permit.mark_authenticated(),
+        None => {}
     }
-    let mut cx = RequestContext {
+    let memory = UserMemory::new(api.node.memory(), &user);
+    let mut query = Query::parse(uri.query().unwrap_or_default());
+    query.max_response_bytes = memory.max_body_bytes();
+    let cx = RequestContext {
         node: api.node,
         config: Arc::clone(&api.config),
         rates: api.rates.read(),
@@ -186,15 +209,49 @@ pub(super) async fn guard<N: AdminApi>(
             split_path(api.config.strip_path_prefix(uri.path()))?,
         ),
         state,
+        actor: match user
+            .user_backend()
+            .filter(|_| parts.extensions.get::<ControlSocket>().is_none())
+        {
+            Some(backend) => format!("{} ({backend})", user.name),
+            None => user.name.to_string(),
+        },
         user,
+        memory,
         external_vhosts: BTreeSet::new(),
-        query: Query::parse(uri.query().unwrap_or_default()),
+        query,
         headers: parts.headers.clone(),
-        body: JsonBody::default(),
+        body: JsonObject::new(),
         raw_body: bytes::Bytes::new(),
     };
+    let request = Request::from_parts(parts, body);
+    let response = Box::pin(handle(cx, template, options, tenants.clone(), request, next));
+    match tenants {
+        None => response.await,
+        Some(tenants) => tenants.run(response).await.unwrap_or_else(|| {
+            Err(ApiError::unavailable("the request was aborted; see the node's log"))
+        }),
+    }
+}
+
+/// Reads the body of an authenticated request, authorises it and runs its handler. `tenants` is
+/// `None` for an administrator.
+async fn handle<N: AdminApi>(
+    mut cx: RequestContext<N>,
+    template: String,
+    options: RouteOptions,
+    tenants: Option<Arc<Tenants>>,
+    request: Request,
+    next: Next,
+) -> ApiResult<Response> {
+    let (mut parts, body) = request.into_parts();
     cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
+    // A publish mostly waits for its confirm, and its body is counted already.
+    let _turn = match tenants.filter(|_| options.body != BodyKind::Message) {
+        Some(tenants) => Some(tenants.take_turn(&cx.user.name).await),
+        None => None,
+    };
     // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
     // its lease.
     admission::admit(&*cx.node, &template, &parts).await?;
@@ -204,8 +261,9 @@ pub(super) async fn guard<N: AdminApi>(
     });
     cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
     cx.authorize(options.access)?;
+    let memory = cx.memory.clone();
     parts.extensions.insert(Arc::new(cx));
-    Ok(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)
+    memory.account_for(next.run(Request::from_parts(parts, axum::body::Body::empty())).await).await
 }
 
 /// Resolves the path parameters once, so that the access check and the handler see the same names.
@@ -216,6 +274,7 @@ fn resolve_params(state: &State, template: &str, segments: Vec<Segment>) -> Vec<
         let name = pattern.strip_prefix('{')?.strip_suffix('}')?;
         match name {
             "vhost" => segment.decoded = resolve_vhost_name(state, &segment),
+            "node" => segment.decoded = qualified_node_name(short_node_name(&segment.decoded)),
             "exchange" | "source" if segment.decoded == "amq.default" => segment.decoded.clear(),
             _ => {}
         }

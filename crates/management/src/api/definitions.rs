@@ -7,9 +7,14 @@
 
 mod arguments;
 mod dry_run;
+mod file;
 
-use admin_api::AdminApi;
+use std::collections::BTreeMap;
+
+use admin_api::body::definitions::{ImportResult, Parameter, SkippedDefinition};
+use admin_api::body::with_fields;
 use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
+use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::object_name::ObjectName;
@@ -17,26 +22,31 @@ use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::Policy;
-use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::id::NodeId;
-use serde::Serialize;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
 
+use self::file::{
+    BindingDefinition, ClusterDefinitions, Definitions, DefinitionsForm, ExchangeDefinition,
+    PolicyDefinition, QueueDefinition, VhostDefinition,
+};
 use super::access::Access;
 use super::context::RequestContext;
-use super::exchanges::definition_to_json;
 use super::overview::format_timestamp;
+use super::parameters::GlobalParameterBody;
+use super::permissions::{PermissionBody, TopicPermissionBody};
 use super::router::{BodyKind, Route};
+use super::users::NewUser;
+use super::vhosts::VhostMetadata;
 use super::{limits, parameters, permissions, policies, shovels, users, vhosts};
 use crate::clock::now_ms;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::{validate_name, validate_short_string};
 use crate::http::response::ApiResponse;
-use crate::version;
 
 /// Prefixes of the policy keys that an import skips, each with the reason.
 const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
@@ -90,43 +100,57 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Exports the definitions of the cluster.
-#[utoipa::path(get, path = "/definitions", params(("download" = Option<String>, Query)))]
+#[utoipa::path(get, path = "/definitions",
+    params(
+        ("download" = Option<String>, Query,
+            description = "Returns the export as an attachment with this file name."),
+    ),
+    responses((status = 200, body = Definitions<'_>)))]
 async fn export<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let state = &cx.state;
-    let vhost_names: Vec<String> = state.vhosts().map(|vhost| vhost.name.to_string()).collect();
-    let mut item = export_header(&cx, "cluster");
-    item["original_cluster_name"] = json!(cx.node.stats().cluster_name);
-    item["users"] = state.users().map(|user| users::to_json(&cx, user)).collect();
-    item["vhosts"] = state.vhosts().map(|vhost| vhosts::definition_to_json(vhost)).collect();
-    item["global_parameters"] =
-        state.global_parameters().map(|parameter| parameters::global_to_json(parameter)).collect();
-    let permissions = vhost_names.iter().flat_map(|vhost| state.permissions(vhost));
-    item["permissions"] = permissions.map(permissions::to_json).collect();
-    let topics = vhost_names.iter().flat_map(|vhost| state.topic_permissions(vhost));
-    item["topic_permissions"] = topics.map(|topic| permissions::topic_to_json(topic)).collect();
-    add_objects(&cx, &mut item, &vhost_names, true);
-    Ok(export_response(&cx, item))
+    let names = || state.vhosts().map(|vhost| &*vhost.name);
+    let topics = names().flat_map(|vhost| state.topic_permissions(vhost));
+    let cluster = ClusterDefinitions {
+        users: state.users().map(|user| users::describe(&cx, user)).collect(),
+        vhosts: state.vhosts().map(|vhost| VhostDefinition::new(vhost)).collect(),
+        permissions: names()
+            .flat_map(|name| state.permissions(name))
+            .map(PermissionBody::new)
+            .collect(),
+        topic_permissions: topics.map(|topic| TopicPermissionBody::new(topic)).collect(),
+        global_parameters: state
+            .global_parameters()
+            .map(|it| GlobalParameterBody::new(it))
+            .collect(),
+    };
+    let mut definitions = Definitions { cluster: Some(cluster), ..Definitions::default() };
+    for vhost in names() {
+        add_objects(&cx, &mut definitions, vhost);
+    }
+    let origin = json!({"original_cluster_name": cx.node.stats().cluster_name});
+    Ok(export_response(&cx, "cluster", with_fields(definitions, origin)))
 }
 
 /// Exports the definitions of a virtual host.
-#[utoipa::path(get, path = "/definitions/{vhost}", params(("download" = Option<String>, Query)))]
+#[utoipa::path(get, path = "/definitions/{vhost}",
+    params(
+        ("download" = Option<String>, Query,
+            description = "Returns the export as an attachment with this file name."),
+    ),
+    responses((status = 200, body = Definitions<'_>)))]
 async fn export_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
-    let mut item = export_header(&cx, "single_virtual_host");
-    item["original_vhost_name"] = json!(vhost);
-    if let Some(found) = cx.state.vhost(vhost) {
-        let definition = vhosts::definition_to_json(found);
-        item["description"] = definition["description"].clone();
-        item["default_queue_type"] = definition["default_queue_type"].clone();
-        item["metadata"] = definition["metadata"].clone();
-    }
-    add_objects(&cx, &mut item, &[vhost.to_owned()], false);
-    Ok(export_response(&cx, item))
+    let mut definitions = Definitions::default();
+    add_objects(&cx, &mut definitions, vhost);
+    let metadata = cx.state.vhost(vhost).map(|vhost| VhostMetadata::new(vhost));
+    let origin =
+        with_fields(json!({"original_vhost_name": vhost, "metadata": metadata}), &metadata);
+    Ok(export_response(&cx, "single_virtual_host", with_fields(definitions, origin)))
 }
 
-fn export_header<N: AdminApi>(cx: &RequestContext<N>, format: &str) -> Value {
-    json!({
+fn export_response<N>(cx: &RequestContext<N>, format: &str, definitions: Value) -> ApiResponse {
+    let header = json!({
         "rabbit_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
         "product_name": version::PRODUCT_NAME,
@@ -136,78 +160,41 @@ fn export_header<N: AdminApi>(cx: &RequestContext<N>, format: &str) -> Value {
             "Definitions of {} {} exported by user '{}' at {}",
             version::PRODUCT_NAME, version::PRODUCT_VERSION, cx.username(), format_timestamp(now_ms())
         ),
-    })
-}
-
-fn export_response<N: AdminApi>(cx: &RequestContext<N>, item: Value) -> ApiResponse {
+    });
+    let file = with_fields(definitions, header);
     match cx.query.get("download") {
-        Some(name) if !name.is_empty() => ApiResponse::Download(item, name.to_owned()),
-        _ => ApiResponse::Json(item),
+        Some(name) if !name.is_empty() => ApiResponse::Download(file, name.to_owned()),
+        _ => ApiResponse::json(&file),
     }
 }
 
-/// Adds the queues, exchanges, bindings, policies and parameters of `vhosts` to an export.
-fn add_objects<N: AdminApi>(
-    cx: &RequestContext<N>,
-    item: &mut Value,
-    vhosts: &[String],
-    include_vhost: bool,
+/// Adds the queues, exchanges, bindings, policies and parameters of a virtual host to an export.
+fn add_objects<'a, N: AdminApi>(
+    cx: &'a RequestContext<N>,
+    file: &mut Definitions<'a>,
+    name: &'a str,
 ) {
-    let state = &cx.state;
-    let strip = |mut value: Value| {
-        if !include_vhost && let Value::Object(object) = &mut value {
-            object.remove("vhost");
-        }
-        value
-    };
-    let queues = vhosts.iter().flat_map(|vhost| state.queues(vhost));
+    let (state, vhost) = (&cx.state, file.cluster.is_some().then_some(name));
     // The declaration of a delayed exchange recreates its delay queue.
-    let queues =
-        queues.filter(|queue| queue.exclusive_owner.is_none() && queue.delayed_exchange.is_none());
-    item["queues"] = queues.map(|queue| strip(queue_to_json(state, queue))).collect();
-    let exchanges = vhosts.iter().flat_map(|vhost| state.exchanges(vhost));
-    let user_defined = exchanges
+    let queues = state
+        .queues(name)
+        .filter(|queue| queue.exclusive_owner.is_none() && queue.delayed_exchange.is_none());
+    file.queues.extend(queues.map(|queue| QueueDefinition::new(queue, vhost, state)));
+    let exchanges = state
+        .exchanges(name)
         .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
-    item["exchanges"] = user_defined
-        .map(|exchange| strip(arguments::export(definition_to_json(exchange), &exchange.arguments)))
-        .collect();
-    let bindings = vhosts.iter().flat_map(|vhost| state.bindings(vhost));
-    let exported = bindings.filter(|binding| match &binding.destination {
-        Destination::Queue(name) => {
-            state.queue(&binding.vhost, name).is_some_and(|queue| queue.exclusive_owner.is_none())
+    file.exchanges.extend(exchanges.map(|exchange| ExchangeDefinition::new(exchange, vhost)));
+    let bindings = state.bindings(name).filter(|binding| match &binding.destination {
+        Destination::Queue(queue) => {
+            state.queue(name, queue).is_some_and(|queue| queue.exclusive_owner.is_none())
         }
         Destination::Exchange(_) => true,
     });
-    item["bindings"] = exported.map(|binding| strip(binding_to_json(binding))).collect();
-    let policies = vhosts.iter().flat_map(|vhost| state.policies(vhost));
-    item["policies"] = policies.map(|policy| strip(policies::to_json(policy))).collect();
-    let parameters = vhosts.iter().flat_map(|vhost| parameters::vhost_parameters(cx, vhost));
-    item["parameters"] = parameters.map(strip).collect();
-}
-
-fn queue_to_json(state: &State, queue: &Queue) -> Value {
-    let mut item = json!({
-        "name": &*queue.name,
-        "vhost": &*queue.vhost,
-        "type": queue.kind.as_str(),
-        "durable": queue.durable,
-        "auto_delete": queue.auto_delete,
-    });
-    // A policy selects a journal only for new queues, and fails them if the journal is missing.
-    if matches!(queue.location(), Location::Node(_))
-        && state.journal_from_policy(&queue.vhost, &queue.name).is_some()
-    {
-        item["precedes_policies"] = true.into();
+    file.bindings.extend(bindings.map(|binding| BindingDefinition::new(binding, vhost)));
+    file.policies.extend(state.policies(name).map(|policy| PolicyDefinition::new(policy, vhost)));
+    for parameter in parameters::vhost_parameters(cx, name) {
+        file.parameters.push(Parameter { vhost: vhost.map(str::to_owned), ..parameter });
     }
-    arguments::export(item, &queue.arguments)
-}
-
-fn binding_to_json(binding: &Binding) -> Value {
-    let mut item = super::bindings::to_json(binding);
-    if let Value::Object(object) = &mut item {
-        object.remove("properties_key");
-    }
-    arguments::export(item, &binding.arguments)
 }
 
 /// Extracts the definitions from a JSON body or from the `file` part of a multipart form.
@@ -244,34 +231,30 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 ///
 /// Requires an administrator even for a single virtual host: an import bypasses permission checks
 /// and may contain operator policies.
-#[utoipa::path(post, path = "/definitions", params(("skip_invalid" = Option<bool>, Query)),
-    responses((status = 200), (status = 204)))]
+#[utoipa::path(post, path = "/definitions",
+    params(
+        ("skip_invalid" = Option<bool>, Query,
+            description = "Skips and reports malformed and refused objects instead of failing."),
+    ),
+    request_body(
+        content((Definitions<'_> = "application/json"), (DefinitionsForm = "multipart/form-data")),
+    ),
+    responses((status = 200, body = ImportResult), (status = 204), (status = 415)))]
 async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let skipped = plan_request(&cx)?.apply(&*cx.node, cx.username()).await?;
+    let skipped = plan_request(&cx)?.apply(&*cx.node, &cx.actor).await?;
     if skipped.is_empty() {
         return Ok(ApiResponse::NoContent);
     }
     // A partial import succeeds, but reports the skipped objects.
-    Ok(ApiResponse::Json(json!({ "skipped": skipped })))
+    Ok(ApiResponse::json(&ImportResult { skipped }))
 }
 
 /// The objects that are not imported.
-pub type Skipped = Vec<SkippedDefinition>;
+type Skipped = Vec<SkippedDefinition>;
 
-/// An object that is not imported.
-#[derive(Debug, Serialize)]
-pub struct SkippedDefinition {
-    /// The type and name, such as `queue 'orders'`.
-    object: String,
-    vhost: String,
-    reason: String,
-}
-
-impl SkippedDefinition {
-    fn new(object: ObjectName, reason: impl Into<String>) -> Self {
-        let vhost = object.vhost.as_deref().unwrap_or_default().to_owned();
-        Self { object: object.label, vhost, reason: reason.into() }
-    }
+fn skip(object: ObjectName, reason: impl Into<String>) -> SkippedDefinition {
+    let vhost = object.vhost.as_deref().unwrap_or_default().to_owned();
+    SkippedDefinition { object: object.label, vhost, reason: reason.into() }
 }
 
 /// Parsed definitions. Everything is parsed first, so that malformed input changes nothing.
@@ -302,7 +285,11 @@ impl ImportPlan {
     ///
     /// # Errors
     /// Stops at the first refusal that cannot be skipped; earlier changes remain.
-    pub async fn apply(self, node: &impl AdminApi, user: &str) -> ApiResult<Skipped> {
+    pub async fn apply(
+        self,
+        node: &impl AdminApi,
+        user: &str,
+    ) -> ApiResult<Vec<SkippedDefinition>> {
         let Self { commands, mut skipped, reserved, skips_invalid, .. } =
             self.hash_passwords(node).await?;
         for SkippedDefinition { object, vhost, .. } in reserved {
@@ -317,7 +304,7 @@ impl ImportPlan {
                     return Err(ApiError::unavailable(format!("{object}: {reason}")));
                 }
                 kind if skips_invalid || skipped_refusals.contains(&kind) => {
-                    skipped.push(SkippedDefinition::new(object, reason));
+                    skipped.push(skip(object, reason));
                 }
                 _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
             }
@@ -332,10 +319,12 @@ impl ImportPlan {
 /// The refusals of `command` after which every import continues.
 fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     match command {
-        Command::DeclareQueue(_)
-        | Command::DeclareExchange(_)
-        | Command::Bind(_)
-        | Command::PutParameter(_) => &[RefusalKind::Precondition, RefusalKind::NotFound],
+        Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_) => {
+            &[RefusalKind::Precondition, RefusalKind::NotFound]
+        }
+        Command::PutParameter(_) => {
+            &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]
+        }
         _ => &[],
     }
 }
@@ -355,7 +344,7 @@ fn plan_request<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
 /// Returns 400 if an entry is malformed, unless `skips_invalid` is set.
 pub fn plan_import(
     state: &State,
-    body: &JsonBody,
+    body: &JsonObject,
     vhost: Option<&str>,
     user: &str,
     skips_invalid: bool,
@@ -366,7 +355,7 @@ pub fn plan_import(
     for (key, section) in &SECTIONS[first_section..] {
         for entry in entries(body, key)? {
             let text = |key| entry.get(key).and_then(Value::as_str).unwrap_or_default();
-            let (name, object) = (text("name"), name_entry(*section, &entry, vhost));
+            let (name, object) = (text("name"), name_entry(*section, entry, vhost));
             let is_reserved = match section {
                 // Like a backup, an export keeps the durable queues that this broker has named.
                 Section::Queues if is_own_export && name.starts_with("amq.gen-") => {
@@ -378,13 +367,13 @@ pub fn plan_import(
             let command_count = plan.commands.len();
             if is_reserved {
                 let reason = "names that begin with amq. are reserved";
-                plan.reserved.push(SkippedDefinition::new(object, reason));
-            } else if let Err(error) = add_entry(&mut plan, state, *section, &entry, vhost, user) {
+                plan.reserved.push(skip(object, reason));
+            } else if let Err(error) = add_entry(&mut plan, state, *section, entry, vhost, user) {
                 if !skips_invalid {
                     return Err(ApiError::bad_request(format!("{object}: {}", error.reason)));
                 }
                 plan.commands.truncate(command_count);
-                plan.skipped.push(SkippedDefinition::new(object, error.reason));
+                plan.skipped.push(skip(object, error.reason));
             }
         }
     }
@@ -402,8 +391,8 @@ pub fn plan_import(
 }
 
 /// Names an entry, which may be malformed.
-fn name_entry(section: Section, entry: &JsonBody, vhost: Option<&str>) -> ObjectName {
-    let text = |key| entry.string(key).unwrap_or_default();
+fn name_entry(section: Section, entry: &JsonObject, vhost: Option<&str>) -> ObjectName {
+    let text = |key| text_field(entry, key).unwrap_or_default();
     let vhost = target_vhost(entry, vhost).ok().map(Name::from);
     let (kind, name) = match section {
         Section::Users => ("user", text("name")),
@@ -426,26 +415,34 @@ fn add_entry(
     plan: &mut ImportPlan,
     state: &State,
     section: Section,
-    entry: &JsonBody,
+    entry: &JsonObject,
     vhost: Option<&str>,
     user: &str,
 ) -> ApiResult<()> {
     let ImportPlan { commands, passwords, skipped, .. } = plan;
-    let (vhost, name) = (target_vhost(entry, vhost), entry.string("name"));
+    let (vhost, name) = (target_vhost(entry, vhost), text_field(entry, "name"));
     match section {
-        Section::Users => passwords.push(add_user(commands, entry)?),
+        Section::Users => {
+            let name: Name = name?.into();
+            let NewUser { user, password, limits } = users::parse(entry, &name)?;
+            commands.push(Command::PutUser(user));
+            passwords.push(password);
+            for (limit, value) in limits {
+                commands.push(Command::PutUserLimit { user: name.clone(), limit, value });
+            }
+        }
         Section::Vhosts => {
             let name = name?;
             let old = state.vhost(&name).map(AsRef::as_ref);
             commands.push(Command::PutVhost(vhosts::parse(entry, old, &name)?));
-            add_limits(commands, &name, &JsonBody::from(entry.object("limits")?))?;
+            add_limits(commands, &name, decode::<VhostLimits>(entry)?.limits)?;
         }
         Section::Permissions => {
-            let permission = permissions::parse(entry, &vhost?, &entry.string("user")?)?;
+            let permission = permissions::parse(entry, &vhost?, &text_field(entry, "user")?)?;
             commands.push(Command::PutPermission(permission));
         }
         Section::TopicPermissions => {
-            let permission = permissions::parse_topic(entry, &vhost?, &entry.string("user")?)?;
+            let permission = permissions::parse_topic(entry, &vhost?, &text_field(entry, "user")?)?;
             commands.push(Command::PutTopicPermission(permission));
         }
         Section::GlobalParameters => {
@@ -459,20 +456,21 @@ fn add_entry(
             commands.extend(retain_supported(policy, "policy", skipped).map(Command::PutPolicy));
         }
         Section::Exchanges => {
-            commands.push(Command::DeclareExchange(parse_exchange(entry, &vhost?, user)?));
+            commands.push(Command::DeclareExchange(parse_exchange(decode(entry)?, &vhost?, user)?));
         }
         Section::Queues => {
             let is_policy = |command: &Command| matches!(command, Command::PutPolicy(_));
-            let index = if entry.bool_or("precedes_policies", false)? {
+            let queue: QueueDefinition = decode(entry)?;
+            let index = if queue.precedes_policies == Some(true) {
                 commands.iter().position(is_policy)
             } else {
                 None
             };
-            let declare = Command::DeclareQueue(parse_queue(entry, &vhost?, user)?);
+            let declare = Command::DeclareQueue(parse_queue(queue, &vhost?, user)?);
             commands.insert(index.unwrap_or(commands.len()), declare);
         }
         Section::Bindings => {
-            let binding = parse_binding(entry, &vhost?)?;
+            let binding = parse_binding(decode(entry)?, &vhost?)?;
             if !binding.source.is_empty() {
                 commands.push(Command::Bind(binding));
             }
@@ -482,41 +480,44 @@ fn add_entry(
 }
 
 /// Returns the objects in the array `key`. A missing array counts as empty.
-fn entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
-    let not_objects = || ApiError::bad_request(format!("{key} must be a list of objects"));
-    match body.get(key) {
-        None => Ok(Vec::new()),
-        Some(Value::Array(items)) => items
-            .iter()
-            .map(|item| item.as_object().cloned().map(JsonBody::from).ok_or_else(not_objects))
-            .collect(),
-        Some(_) => Err(not_objects()),
-    }
+fn entries<'a>(body: &'a JsonObject, key: &str) -> ApiResult<Vec<&'a JsonObject>> {
+    let objects = match body.get(key) {
+        None | Some(Value::Null) => Some(Vec::new()),
+        Some(Value::Array(items)) => items.iter().map(Value::as_object).collect(),
+        Some(_) => None,
+    };
+    objects.ok_or_else(|| ApiError::bad_request(format!("{key} must be a list of objects")))
+}
+
+/// Returns one of the fields that name an entry, even if its other fields are malformed.
+fn text_field(entry: &JsonObject, key: &str) -> ApiResult<String> {
+    let value =
+        entry.get(key).filter(|value| !value.is_null()).ok_or_else(|| missing_field(key))?;
+    from_json::string(key, value).map_err(ApiError::bad_request)
 }
 
 /// The virtual host from the request path if given, otherwise the entry's `vhost` field.
-fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
+fn target_vhost(entry: &JsonObject, vhost: Option<&str>) -> ApiResult<String> {
     match vhost {
         Some(vhost) => Ok(vhost.to_owned()),
-        None => entry.string("vhost"),
+        None => text_field(entry, "vhost"),
     }
 }
 
-/// Returns the user's plain password, if the entry has one.
-fn add_user(commands: &mut Vec<Command>, entry: &JsonBody) -> ApiResult<Option<String>> {
-    let name = entry.string("name")?;
-    let (user, password) = users::parse(entry, &name)?;
-    commands.push(Command::PutUser(user));
-    for (limit, value) in users::parse_limits(entry)? {
-        commands.push(Command::PutUserLimit { user: name.as_str().into(), limit, value });
-    }
-    Ok(password)
+/// The limits that older exports have in the entry of a virtual host.
+#[derive(Deserialize)]
+struct VhostLimits {
+    #[serde(default)]
+    limits: BTreeMap<String, Option<i64>>,
 }
 
-fn add_limits(commands: &mut Vec<Command>, vhost: &str, limits: &JsonBody) -> ApiResult<()> {
-    for name in limits.keys() {
-        let value = limits.integer(name)?.unwrap_or(-1);
-        let limit = limits::parse_vhost_limit(name)?;
+fn add_limits(
+    commands: &mut Vec<Command>,
+    vhost: &str,
+    limits: BTreeMap<String, Option<i64>>,
+) -> ApiResult<()> {
+    for (name, value) in limits {
+        let (limit, value) = (limits::parse_vhost_limit(&name)?, value.unwrap_or(-1));
         commands.push(Command::PutVhostLimit { vhost: vhost.into(), limit, value });
     }
     Ok(())
@@ -526,20 +527,19 @@ fn add_limits(commands: &mut Vec<Command>, vhost: &str, limits: &JsonBody) -> Ap
 fn add_parameter(
     state: &State,
     commands: &mut Vec<Command>,
-    entry: &JsonBody,
+    entry: &JsonObject,
     vhost: &str,
     skipped: &mut Skipped,
 ) -> ApiResult<()> {
-    let (component, name) = (entry.string("component")?, entry.string("name")?);
+    let (component, name) = (text_field(entry, "component")?, text_field(entry, "name")?);
     let object = name_entry(Section::Parameters, entry, Some(vhost));
     let value = entry.get("value").cloned().unwrap_or_default();
     match (component.as_str(), &value) {
         ("vhost-limits", Value::Object(values)) => {
-            add_limits(commands, vhost, &JsonBody::from(values.clone()))?;
+            add_limits(commands, vhost, decode(values)?)?;
         }
         ("operator_policy", Value::Object(values)) => {
-            let values = JsonBody::from(values.clone());
-            let policy = policies::parse(&values, vhost, &name)?;
+            let policy = policies::parse(values, vhost, &name)?;
             let policy = retain_supported(policy, "operator policy", skipped);
             commands.extend(policy.map(Command::PutOperatorPolicy));
         }
@@ -550,12 +550,12 @@ fn add_parameter(
                 let shovel = StoredShovel::new(value.clone(), owner, old.as_ref(), now_ms());
                 commands.push(Command::PutParameter(shovel.into_parameter(vhost, &name)));
             }
-            Err(reason) => skipped.push(SkippedDefinition::new(object, reason)),
+            Err(reason) => skipped.push(skip(object, reason)),
         },
         // A parameter of an unsupported plugin must not fail the whole import.
         _ => {
             let reason = format!("{component} parameters are not supported");
-            skipped.push(SkippedDefinition::new(object, reason));
+            skipped.push(skip(object, reason));
         }
     }
     Ok(())
@@ -570,48 +570,52 @@ fn retain_supported(mut policy: Policy, kind: &str, skipped: &mut Skipped) -> Op
         let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
         if let Some((_, reason)) = found {
             let part = ObjectName { label: format!("{key} of {}", object.label), ..object.clone() };
-            skipped.push(SkippedDefinition::new(part, *reason));
+            skipped.push(skip(part, *reason));
         }
         found.is_none()
     });
     if !was_empty && policy.definition.is_empty() {
         let reason = "none of its keys is supported, so the whole policy is skipped";
-        skipped.push(SkippedDefinition::new(object, reason));
+        skipped.push(skip(object, reason));
         return None;
     }
     Some(policy)
 }
 
-fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareExchange> {
+fn parse_exchange(
+    entry: ExchangeDefinition,
+    vhost: &str,
+    user: &str,
+) -> ApiResult<DeclareExchange> {
     Ok(DeclareExchange {
         vhost: vhost.into(),
-        name: validate_name("exchange", entry.string("name")?)?.into(),
-        kind: entry.string_or("type", "direct")?.into(),
-        durable: entry.bool_or("durable", true)?,
-        auto_delete: entry.bool_or("auto_delete", false)?,
-        internal: entry.bool_or("internal", false)?,
-        arguments: arguments::import(entry, entry.object("arguments")?)?,
+        name: validate_name("exchange", entry.name)?.into(),
+        kind: entry.r#type.as_deref().unwrap_or("direct").into(),
+        durable: entry.durable.unwrap_or(true),
+        auto_delete: entry.auto_delete,
+        internal: entry.internal,
+        arguments: arguments::import(entry.arguments, entry.encoded_arguments)?,
         user: user.into(),
         members: InitialMembers::default(),
     })
 }
 
-fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
-    let mut fields = entry.object("arguments")?;
+fn parse_queue(entry: QueueDefinition, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
+    let mut fields = entry.arguments;
     // An export has the actual type of a queue that was declared with the default type.
-    if let Some(kind) = entry.get("type")
+    if let Some(kind) = entry.r#type
         && fields.get("x-queue-type").is_none_or(|name| name == "" || name == "undefined")
     {
-        fields.insert("x-queue-type".to_owned(), kind.clone());
+        fields.insert("x-queue-type".to_owned(), kind.into());
     }
     Ok(DeclareQueue {
         vhost: vhost.into(),
-        name: validate_name("queue", entry.string("name")?)?.into(),
+        name: validate_name("queue", entry.name)?.into(),
         generated: true,
-        durable: entry.bool_or("durable", true)?,
-        auto_delete: entry.bool_or("auto_delete", false)?,
+        durable: entry.durable.unwrap_or(true),
+        auto_delete: entry.auto_delete,
         exclusive_owner: None,
-        arguments: arguments::import(entry, fields)?,
+        arguments: arguments::import(fields, entry.encoded_arguments)?,
         user: user.into(),
         // Placement is filled in when the command is submitted.
         home: NodeId(0),
@@ -620,20 +624,19 @@ fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQu
     })
 }
 
-fn parse_binding(entry: &JsonBody, vhost: &str) -> ApiResult<Binding> {
-    let destination = entry.string("destination")?.as_str().into();
+fn parse_binding(entry: BindingDefinition, vhost: &str) -> ApiResult<Binding> {
+    let destination = entry.destination.into();
     Ok(Binding {
         vhost: vhost.into(),
-        source: entry.string("source")?.into(),
-        destination: match entry.string_or("destination_type", "queue")?.as_str() {
+        source: entry.source.into(),
+        destination: match entry.destination_type.as_deref().unwrap_or("queue") {
             "queue" => Destination::Queue(destination),
             "exchange" => Destination::Exchange(destination),
             other => {
                 return Err(ApiError::bad_request(format!("unknown destination_type: {other}")));
             }
         },
-        routing_key: validate_short_string("routing_key", entry.string_or("routing_key", "")?)?
-            .into(),
-        arguments: arguments::import(entry, entry.object("arguments")?)?,
+        routing_key: validate_short_string("routing_key", entry.routing_key)?.into(),
+        arguments: arguments::import(entry.arguments, entry.encoded_arguments)?,
     })
 }

@@ -1,10 +1,11 @@
 //! `/exchanges/VHOST/NAME/delayed`: the pending messages of an `x-delayed-message` exchange.
 
 use admin_api::AdminApi;
-use admin_api::delayed::{DelayedMessage, DelayedPosition, DelayedQuery};
+use admin_api::delayed::{DelayedMessage, DelayedQuery};
 use axum::extract::OriginalUri;
 use axum::http::StatusCode;
 use metadata::access::Right;
+use model::cursor::DelayedPosition;
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -16,7 +17,6 @@ use super::context::RequestContext;
 use super::exchanges;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::reserved;
 use crate::http::response::ApiResponse;
 
 const DEFAULT_COUNT: usize = 50;
@@ -84,19 +84,19 @@ impl From<DelayedMessage> for PendingMessage {
 ///
 /// Requires read permission on the exchange. Fails with 400 for an exchange of another type.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/delayed", params(DelayedParams),
-    responses((status = 200, body = PendingMessagePage), (status = 400), (status = 503)))]
+    responses((status = 200, body = PendingMessagePage)))]
 async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Read).await?;
     let params: DelayedParams = parse_query(&uri.0)?;
     let after = params.cursor.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
-    let memory = reserved::reserve(&cx.node.memory().http, PAGE_BYTES).await?;
+    let _memory = cx.memory.reserve(PAGE_BYTES).await?;
     let page = cx.node.delayed_messages(DelayedQuery { queue, after, max_messages }).await?;
     let response = PendingMessagePage {
         items: page.messages.into_iter().map(PendingMessage::from).collect(),
         next: page.next.map(|next| format!("{}-{}", next.due_ms, next.id)),
     };
-    Ok(reserved::json(&response, memory))
+    Ok(ApiResponse::json(&response))
 }
 
 /// Removes all messages of a delayed exchange, including those that are due.
@@ -108,7 +108,7 @@ async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
     let count = cx.node.purge_delayed(queue).await?;
     let [vhost, exchange] = cx.params();
-    let by = cx.username();
+    let by = cx.actor.as_str();
     tracing::info!(target: "audit", by, vhost, exchange, count, "purged delayed messages");
     Ok(ApiResponse::NoContent)
 }
@@ -131,7 +131,7 @@ async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if !cx.node.cancel_delayed(queue, id).await? {
         return Err(not_pending());
     }
-    let by = cx.username();
+    let by = cx.actor.as_str();
     tracing::info!(target: "audit", by, vhost, exchange, id, "cancelled a delayed message");
     Ok(ApiResponse::NoContent)
 }

@@ -2,19 +2,25 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::body::statistics::{ExchangeStats, Statistics as _};
+use admin_api::body::with_fields;
 use admin_api::cluster_stats::{self, QueueInfoMap};
-use admin_api::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
+use admin_api::stats_query::StatsQuery;
+use admin_api::view::queue::QueueStats;
+use admin_api::{AdminApi, response};
+use client_api::request::{ExchangeDeclare, Request};
 use metadata::objects::exchange::Exchange;
-use serde_json::{Value, json};
+use metadata::state::State;
+use model::counters::ExchangeCounters;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
 use super::router::Route;
-use super::stats;
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::range::RangeParams;
@@ -30,65 +36,112 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    #[schema(as = Exchange)]
+    struct ExchangeBody<'a>(exchange: &'a Exchange, state: &'a State, delayed: Option<&QueueStats>) {
+        /// Empty for the default exchange.
+        name: &'a str = &exchange.name,
+        vhost: &'a str = &exchange.vhost,
+        r#type: &'a str = exchange.kind.as_str(),
+        durable: bool = exchange.durable,
+        auto_delete: bool = exchange.auto_delete,
+        /// Whether clients may not publish to the exchange.
+        internal: bool = exchange.internal,
+        arguments: Map<String, Value> = table::to_json(&exchange.arguments),
+        user_who_performed_action: &'a str = &exchange.user_who_performed_action,
+        policy: Option<&'a str> = state.exchange_policy(exchange).map(|policy| &*policy.name),
+    } optional {
+        /// Absent with `disable_stats`.
+        message_stats: ExchangeStats,
+        /// The queue that stores the messages of an `x-delayed-message` exchange.
+        delay_queue: &'a str =
+            state.delay_queue(&exchange.vhost, &exchange.name).map(|queue| &*queue.name),
+        /// Messages whose delay has not elapsed. Absent for other types, with `disable_stats`, or
+        /// if the delay queue did not report.
+        messages_delayed: u64 = delayed.map(|stats| stats.delayed),
+        /// Messages that are due, but that their target queues have not confirmed yet. Present with
+        /// `messages_delayed`.
+        messages_due: u64 = delayed.map(|stats| stats.dead_letters),
+    }
+}
+
+/// The properties of a new exchange.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default)]
+#[schema(examples(json!({"type": "topic", "durable": true})))]
+struct ExchangeDeclaration {
+    /// One of the `exchange_types` of the overview; `direct` by default.
+    r#type: Option<String>,
+    durable: bool,
+    auto_delete: bool,
+    internal: bool,
+    arguments: Map<String, Value>,
+}
+
 /// Lists exchanges.
 #[utoipa::path(get, path = "/exchanges",
-    params(list::ListParams, RangeParams, ("disable_stats" = Option<bool>, Query)))]
+    params(list::ListParams, RangeParams, ("disable_stats" = Option<bool>, Query)),
+    responses((status = 200, body = Vec<ExchangeBody<'_>>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
-    let items = to_json(&cx, exchanges.map(AsRef::as_ref)).await;
-    HistoryWriter::new(&cx)?.respond(items, Value::clone, |item| history_object(&cx, item))
+    let exchanges: Vec<&Exchange> = exchanges.map(AsRef::as_ref).collect();
+    let stats = CollectedStats::fetch(&cx, &exchanges).await;
+    let describe = |exchange| stats.describe(&cx, exchange);
+    HistoryWriter::new(&cx)?.respond(exchanges, describe, |item| history_object(&cx, item))
 }
 
 /// Returns an exchange.
-#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}", params(RangeParams))]
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}",
+    params(RangeParams, list::ItemParams, ("disable_stats" = Option<bool>, Query)),
+    responses((status = 200, body = ExchangeBody<'_>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = find(&cx, vhost, name)?;
-    let mut item = to_json(&cx, [exchange]).await.remove(0);
-    item["incoming"] = json!([]);
-    item["outgoing"] = json!([]);
-    let object = history_object(&cx, &item);
-    HistoryWriter::new(&cx)?.respond_one(item, &[object])
+    let item = CollectedStats::fetch(&cx, &[exchange]).await.describe(&cx, exchange);
+    let item = with_fields(item, json!({"incoming": [], "outgoing": []}));
+    HistoryWriter::new(&cx)?.respond_one(item, &[history_object(&cx, exchange)])
 }
 
-/// The exchange that `item` describes.
-fn history_object<N>(cx: &RequestContext<N>, item: &Value) -> Object {
-    let [vhost, name] = ["vhost", "name"].map(|key| item[key].as_str().unwrap_or_default());
-    Object::Exchange(cx.state.vhost(vhost).map_or(0, |vhost| vhost.incarnation), name.into())
+fn history_object<N>(cx: &RequestContext<N>, exchange: &Exchange) -> Object {
+    let vhost = cx.state.vhost(&exchange.vhost).map_or(0, |vhost| vhost.incarnation);
+    Object::Exchange(vhost, exchange.name.clone())
 }
 
-/// Declares an exchange with `type`, `durable`, `auto_delete`, `internal` and `arguments`.
-#[utoipa::path(put, path = "/exchanges/{vhost}/{exchange}",
+/// Declares an exchange.
+#[utoipa::path(put, path = "/exchanges/{vhost}/{exchange}", request_body = ExchangeDeclaration,
     responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    let declaration = ExchangeDeclaration {
-        vhost: vhost.to_owned(),
+    let ExchangeDeclaration { r#type, durable, auto_delete, internal, arguments } = cx.decode()?;
+    let declaration = ExchangeDeclare {
+        channel: 0,
+        passive: false,
         exchange: http::name::validate_short_string("exchange name", name.to_owned())?,
-        kind: cx.body.string_or("type", "direct")?,
-        durable: cx.body.bool_or("durable", false)?,
-        auto_delete: cx.body.bool_or("auto_delete", false)?,
-        internal: cx.body.bool_or("internal", false)?,
-        arguments: table::from_json(&cx.body.object("arguments")?)?,
-        user: cx.user.clone(),
+        kind: r#type.unwrap_or_else(|| "direct".to_owned()),
+        durable,
+        auto_delete,
+        internal,
+        arguments: table::from_json(&arguments)?,
     };
-    Ok(ApiResponse::for_put(cx.node.declare_exchange(declaration).await?))
+    cx.node.perform(&cx.user, vhost, Request::ExchangeDeclare(declaration)).await?;
+    Ok(ApiResponse::for_put(cx.state.exchange(vhost, name).is_none()))
 }
 
 /// Deletes an exchange.
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}",
-    params(("if-unused" = Option<bool>, Query)), responses((status = 204)))]
+    params(
+        ("if-unused" = Option<bool>, Query,
+            description = "Fails with 400 if the queue has consumers, or the exchange has bindings."),
+    ),
+    responses((status = 204)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
-    let deletion = ExchangeDeletion {
-        vhost: vhost.to_owned(),
-        exchange: name.to_owned(),
-        if_unused: cx.query.is_true("if-unused"),
-        user: cx.user.clone(),
-    };
-    cx.node.delete_exchange(deletion).await?;
+    let (exchange, if_unused) = (name.to_owned(), cx.query.is_true("if-unused"));
+    cx.node
+        .perform(&cx.user, vhost, Request::ExchangeDelete { channel: 0, exchange, if_unused })
+        .await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -99,62 +152,52 @@ pub(super) fn find<'a, N: AdminApi>(
     name: &str,
 ) -> ApiResult<&'a Exchange> {
     cx.require_vhost_visible(vhost)?;
-    cx.state.exchange(vhost, name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
+    cx.state
+        .exchange(vhost, name)
+        .map(AsRef::as_ref)
+        .ok_or_else(|| ApiError::missing_in("Exchange", vhost, name))
 }
 
-async fn to_json<'a, N: AdminApi>(
-    cx: &RequestContext<N>,
-    exchanges: impl IntoIterator<Item = &'a Exchange>,
-) -> Vec<Value> {
-    let exchanges: Vec<&Exchange> = exchanges.into_iter().collect();
-    let rates = &*cx.rates;
-    let with_stats = !cx.query.is_true("disable_stats");
-    let counters = if with_stats {
-        cluster_stats::sum_exchange_counters(&cx.node.collect_reports(StatsQuery::EXCHANGES).await)
-    } else {
-        BTreeMap::new()
-    };
-    let delay_queue = |exchange: &Exchange| cx.state.delay_queue(&exchange.vhost, &exchange.name);
-    let ids: Vec<u64> =
-        exchanges.iter().copied().filter_map(delay_queue).map(|queue| queue.id.0).collect();
-    let delay_queues = if with_stats && !ids.is_empty() {
-        let query =
-            StatsQuery { only_queues: Some(ids), head_timestamps: false, ..StatsQuery::QUEUES };
-        cx.node.cluster_stats(query).await.queues
-    } else {
-        QueueInfoMap::default()
-    };
-    let to_json = |exchange: &Exchange| {
-        let mut item = definition_to_json(exchange);
-        item["user_who_performed_action"] = json!(&*exchange.user_who_performed_action);
-        let policy = cx.state.exchange_policy(exchange);
-        item["policy"] = json!(policy.map(|policy| &*policy.name));
-        if with_stats {
+/// The statistics of some exchanges, as the nodes report them.
+#[derive(Default)]
+struct CollectedStats {
+    /// By virtual host and name; `None` with `disable_stats`.
+    counters: Option<BTreeMap<(String, String), ExchangeCounters>>,
+    delay_queues: QueueInfoMap,
+}
+
+impl CollectedStats {
+    async fn fetch<N: AdminApi>(cx: &RequestContext<N>, exchanges: &[&Exchange]) -> Self {
+        let mut stats = Self::default();
+        if cx.query.is_true("disable_stats") {
+            return stats;
+        }
+        let reports = cx.node.collect_reports(StatsQuery::EXCHANGES).await;
+        stats.counters = Some(cluster_stats::sum_exchange_counters(&reports));
+        let queues =
+            exchanges.iter().filter_map(|item| cx.state.delay_queue(&item.vhost, &item.name));
+        let ids: Vec<u64> = queues.map(|queue| queue.id.0).collect();
+        if !ids.is_empty() {
+            let query =
+                StatsQuery { only_queues: Some(ids), head_timestamps: false, ..StatsQuery::QUEUES };
+            stats.delay_queues = cx.node.cluster_stats(query).await.queues;
+        }
+        stats
+    }
+
+    fn describe<'a, N>(
+        &self,
+        cx: &'a RequestContext<N>,
+        exchange: &'a Exchange,
+    ) -> ExchangeBody<'a> {
+        let message_stats = self.counters.as_ref().map(|counters| {
             let key = (exchange.vhost.to_string(), exchange.name.to_string());
-            let exchange_counters = counters.get(&key).copied().unwrap_or_default();
-            item["message_stats"] =
-                stats::for_exchange(&exchange_counters, rates, |sample| sample.exchanges.get(&key));
-        }
-        if let Some(queue) = delay_queue(exchange) {
-            item["delay_queue"] = json!(&*queue.name);
-            if let Some(info) = delay_queues.get(&queue.id).filter(|info| info.has_stats) {
-                item["messages_delayed"] = json!(info.stats.delayed);
-                item["messages_due"] = json!(info.stats.dead_letters);
-            }
-        }
-        item
-    };
-    exchanges.into_iter().map(to_json).collect()
-}
-
-pub(super) fn definition_to_json(exchange: &Exchange) -> Value {
-    json!({
-        "name": &*exchange.name,
-        "vhost": &*exchange.vhost,
-        "type": exchange.kind.as_str(),
-        "durable": exchange.durable,
-        "auto_delete": exchange.auto_delete,
-        "internal": exchange.internal,
-        "arguments": table::to_json(&exchange.arguments),
-    })
+            let samples = cx.rates.map(|sample| sample.exchanges.get(&key).copied());
+            ExchangeStats::new(&counters.get(&key).copied().unwrap_or_default(), &samples)
+        });
+        let queue = cx.state.delay_queue(&exchange.vhost, &exchange.name);
+        let info = queue.and_then(|queue| self.delay_queues.get(&queue.id));
+        let delayed = info.filter(|info| info.has_stats).map(|info| &info.stats);
+        ExchangeBody { message_stats, ..ExchangeBody::new(exchange, &cx.state, delayed) }
+    }
 }

@@ -1,8 +1,8 @@
 //! Endpoints that exist for compatibility with RabbitMQ's tools: feature flags (always enabled),
 //! deprecated features and unsupported plugins.
 
-use admin_api::AdminApi;
-use serde_json::{Value, json};
+use admin_api::{AdminApi, response};
+use serde_json::json;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -12,17 +12,16 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-/// Feature flags that tools check for: name, description, stability.
-const FLAGS: [(&str, &str, &str); 8] = [
-    ("detailed_queues_endpoint", "A detailed queues HTTP API endpoint", "required"),
-    ("stream_queue", "Queues of the type stream", "required"),
-    ("user_limits", "Connection and channel limits for a user", "required"),
-    ("virtual_host_metadata", "Virtual hosts have metadata", "required"),
-    ("rabbitmq_4.0.0", "The supported features of RabbitMQ 4.0", "stable"),
-    ("rabbitmq_4.1.0", "The supported features of RabbitMQ 4.1", "stable"),
-    ("rabbitmq_4.2.0", "The supported features of RabbitMQ 4.2", "stable"),
-    ("rabbitmq_4.3.0", "The supported features of RabbitMQ 4.3", "stable"),
-];
+/// RabbitMQ's feature flags, except those for filters and single active consumers of streams.
+/// Provisioning tools enable them by name, also those that only concern RabbitMQ's internals.
+const FLAGS: &str = "classic_mirrored_queue_version classic_queue_type_delivery_support \
+    detailed_queues_endpoint direct_exchange_routing_v2 drop_unroutable_metric \
+    empty_basic_get_metric feature_flags_v2 implicit_default_bindings khepri_db \
+    listener_records_in_ets maintenance_mode_status message_containers \
+    message_containers_deaths_v2 quorum_queue quorum_queue_non_voters \
+    rabbit_exchange_type_local_random rabbitmq_4.0.0 rabbitmq_4.1.0 rabbitmq_4.2.0 rabbitmq_4.3.0 \
+    restart_streams stream_queue stream_update_config_command tracking_records_in_ets user_limits \
+    virtual_host_metadata";
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -50,52 +49,61 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// A feature flag or deprecated feature.
+    struct Feature<'a>(name: &'a str, desc: &'a str, is_flag: bool) {
+        name: &'a str = name,
+        desc: &'a str = desc,
+        state: &'a str = if is_flag { "enabled" } else { "permitted" },
+        doc_url: &'a str = "",
+        provided_by: &'a str = "leveret",
+    } optional {
+        stability: &'a str = is_flag.then_some("required"),
+        deprecation_phase: &'a str = (!is_flag).then_some("permitted_by_default"),
+    }
+}
+
 /// Lists feature flags.
-#[utoipa::path(get, path = "/feature-flags", params(list::ListParams))]
+#[utoipa::path(get, path = "/feature-flags", params(list::ListParams),
+    responses((status = 200, body = Vec<Feature<'_>>)))]
 async fn list_flags<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let to_json = |(name, desc, stability): &(&str, &str, &str)| {
-        json!({
-            "name": name,
-            "desc": desc,
-            "doc_url": "",
-            "state": "enabled",
-            "stability": stability,
-            "provided_by": "leveret",
-        })
-    };
-    list::respond(FLAGS.iter().map(to_json), &cx.query)
+    let flags = FLAGS.split(' ').map(|name| Feature::new(name, "Always enabled", true));
+    list::respond(flags, &cx.query)
 }
 
 /// Enables a feature flag; a no-op for supported flags.
 #[utoipa::path(put, path = "/feature-flags/{name}/enable", responses((status = 204)))]
 async fn enable<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    if name == "all" || FLAGS.iter().any(|(flag, ..)| *flag == name) {
+    if name == "all" || FLAGS.split(' ').any(|flag| flag == name) {
         return Ok(ApiResponse::NoContent);
     }
     Err(ApiError::bad_request(format!("unsupported feature flag: {name}")))
 }
 
 /// Lists the features that RabbitMQ has deprecated and Leveret continues to support.
-#[utoipa::path(get, path = "/deprecated-features", params(list::ListParams))]
+#[utoipa::path(get, path = "/deprecated-features", params(list::ListParams),
+    responses((status = 200, body = Vec<Feature<'_>>)))]
 async fn list_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    list::respond([deprecated_to_json(GLOBAL_QOS), deprecated_to_json(TRANSIENT_QUEUES)], &cx.query)
+    let global_qos = Feature::new("global_qos", "Prefetch limits per channel", false);
+    list::respond([global_qos, transient_queues()], &cx.query)
 }
 
 /// Lists the deprecated features in use.
 ///
 /// Only detects transient queues, because the metadata does not record prefetch limits.
-#[utoipa::path(get, path = "/deprecated-features/used", params(list::ListParams))]
+#[utoipa::path(get, path = "/deprecated-features/used", params(list::ListParams),
+    responses((status = 200, body = Vec<Feature<'_>>)))]
 async fn list_used_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_used =
         cx.state.all_queues().any(|queue| !queue.durable && queue.exclusive_owner.is_none());
-    list::respond(is_used.then(|| deprecated_to_json(TRANSIENT_QUEUES)), &cx.query)
+    list::respond(is_used.then(transient_queues), &cx.query)
 }
 
 /// Returns an empty list, for plugins and protocols that are not supported.
-#[utoipa::path(get, path = "/extensions")]
+#[utoipa::path(get, path = "/extensions", responses((status = 200, body = Vec<Object>)))]
 async fn list_unsupported() -> ApiResponse {
-    ApiResponse::Json(json!([]))
+    ApiResponse::json(&json!([]))
 }
 
 /// Does nothing, because there is no statistics database to reset.
@@ -104,17 +112,6 @@ async fn reset_statistics() -> ApiResponse {
     ApiResponse::NoContent
 }
 
-const GLOBAL_QOS: (&str, &str) = ("global_qos", "Prefetch limits per channel");
-const TRANSIENT_QUEUES: (&str, &str) =
-    ("transient_nonexcl_queues", "Transient queues that are not exclusive");
-
-fn deprecated_to_json((name, desc): (&str, &str)) -> Value {
-    json!({
-        "name": name,
-        "state": "permitted",
-        "desc": desc,
-        "deprecation_phase": "permitted_by_default",
-        "doc_url": "",
-        "provided_by": "leveret",
-    })
+fn transient_queues() -> Feature<'static> {
+    Feature::new("transient_nonexcl_queues", "Transient queues that are not exclusive", false)
 }

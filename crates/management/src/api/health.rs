@@ -5,8 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::body::health::{
+    AffectedJournal, AffectedQueue, Alarm, ExpiringListener, HealthCheck, HealthStatus, WaitingCopy,
+};
+use admin_api::body::journals::JournalHealth;
 use admin_api::member_health::ClusterHealth;
+use admin_api::request::{JournalCopies, LostMembers};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::RaftRole;
 use axum::extract::State;
@@ -14,7 +19,6 @@ use axum::http::StatusCode;
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::{NodeId, QueueId};
-use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use utoipa_axum::routes;
 
@@ -23,8 +27,9 @@ use super::context::{Api, RequestContext};
 use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::object::ListItem as _;
 use crate::http::response::ApiResponse;
-use crate::journals::{JournalHealth, JournalInfo, JournalMember};
+use crate::journals::{JournalInfo, JournalMember};
 use crate::problems::rules::{active_alarms, has_lost_member};
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
@@ -75,24 +80,27 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 pub(super) async fn check_runtime_stall(client_runtime: &Handle) -> Option<ApiResponse> {
     match tokio::time::timeout(STALL_TIMEOUT, client_runtime.spawn(async {})).await {
         Ok(Ok(())) => None,
-        _ => Some(failed("the threads that serve clients are not responding", json!({}))),
+        _ => {
+            Some(respond(HealthCheck::failed("the threads that serve clients are not responding")))
+        }
     }
 }
 
 /// Checks that the node has started, is not cut off from others and is not in maintenance mode.
 #[utoipa::path(get, path = "/health/checks/is-in-service",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_in_service<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
     if stats.serving && stats.metadata_current && stats.broken_links.is_empty() && !stats.draining {
-        ok(json!({}))
+        ok()
     } else {
-        failed("this rabbit is not in service", json!({}))
+        respond(HealthCheck::failed("this rabbit is not in service"))
     }
 }
 
 /// Checks that no node has a resource alarm.
-#[utoipa::path(get, path = "/health/checks/alarms", responses((status = 200), (status = 503)))]
+#[utoipa::path(get, path = "/health/checks/alarms",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_cluster_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let reason = "There are alarms in effect in the cluster";
     check_alarms(&cx.node.stats(), &cx.node.other_nodes(), reason)
@@ -100,20 +108,21 @@ async fn check_cluster_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse
 
 /// Checks that this node has no resource alarm.
 #[utoipa::path(get, path = "/health/checks/local-alarms",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_local_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_alarms(&cx.node.stats(), &[], "There are alarms in effect on the node")
 }
 
 /// Always succeeds, because virtual hosts cannot stop.
-#[utoipa::path(get, path = "/health/checks/virtual-hosts")]
+#[utoipa::path(get, path = "/health/checks/virtual-hosts",
+    responses((status = 200, body = HealthCheck)))]
 async fn check_vhosts() -> ApiResponse {
-    ok(json!({}))
+    ok()
 }
 
 /// Checks that the node's journal has not lost data.
 #[utoipa::path(get, path = "/health/checks/journal-integrity",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let stats = cx.node.stats();
     let damaged_member = stats.damaged_queues.first().map(|queue| {
@@ -126,31 +135,31 @@ async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiRespo
         format!("this node's member of {queue} is damaged; the node's log names the next step")
     });
     let damage = stats.journal_loss.or(damaged_member);
-    damage.map_or_else(|| ok(json!({})), |damage| failed(&damage, json!({})))
+    damage.map_or_else(ok, |damage| respond(HealthCheck::failed(&damage)))
 }
 
 /// Checks that every named journal is active.
 #[utoipa::path(get, path = "/health/checks/journals-are-served",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_journals_served<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_journals(&cx, false).await
 }
 
 /// Checks that every named journal is active and that its backup is in sync.
 #[utoipa::path(get, path = "/health/checks/journals-are-in-sync",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_journals_in_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_journals(&cx, true).await
 }
 
 /// Checks that the metadata store is initialized.
 #[utoipa::path(get, path = "/health/checks/metadata-store/initialized",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_metadata_store<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     if cx.node.stats().serving {
-        ok(json!({}))
+        ok()
     } else {
-        failed("Metadata store has not yet been initialized", json!({}))
+        respond(HealthCheck::failed("Metadata store has not yet been initialized"))
     }
 }
 
@@ -171,36 +180,29 @@ async fn unknown_probe() -> ApiError {
 fn failed_redacted<N: AdminApi>(
     cx: &RequestContext<N>,
     reason: &str,
-    mut details: Value,
+    mut queues: Option<Vec<AffectedQueue>>,
+    mut journals: Option<Vec<AffectedJournal>>,
 ) -> ApiResponse {
-    if let Some(Value::Array(queues)) = details.get_mut("queues") {
-        queues.retain(|queue| {
-            queue["virtual_host"].as_str().is_some_and(|vhost| cx.can_view_vhost(vhost))
-        });
+    if let Some(queues) = &mut queues {
+        queues.retain(|queue| cx.can_view_vhost(&queue.virtual_host));
     }
-    if let Some(Value::Array(journals)) = details.get_mut("journals")
-        && !cx.user.is_monitor()
-    {
+    if let Some(journals) = journals.as_mut().filter(|_| !cx.user.is_monitor()) {
         journals.clear();
     }
-    failed(reason, details)
+    respond(HealthCheck { queues, journals, ..HealthCheck::failed(reason) })
 }
 
 /// Checks that the cluster has formed and this node has joined it.
 ///
 /// This is a startup probe, so it does not fail because another node is down.
 #[utoipa::path(get, path = "/health/checks/reached-target-cluster-size",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
     let others = api.node.other_nodes();
     let running = others.iter().filter(|other| other.running).count();
-    let counts = json!({"online": 1 + running, "target": 1 + others.len()});
-    if stats.serving {
-        ok(counts)
-    } else {
-        failed("this node has not joined a formed cluster yet", counts)
-    }
+    let check = outcome(stats.serving, "this node has not joined a formed cluster yet");
+    respond(HealthCheck { online: Some(1 + running), target: Some(1 + others.len()), ..check })
 }
 
 /// Checks that this node can be stopped safely.
@@ -208,14 +210,17 @@ async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiRespon
 /// Fails if that would leave a quorum queue or the metadata group without a majority, or a journal
 /// pair without an eligible copy. Members that lag or whose disk is full or stalled do not count.
 #[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     if cx.node.other_nodes().is_empty() {
-        return ok(json!({"reason": "single node cluster"}));
+        return respond(HealthCheck::new(HealthStatus::Ok, Some("single node cluster")));
     }
     let stats = cx.node.stats();
     if stats.draining {
-        return ok(json!({"reason": "the node is in maintenance mode"}));
+        return respond(HealthCheck::new(
+            HealthStatus::Ok,
+            Some("the node is in maintenance mode"),
+        ));
     }
     let local_name = stats.name;
     let health = cx.node.member_health(None).await;
@@ -230,27 +235,23 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
         parts.join("; ")
     };
     let affected = cx.state.all_queues().filter(|queue| is_critical(Some(queue.id)));
-    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
+    let queues: Vec<_> = affected.map(|queue| AffectedQueue::new(queue)).collect();
     if !queues.is_empty() {
         let reason =
             "There are quorum queues that would lose their quorum if the target node is shut down";
-        return failed_redacted(&cx, &explain(reason), json!({ "queues": queues }));
+        return failed_redacted(&cx, &explain(reason), Some(queues), None);
     }
     let journals = critical_journals(&cx, local_id, &health).await;
     if !journals.is_empty() {
         let reason =
             "There are journals that would become unavailable if the target node is shut down";
-        return failed_redacted(
-            &cx,
-            &explain(reason),
-            json!({ "queues": [], "journals": journals }),
-        );
+        return failed_redacted(&cx, &explain(reason), Some(Vec::new()), Some(journals));
     }
     if !is_critical(None) {
-        return ok(json!({}));
+        return ok();
     }
     let reason = "The metadata store would lose its quorum if the target node is shut down";
-    failed(&explain(reason), json!({"queues": []}))
+    failed_redacted(&cx, &explain(reason), Some(Vec::new()), None)
 }
 
 /// Checks that every named journal is active and, with `require_in_sync`, that its backup is in
@@ -260,7 +261,7 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
 /// local metadata, so it works without a majority.
 async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bool) -> ApiResponse {
     let names = cx.node.node_names();
-    let reports = cx.node.all_journal_copies().await;
+    let reports = cx.node.collect(JournalCopies).await;
     let mut unhealthy = Vec::new();
     for journal in cx.state.journals() {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
@@ -274,25 +275,25 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
         }
         let may_activate = info.members.iter().filter(|member| info.may_activate(member));
         let wait_reason = |member: &JournalMember| {
-            Some(json!({"node": member.name, "reason": info.wait_reason(member)?}))
+            Some(WaitingCopy { node: member.name.clone(), reason: info.wait_reason(member)? })
         };
-        unhealthy.push(json!({
-            "name": &*journal.name,
-            "summary": info.summary(),
-            "active": info.active_member().map(|member| &member.name),
-            "may_activate": may_activate.map(|member| &member.name).collect::<Vec<_>>(),
-            "waiting": info.members.iter().filter_map(wait_reason).collect::<Vec<_>>(),
-        }));
+        unhealthy.push(AffectedJournal {
+            name: journal.name.to_string(),
+            summary: info.summary(),
+            active: info.active_member().map(|member| member.name.clone()),
+            may_activate: may_activate.map(|member| member.name.clone()).collect(),
+            waiting: info.members.iter().filter_map(wait_reason).collect(),
+        });
     }
     if unhealthy.is_empty() {
-        return ok(json!({}));
+        return ok();
     }
     let reason = if require_in_sync {
         "There are journals that are inactive or whose backup is not in sync"
     } else {
         "There are journals without an active node"
     };
-    failed_redacted(cx, reason, json!({ "journals": unhealthy }))
+    failed_redacted(cx, reason, None, Some(unhealthy))
 }
 
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
@@ -300,63 +301,69 @@ async fn critical_journals<N: AdminApi>(
     cx: &RequestContext<N>,
     local_id: Option<NodeId>,
     health: &ClusterHealth,
-) -> Vec<Value> {
+) -> Vec<AffectedJournal> {
     let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
     if paired().next().is_none() {
         return Vec::new();
     }
     let names = cx.node.node_names();
-    let reports = cx.node.all_journal_copies().await;
+    let reports = cx.node.collect(JournalCopies).await;
     let critical = paired().filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
         local_id.is_some_and(|node| info.depends_on(node, health))
     });
     let summary = "no other running node has a copy eligible for activation and a working disk";
-    critical.map(|journal| json!({"name": &*journal.name, "summary": summary})).collect()
+    critical
+        .map(|journal| AffectedJournal {
+            name: journal.name.to_string(),
+            summary: summary.to_owned(),
+            ..AffectedJournal::default()
+        })
+        .collect()
 }
 
 /// Fails if any local quorum queue member is still a learner.
 #[utoipa::path(get, path = "/health/checks/new-quorum-queue-replicas-have-finished-initial-sync",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let members = cx.node.raft_members().into_iter();
     let learners = members.filter(|member| member.role == RaftRole::Learner);
-    let queues: Vec<Value> = learners
+    let queues: Vec<_> = learners
         .filter_map(|member| cx.state.queue_by_id(member.queue))
-        .map(|queue| queue_to_json(queue))
+        .map(|queue| AffectedQueue::new(queue))
         .collect();
     if queues.is_empty() {
-        return ok(json!({}));
+        return ok();
     }
     let reason =
         "There are new quorum queue replicas on this node that have not finished initial sync";
-    failed_redacted(&cx, reason, json!({ "queues": queues }))
+    failed_redacted(&cx, reason, Some(queues), None)
 }
 
 /// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-lost-members",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_lost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
-    let lost = cx.node.lost_members().await;
+    let lost = lost_members(&*cx.node).await;
     let affected = cx.state.all_queues().filter(|queue| has_lost_member(&cx.state, queue, &lost));
-    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
+    let queues: Vec<_> = affected.map(|queue| AffectedQueue::new(queue)).collect();
     if queues.is_empty() {
-        return ok(json!({}));
+        return ok();
     }
     let reason =
         "There are quorum queues with members whose nodes were forgotten or have lost their data";
-    failed_redacted(&cx, reason, json!({ "queues": queues }))
+    failed_redacted(&cx, reason, Some(queues), None)
 }
 
 /// Checks that the selected quorum queues have a leader.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (vhost, pattern) = (cx.param("name"), cx.param("pattern").unwrap_or(".*"));
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
     }
-    let pattern = Matcher::pattern(pattern)
+    let pattern = Matcher::filter(pattern)
         .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     let is_selected = |queue: &&Arc<Queue>| {
         queue.has_raft_group()
@@ -365,87 +372,95 @@ async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             && pattern.matches(&queue.name)
     };
     if !cx.state.all_queues().any(|queue| is_selected(&queue)) {
-        return Ok(ok(json!({})));
+        return Ok(ok());
     }
     let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
     let has_leader = |queue: &Queue| {
         cluster_stats.queues.get(&queue.id).is_none_or(|info| info.placement.has_leader)
     };
     let affected = cx.state.all_queues().filter(|queue| is_selected(queue) && !has_leader(queue));
-    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
+    let queues: Vec<_> = affected.map(|queue| AffectedQueue::new(queue)).collect();
     Ok(if queues.is_empty() {
-        ok(json!({}))
+        ok()
     } else {
         let reason = "Detected quorum queues without an elected leader";
-        failed_redacted(&cx, reason, json!({ "queues": queues }))
-    })
-}
-
-fn queue_to_json(queue: &Queue) -> Value {
-    json!({
-        "readable_name": format!("queue '{}' in vhost '{}'", queue.name, queue.vhost),
-        "name": &*queue.name,
-        "virtual_host": &*queue.vhost,
-        "type": queue.kind.as_str(),
+        failed_redacted(&cx, reason, Some(queues), None)
     })
 }
 
 /// As in RabbitMQ 4, only checks that the virtual host exists.
-#[utoipa::path(get, path = "/aliveness-test/{vhost}", responses((status = 200), (status = 503)))]
+#[utoipa::path(get, path = "/aliveness-test/{vhost}",
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_aliveness<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    Ok(ok(json!({})))
+    Ok(ok())
 }
 
 /// Reports resource alarms with status 200, for older tools.
-#[utoipa::path(get, path = "/healthchecks/node")]
-async fn check_legacy<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+#[utoipa::path(get, path = "/healthchecks/node", responses((status = 200, body = HealthCheck)))]
+async fn check_legacy<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let stats = cx.node.stats();
-    if stats.memory_alarm || stats.disk_alarm {
-        return ApiResponse::Json(json!({
-            "status": "failed", "reason": "resource alarm(s) in effect",
-        }));
+    let mut has_alarm = stats.memory_alarm || stats.disk_alarm;
+    if let Some(name) = cx.param("node").filter(|name| *name != stats.name) {
+        let node = cx.node.other_nodes().into_iter().find(|other| other.name == name);
+        let node = node.ok_or_else(|| ApiError::unknown_node(name))?;
+        if !node.running {
+            return Ok(ApiResponse::json(&HealthCheck::failed("the node is down or cut off")));
+        }
+        has_alarm = node.memory_alarm || node.disk_alarm;
     }
-    ApiResponse::Json(json!({"status": "ok"}))
+    Ok(ApiResponse::json(&outcome(!has_alarm, "resource alarm(s) in effect")))
 }
 
-fn ok(mut extra: Value) -> ApiResponse {
-    extra["status"] = json!("ok");
-    ApiResponse::Json(extra)
+/// Returns the quorum queues for which a responding member node has no data.
+pub(super) async fn lost_members(node: &impl AdminApi) -> BTreeSet<QueueId> {
+    node.collect(LostMembers).await.into_iter().flatten().collect()
 }
 
-fn failed(reason: &str, mut extra: Value) -> ApiResponse {
-    extra["status"] = json!("failed");
-    extra["reason"] = json!(reason);
-    ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, extra)
+fn ok() -> ApiResponse {
+    respond(HealthCheck::ok())
+}
+
+fn outcome(is_ok: bool, failure: &str) -> HealthCheck {
+    if is_ok { HealthCheck::ok() } else { HealthCheck::failed(failure) }
+}
+
+fn respond(check: HealthCheck) -> ApiResponse {
+    let is_ok = check.status == HealthStatus::Ok;
+    let status = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    ApiResponse::Status(status, check.into_value())
 }
 
 fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) -> ApiResponse {
-    let alarms: Vec<Value> = active_alarms(stats, others)
+    let alarms: Vec<_> = active_alarms(stats, others)
         .into_iter()
-        .map(|(node, resource)| json!({"node": node, "resource": resource}))
+        .map(|(node, resource)| Alarm { node: node.to_owned(), resource: resource.to_owned() })
         .collect();
-    if alarms.is_empty() { ok(json!({})) } else { failed(reason, json!({ "alarms": alarms })) }
+    if alarms.is_empty() {
+        return ok();
+    }
+    respond(HealthCheck { alarms: Some(alarms), ..HealthCheck::failed(reason) })
 }
 
 /// Checks that the node listens on a port.
 #[utoipa::path(get, path = "/health/checks/port-listener/{port}",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_port_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [port] = cx.params();
     let stats = cx.node.stats();
     let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
     let ports: BTreeSet<u16> = stats.listeners.iter().map(|listener| listener.port).collect();
     if ports.contains(&port) {
-        return Ok(ok(json!({ "port": port })));
+        return Ok(respond(HealthCheck { port: Some(port), ..HealthCheck::ok() }));
     }
-    Ok(failed("No active listener", json!({"missing": port, "ports": ports})))
+    let (missing, ports) = (Some(port.into()), Some(ports.into_iter().collect()));
+    Ok(respond(HealthCheck { missing, ports, ..HealthCheck::failed("No active listener") }))
 }
 
 /// Checks that the node has a listener for each of the comma-separated protocols.
 #[utoipa::path(get, path = "/health/checks/protocol-listener/{protocols}",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_protocol_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let [requested] = cx.params();
     let stats = cx.node.stats();
@@ -456,11 +471,13 @@ async fn check_protocol_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiRespo
         .map(str::trim)
         .filter(|name| !protocols.contains(canonical_protocol(name).as_str()))
         .collect();
-    if missing.is_empty() {
-        ok(json!({ "protocols": protocols }))
-    } else {
-        failed("No active listener", json!({"missing": missing, "protocols": protocols}))
-    }
+    let check = outcome(missing.is_empty(), "No active listener");
+    let protocols = Some(protocols.into_iter().map(str::to_owned).collect());
+    respond(HealthCheck {
+        missing: (!missing.is_empty()).then(|| missing.into()),
+        protocols,
+        ..check
+    })
 }
 
 /// Maps a protocol alias to the name that listeners report.
@@ -477,7 +494,7 @@ fn canonical_protocol(alias: &str) -> String {
 
 /// Checks that no listener certificate expires within a number of days, weeks, months or years.
 #[utoipa::path(get, path = "/health/checks/certificate-expiration/{within}/{unit}",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [within, unit] = cx.params();
     let (node, listeners) = (cx.node.stats().name, cx.node.certificates());
@@ -506,64 +523,57 @@ async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     for ListenerCertificates { listener, chain, authorities } in &listeners {
         let (chain_expiry, ca_expiry) = (expiring(chain), expiring(authorities));
         if !chain_expiry.is_empty() || !ca_expiry.is_empty() {
-            expired.push(json!({
-                "node": node,
-                "protocol": listener.protocol,
-                "interface": listener.address,
-                "port": listener.port,
-                "certfile": path(chain),
-                "certfile_expires_on": chain_expiry,
-                "cacertfile": path(authorities),
-                "cacertfile_expires_on": ca_expiry,
-            }));
+            expired.push(ExpiringListener {
+                node: node.clone(),
+                protocol: listener.protocol.clone(),
+                interface: listener.address.clone(),
+                port: listener.port,
+                certfile: path(chain),
+                certfile_expires_on: chain_expiry,
+                cacertfile: path(authorities),
+                cacertfile_expires_on: ca_expiry,
+            });
         }
     }
-    Ok(if expired.is_empty() {
-        ok(json!({}))
-    } else {
-        failed("Certificates expiring", json!({ "expired": expired }))
-    })
+    let check = outcome(expired.is_empty(), "Certificates expiring");
+    Ok(respond(HealthCheck { expired: (!expired.is_empty()).then_some(expired), ..check }))
 }
 
 /// Checks that the node can accept AMQP connections, has current metadata and reaches every
 /// running node.
 #[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    if stats.cluster_mismatch {
-        return failed("the node's peers belong to another cluster", json!({}));
-    }
-    if !stats.serving || stats.draining {
-        return failed("the node is booting or in maintenance mode", json!({}));
-    }
-    if !stats.metadata_current {
-        return failed("the node cannot confirm that its metadata is current", json!({}));
-    }
-    if !stats.broken_links.is_empty() {
-        let details = json!({"nodes": stats.broken_links});
-        return failed("the node cannot reach other nodes that are running", details);
-    }
-    if !stats.listeners.iter().any(|listener| listener.protocol.starts_with("amqp")) {
-        return failed("there are no active listeners for AMQP clients", json!({}));
-    }
-    if !is_below_limit(&stats) {
-        return failed("node connection limit is reached", json!({}));
-    }
-    ok(json!({}))
+    let has_listener = stats.listeners.iter().any(|listener| listener.protocol.starts_with("amqp"));
+    let is_running = stats.serving && !stats.cluster_mismatch && (has_listener || stats.draining);
+    let (booting, running, mut nodes) = (Some(!stats.serving), Some(is_running), None);
+    let reason = if stats.cluster_mismatch {
+        "the node's peers belong to another cluster"
+    } else if !stats.serving || stats.draining {
+        "the node is booting or in maintenance mode"
+    } else if !stats.metadata_current {
+        "the node cannot confirm that its metadata is current"
+    } else if !stats.broken_links.is_empty() {
+        nodes = Some(stats.broken_links);
+        "the node cannot reach other nodes that are running"
+    } else if !has_listener {
+        "there are no active listeners for AMQP clients"
+    } else if !is_below_limit(&stats) {
+        "node connection limit is reached"
+    } else {
+        return ok();
+    };
+    respond(HealthCheck { booting, running, nodes, ..HealthCheck::failed(reason) })
 }
 
 /// Checks that the node is below its connection limit.
 #[utoipa::path(get, path = "/health/checks/below-node-connection-limit",
-    responses((status = 200), (status = 503)))]
+    responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_connection_limit<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    let count = json!({ "connections": stats.connections });
-    if is_below_limit(&stats) {
-        ok(count)
-    } else {
-        failed("node connection limit is reached", count)
-    }
+    let check = outcome(is_below_limit(&stats), "node connection limit is reached");
+    respond(HealthCheck { connections: Some(stats.connections), ..check })
 }
 
 fn is_below_limit(stats: &NodeStats) -> bool {

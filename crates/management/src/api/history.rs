@@ -1,54 +1,57 @@
 //! Records the statistics of all objects, and adds their history to responses.
 //!
-//! Fields are matched by name: a field in one of the tables that [`read`] uses gets a history
+//! Fields are matched by name: a field in one of the groups that [`read`] uses gets a history
 //! wherever a response has its `*_details` object.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use admin_api::view::counters::ByteCounters;
+use admin_api::body::statistics::{
+    Churn, DeliveryStats, DiskStats, ExchangeStats, JournalActivity, Kind, NodeUsage, PublishStats,
+    QueueTotals, RateHistory, RoutingStats, Sample, Statistics, Traffic,
+};
+use admin_api::body::with_fields;
+use admin_api::view::queue::QueueDepth;
 use admin_api::view::report::{NodeReport, QueueReport};
 use metadata::state::State;
+use model::counters::MessageCounters;
 use model::id::{NodeId, QueueId};
-use serde_json::{Map, Value, json};
+use serde_json::Value;
 
 use super::context::RequestContext;
-use super::stats::{self, DEPTH_FIELDS, EXCHANGE_FIELDS, MESSAGE_FIELDS};
-use super::{nodes, overview};
 use crate::history::Range;
 use crate::history::readings::{Field, Object, Readings, Source};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::object::{JsonText, ListItem};
 use crate::http::uri::Query;
 use crate::http::{list, range};
-use crate::sampler::{QueueDepth, Rates};
+use crate::sampler::Rates;
 
 /// Maximum number of samples in a response, which take about 45 bytes each.
 const MAX_SAMPLES: usize = 250_000;
 
-const DATA_FIELDS: [stats::Field<ByteCounters>; 2] = [
-    ("recv_oct", "recv_oct_details", |bytes| bytes.received),
-    ("send_oct", "send_oct_details", |bytes| bytes.sent),
-];
-
-/// The node statistics that are not counters.
-const NODE_GAUGES: [&str; 4] = ["mem_used", "fd_used", "sockets_used", "disk_free"];
-
 /// All recorded fields by name.
 static FIELDS: LazyLock<BTreeMap<&str, Field>> = LazyLock::new(|| {
-    let mut gauges = NODE_GAUGES.to_vec();
-    gauges.extend(DEPTH_FIELDS.map(|field| field.0));
-    let mut names = gauges.clone();
-    names.extend(MESSAGE_FIELDS.map(|field| field.0));
-    names.extend(EXCHANGE_FIELDS.map(|field| field.0));
-    names.extend(DATA_FIELDS.map(|field| field.0));
-    names.extend(overview::CHURN_FIELDS.map(|field| field.0));
-    names.extend(nodes::FIELDS_WITH_RATES.map(|field| field.0));
-    let numbered = names.into_iter().zip(0..=u8::MAX);
-    numbered
-        .map(|(name, index)| (name, Field { index, is_gauge: gauges.contains(&name) }))
-        .collect()
+    let groups = [
+        names::<PublishStats>(),
+        names::<RoutingStats>(),
+        names::<DeliveryStats>(),
+        names::<DiskStats>(),
+        names::<ExchangeStats>(),
+        names::<QueueTotals>(),
+        names::<Traffic>(),
+        names::<Churn>(),
+        names::<NodeUsage>(),
+        names::<JournalActivity>(),
+    ];
+    let numbered = groups.into_iter().flatten().zip(0..=u8::MAX);
+    numbered.map(|((name, is_gauge), index)| (name, Field { index, is_gauge })).collect()
 });
+
+/// The names in a group, and whether each is a gauge.
+fn names<S: Statistics>() -> Vec<(&'static str, bool)> {
+    S::FIELDS.iter().map(|(name, _)| (*name, S::KIND == Kind::Gauges)).collect()
+}
 
 /// Extracts the values of all objects from the reports of one sample.
 pub(crate) fn read(state: &Arc<State>, reports: &[NodeReport]) -> Readings {
@@ -58,38 +61,33 @@ pub(crate) fn read(state: &Arc<State>, reports: &[NodeReport]) -> Readings {
     for report in reports {
         let source = Source::Node(report.id);
         readings.add_source(source, report.id);
-        let churn =
-            overview::CHURN_FIELDS.map(|(name, value)| (FIELDS[name], value(&report.churn)));
-        let totals = values(&MESSAGE_FIELDS, &report.messages).chain(churn);
-        readings.set(Object::Cluster, source, totals);
+        let churn = || values::<Churn>(&report.churn);
+        readings.set(Object::Cluster, source, message_values(&report.messages).chain(churn()));
         if let Some(node) = &report.node {
-            let usage = nodes::FIELDS_WITH_RATES.map(|(name, value)| (FIELDS[name], value(node)));
-            let object = Object::Node(node.name.as_str().into());
-            readings.set(object, source, usage.into_iter().chain(churn));
+            let usage = values::<NodeUsage>(node).chain(values::<JournalActivity>(node));
+            readings.set(Object::Node(node.name.as_str().into()), source, usage.chain(churn()));
         }
         for vhost in state.vhosts() {
-            let messages = report.vhosts.get(&*vhost.name).into_iter();
-            let messages = messages.flat_map(|counters| values(&MESSAGE_FIELDS, counters));
-            let bytes = report.vhost_bytes.get(&*vhost.name).into_iter();
-            let bytes = bytes.flat_map(|bytes| values(&DATA_FIELDS, bytes));
+            let messages = report.vhosts.get(&*vhost.name).into_iter().flat_map(message_values);
+            let bytes =
+                report.vhost_bytes.get(&*vhost.name).into_iter().flat_map(values::<Traffic>);
             readings.set(Object::Vhost(vhost.incarnation), source, messages.chain(bytes));
         }
         for exchange in &report.exchanges {
             let Some(vhost) = incarnation(&exchange.vhost) else { continue };
             let object = Object::Exchange(vhost, exchange.name.as_str().into());
-            readings.set(object, source, values(&EXCHANGE_FIELDS, &exchange.counters));
+            readings.set(object, source, values::<ExchangeStats>(&exchange.counters));
         }
         for connection in &report.connections {
             let source = Source::Connection(connection.id);
             readings.add_source(source, report.id);
-            let (received, sent) = (connection.received_bytes, connection.sent_bytes);
-            let bytes = ByteCounters { received, sent };
-            readings.set(Object::Connection(connection.id), source, values(&DATA_FIELDS, &bytes));
+            let bytes = connection.bytes();
+            readings.set(Object::Connection(connection.id), source, values::<Traffic>(&bytes));
         }
         for channel in &report.channels {
             let object = Object::Channel(channel.connection, channel.number);
             let source = Source::Connection(channel.connection);
-            readings.set(object, source, values(&MESSAGE_FIELDS, &channel.counters));
+            readings.set(object, source, message_values(&channel.counters));
         }
         for queue in &report.queues {
             // If two nodes claim to lead a queue, the higher term wins.
@@ -98,32 +96,29 @@ pub(crate) fn read(state: &Arc<State>, reports: &[NodeReport]) -> Readings {
             }
         }
     }
-    let [_, _, disk_fields] = stats::QUEUE_FIELD_GROUPS;
     for (id, (node, queue)) in queues {
         let vhost = state.queue_by_id(id).and_then(|record| incarnation(&record.vhost));
         let Some(vhost) = vhost else { continue };
         let (source, counters) = (Source::Queue(id), &queue.stats.counters);
         let depth = QueueDepth::from_stats(&queue.stats);
         readings.add_source(source, node);
-        for (object, fields) in [
-            (Object::Queue(id), &MESSAGE_FIELDS[..]),
-            (Object::Vhost(vhost), disk_fields),
-            (Object::Cluster, &[][..]),
-        ] {
-            let all = values(&DEPTH_FIELDS, &depth).chain(values(fields, counters));
-            readings.set(object, source, all);
-        }
+        let lengths = || values::<QueueTotals>(&depth);
+        readings.set(Object::Queue(id), source, lengths().chain(message_values(counters)));
+        readings.set(Object::Vhost(vhost), source, lengths().chain(values::<DiskStats>(counters)));
+        readings.set(Object::Cluster, source, lengths());
     }
     readings
 }
 
 /// Skips the lookup for zeros, which most values of most objects are.
-fn values<'a, T>(
-    fields: &'a [stats::Field<T>],
-    of: &'a T,
-) -> impl Iterator<Item = (Field, u64)> + 'a {
-    let named = fields.iter().map(move |(name, _, value)| (*name, value(of)));
+fn values<S: Statistics>(source: &S::Source) -> impl Iterator<Item = (Field, u64)> {
+    let named = S::FIELDS.iter().map(move |(name, read)| (*name, read(source)));
     named.filter(|(_, value)| *value != 0).map(|(name, value)| (FIELDS[name], value))
+}
+
+fn message_values(counters: &MessageCounters) -> impl Iterator<Item = (Field, u64)> {
+    let publishes = values::<PublishStats>(counters).chain(values::<RoutingStats>(counters));
+    publishes.chain(values::<DeliveryStats>(counters)).chain(values::<DiskStats>(counters))
 }
 
 /// Adds the history that a request asks for to the objects in its response.
@@ -156,20 +151,22 @@ impl<'a> HistoryWriter<'a> {
     }
 
     /// Like [`list::respond_one`], with the history of the sum of `objects`.
-    pub(super) fn respond_one(mut self, mut item: Value, objects: &[Object]) -> ApiResult {
+    pub(super) fn respond_one(mut self, item: impl ListItem, objects: &[Object]) -> ApiResult {
+        let mut item = item.into_value();
         self.extend(&mut item, objects)?;
         Ok(list::respond_one(item, self.query))
     }
 
     /// Like [`list::respond`], with the history of the items on the page.
-    pub(super) fn respond<T>(
+    pub(super) fn respond<T: Copy, B: ListItem>(
         mut self,
         items: impl IntoIterator<Item = T>,
-        to_json: impl Fn(&T) -> Value,
-        object: impl Fn(&T) -> Object,
+        to_body: impl Fn(T) -> B,
+        object: impl Fn(T) -> Object,
     ) -> ApiResult {
-        let (items, envelope) = list::select(items, self.query, &to_json)?;
-        envelope.respond(items.iter().map(|item| self.serialize(to_json(item), object(item))))
+        let to_value = |item: &T| to_body(*item).into_value();
+        let (items, envelope) = list::select(items, self.query, to_value, |_| 0)?;
+        envelope.respond(items.into_iter().map(|item| self.serialize(to_body(item), object(item))))
     }
 
     /// Serializes an item of a listing with the history of `object`.
@@ -194,7 +191,7 @@ impl<'a> HistoryWriter<'a> {
             };
             if is_group {
                 self.extend(value, objects)?;
-            } else if let Value::Object(details) = value
+            } else if value.is_object()
                 && let Some(name) = key.strip_suffix("_details")
                 && let Some(&field) = FIELDS.get(name)
                 && let Some(range) = self.range_for(objects, name, field)
@@ -207,7 +204,7 @@ impl<'a> HistoryWriter<'a> {
                          smaller page, a shorter age or a longer increment"
                     )));
                 }
-                add_samples(details, &samples);
+                *value = with_fields(value.take(), describe(&samples));
             }
         }
         Ok(())
@@ -221,15 +218,15 @@ impl<'a> HistoryWriter<'a> {
                 self.lengths.map(|range| Range { round_up: true, ..range })
             }
             _ if field.is_gauge => self.lengths,
-            _ if DATA_FIELDS.iter().any(|data| data.0 == name) => self.data_rates,
+            _ if Traffic::FIELDS.iter().any(|data| data.0 == name) => self.data_rates,
             _ => self.msg_rates,
         }
     }
 }
 
-/// Adds `samples`, `avg` and `avg_rate`. The input is `(timestamp_ms, value)`, newest first.
+/// The input is `(timestamp_ms, value)`, newest first.
 #[expect(clippy::cast_precision_loss, reason = "averages are shown with a few digits")]
-fn add_samples(details: &mut Map<String, Value>, samples: &[(u64, i64)]) {
+fn describe(samples: &[(u64, i64)]) -> RateHistory {
     let sum: f64 = samples.iter().map(|(_, value)| *value as f64).sum();
     let average = if samples.is_empty() { 0.0 } else { sum / samples.len() as f64 };
     let average_rate = match samples {
@@ -238,8 +235,6 @@ fn add_samples(details: &mut Map<String, Value>, samples: &[(u64, i64)]) {
         }
         _ => 0.0,
     };
-    let list = samples.iter().map(|(at_ms, value)| json!({"sample": value, "timestamp": at_ms}));
-    details.insert("samples".to_owned(), list.collect());
-    details.insert("avg".to_owned(), json!(average));
-    details.insert("avg_rate".to_owned(), json!(average_rate));
+    let samples = samples.iter().map(|&(timestamp, sample)| Sample { sample, timestamp }).collect();
+    RateHistory { samples, avg: average, avg_rate: average_rate }
 }

@@ -3,23 +3,28 @@
 use std::collections::BTreeSet;
 
 use admin_api::AdminApi;
-use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
+use admin_api::body::journals::{CopyChange, CopyRequest, Journal, JournalRequest};
+use admin_api::body::{NumberOrText, TargetNode};
+use admin_api::request::{AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies};
 use axum::http::StatusCode;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use metadata::command::{Command, JournalChange};
-use metadata::objects::journal::Journal;
+use metadata::declarations::Declarations;
+use metadata::objects::journal;
 use metadata::state::State;
 use model::address::short_node_name;
 use model::id::NodeId;
-use serde_json::{Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::activation::{self, describe_risk};
-use super::confirmation::Confirmation;
+use super::confirmation::check_confirmed;
 use super::context::RequestContext;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
@@ -42,27 +47,39 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// A journal that exists on the disk of `node`, but not in the metadata.
+#[derive(Debug, Serialize, ToSchema)]
+struct AbandonedJournal<'a> {
+    node: &'a str,
+    #[serde(flatten)]
+    journal: &'a AbandonedJournalInfo,
+}
+
 /// Lists named journals.
-#[utoipa::path(get, path = "/journals", params(list::ListParams))]
+#[utoipa::path(get, path = "/journals", params(list::ListParams),
+    responses((status = 200, body = Vec<Journal>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    list::respond(cx.state.journals().map(|journal| to_json(&cx, journal)), &cx.query)
+    list::respond(cx.state.journals().map(|journal| describe(&cx, journal)), &cx.query)
 }
 
 /// Returns a journal.
-#[utoipa::path(get, path = "/journals/{name}")]
+#[utoipa::path(get, path = "/journals/{name}", params(list::ItemParams),
+    responses((status = 200, body = Journal)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let journal = cx.state.journal(name).ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(to_json(&cx, journal), &cx.query))
+    let journal = cx.state.journal(name).ok_or_else(|| ApiError::missing("Journal", name))?;
+    Ok(list::respond_one(describe(&cx, journal), &cx.query))
 }
 
 /// Creates a journal on `node` (default: this node) and, for a journal pair, on `backup`.
-#[utoipa::path(put, path = "/journals/{name}", responses((status = 201), (status = 204)))]
+#[utoipa::path(put, path = "/journals/{name}", request_body = JournalRequest,
+    responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let names = cx.node.node_names();
-    let node = resolve_node(&cx, &target_node_name(&cx)?)?;
-    let backup = match cx.body.string_or("backup", "")?.as_str() {
+    let JournalRequest { node, backup } = cx.decode()?;
+    let node = resolve_node(&cx, &target_node_name(&cx, &node.unwrap_or_default()))?;
+    let backup = match backup.as_deref().unwrap_or_default() {
         "" => NodeId(0),
         node_name => resolve_node(&cx, node_name)?,
     };
@@ -96,10 +113,11 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Makes `node` the backup of a journal.
-#[utoipa::path(put, path = "/journals/{name}/backup", responses((status = 204)))]
+#[utoipa::path(put, path = "/journals/{name}/backup", request_body = TargetNode,
+    responses((status = 204)))]
 async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let node = resolve_node(&cx, &cx.body.string("node")?)?;
+    let node = resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
     change(&cx, JournalChange::SetBackup { name: name.into(), node: node.0 }).await
 }
 
@@ -111,16 +129,12 @@ async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Lists the journals that exist on disk but not in the metadata.
-#[utoipa::path(get, path = "/abandoned-journals", params(list::ListParams))]
+#[utoipa::path(get, path = "/abandoned-journals", params(list::ListParams),
+    responses((status = 200, body = Vec<AbandonedJournal<'_>>)))]
 async fn list_abandoned<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let rows = cx.node.abandoned_journals().await.into_iter().flat_map(|report| {
-        let node = report.node;
-        let row = move |journal| {
-            let mut row = json!(journal);
-            row["node"] = json!(node);
-            row
-        };
-        report.journals.into_iter().map(row)
+    let reports = cx.node.collect(AbandonedJournals).await;
+    let rows = reports.iter().flat_map(|report| {
+        report.journals.iter().map(|journal| AbandonedJournal { node: &report.node, journal })
     });
     list::respond(rows, &cx.query)
 }
@@ -131,8 +145,8 @@ pub(super) async fn fetch_info<'s, N: AdminApi>(
     state: &'s State,
     name: &str,
 ) -> ApiResult<JournalInfo<'s>> {
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let reports = cx.node.all_journal_copies().await;
+    let journal = state.journal(name).ok_or_else(|| ApiError::missing("Journal", name))?;
+    let reports = cx.node.collect(JournalCopies).await;
     Ok(JournalInfo::new(state, &cx.node.node_names(), &reports, journal))
 }
 
@@ -169,10 +183,9 @@ fn locked_error(reason: String) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "locked", reason)
 }
 
-/// The `node` field of the request body, defaulting to this node.
-pub(super) fn target_node_name<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<String> {
-    let node = cx.body.string_or("node", "")?;
-    Ok(if node.is_empty() { cx.node.stats().name } else { node })
+/// The `node` of a request, or this node if that is empty.
+pub(super) fn target_node_name<N: AdminApi>(cx: &RequestContext<N>, node: &str) -> String {
+    if node.is_empty() { cx.node.stats().name } else { node.to_owned() }
 }
 
 /// Modifies a copy and returns a description of its previous state. Fails with 409 if the copy is
@@ -183,25 +196,27 @@ pub(super) async fn amend_copy<N: AdminApi>(
     uid: &str,
     amendment: CopyAmendment,
 ) -> ApiResult<String> {
-    cx.node.amend_copy(member.node, uid, amendment).await.map_err(|refusal| {
-        let error = ApiError::from(refusal);
-        if error.status == StatusCode::BAD_REQUEST { locked_error(error.reason) } else { error }
-    })
+    cx.node.call(member.node, AmendCopy { uid: uid.to_owned(), amendment }).await.map_err(
+        |refusal| {
+            let error = ApiError::from(refusal);
+            if error.status == StatusCode::BAD_REQUEST { locked_error(error.reason) } else { error }
+        },
+    )
 }
 
 /// Adopts a copy of a journal.
 ///
 /// For a journal in the metadata, makes the copy on `node` authoritative regardless of its state
 /// file. For an abandoned journal, registers it again together with the queues declared in it.
-#[utoipa::path(post, path = "/journals/{name}/adopt",
-    responses((status = 200), (status = 409), (status = 412)))]
+#[utoipa::path(post, path = "/journals/{name}/adopt", request_body = CopyRequest,
+    responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let confirmation = Confirmation::from_request(&cx, name)?;
+    let request: CopyRequest = cx.decode()?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     if state.journal(name).is_none() {
-        return adopt_abandoned(&cx, &state, name, &confirmation).await;
+        return adopt_abandoned(&cx, &state, name, &request).await;
     }
     let info = fetch_info(&cx, &state, name).await?;
     let view = info.view.ok_or_else(|| {
@@ -210,7 +225,7 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
              adopt"
         ))
     })?;
-    let node = target_node_name(&cx)?;
+    let node = target_node_name(&cx, &request.node);
     let member = unlocked_copy(&state, &info, &node)?;
     let record = member.local_state().map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
@@ -248,21 +263,23 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         ));
     }
     let action = format!("adopt the copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &risks)?;
-    if !confirmation.dry_run {
+    check_confirmed(&request, name, &action, &risks)?;
+    if !request.dry_run {
         let amendment =
             CopyAmendment::Adopt { sequence: to.get(), incarnation: adopted_incarnation.0 };
         amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, node = member.name, sequence = %to, by = cx.username(), ?risks,
+            journal = %name, node = member.name, sequence = %to, by = cx.actor.as_str(), ?risks,
             "a copy was adopted by an operator"
         );
     }
-    Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": copy_state, "to": to.get(), "risks": risks,
-        "done": !confirmation.dry_run,
-    })))
+    let (from, to) = (Some(copy_state.to_owned()), Some(NumberOrText::Number(to.get())));
+    Ok(ApiResponse::json(&CopyChange {
+        from,
+        to,
+        ..CopyChange::new(&member.name, &request, risks)
+    }))
 }
 
 /// Describes the risks of `force` once the copy of `member` has the forced sequence.
@@ -286,11 +303,10 @@ async fn adopt_abandoned<N: AdminApi>(
     cx: &RequestContext<N>,
     state: &State,
     name: &str,
-    confirmation: &Confirmation,
+    request: &CopyRequest,
 ) -> ApiResult {
-    let uid = cx.body.string_or("uid", "")?;
-    let node = cx.body.string_or("node", "")?;
-    let reports = cx.node.abandoned_journals().await;
+    let (node, uid) = (&request.node, request.uid.as_deref().unwrap_or_default());
+    let reports = cx.node.collect(AbandonedJournals).await;
     let copies: Vec<(&str, &AbandonedJournalInfo)> = reports
         .iter()
         .flat_map(|report| {
@@ -306,7 +322,7 @@ async fn adopt_abandoned<N: AdminApi>(
             uids.join(", ")
         )));
     }
-    let is_selected = |node_name: &str| node.is_empty() || node_name_matches(node_name, &node);
+    let is_selected = |node_name: &str| node.is_empty() || node_name_matches(node_name, node);
     let chosen = copies
         .iter()
         .filter(|(node_name, _)| is_selected(node_name))
@@ -332,39 +348,46 @@ async fn adopt_abandoned<N: AdminApi>(
     for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
         risks.push(format!("{} is unreachable and may have a newer copy", other.name));
     }
-    let declarations = cx.node.abandoned_declarations(id, &chosen.uid).await?;
+    let text = cx.node.call(id, AbandonedDeclarations { uid: chosen.uid.clone() }).await?;
+    let declarations = Declarations::decode(text.as_bytes())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
     if *declarations.uid != *chosen.uid || *declarations.name != *name {
         let reason = "the declarations stored with the copy belong to another journal";
         return Err(ApiError::bad_request(reason));
     }
-    confirmation.check(&format!("adopt abandoned journal '{name}' from {node_name}"), &risks)?;
-    if !confirmation.dry_run {
+    check_confirmed(
+        request,
+        name,
+        &format!("adopt abandoned journal '{name}' from {node_name}"),
+        &risks,
+    )?;
+    if !request.dry_run {
         for command in declarations.restore_commands(state, id.0) {
             cx.submit(command).await?;
         }
         tracing::warn!(
-            journal = %name, node = node_name, by = cx.username(), ?risks,
+            journal = %name, node = node_name, by = cx.actor.as_str(), ?risks,
             "an abandoned journal was adopted by an operator"
         );
     }
-    Ok(ApiResponse::Json(json!({
-        "node": node_name, "uid": chosen.uid, "sequence": chosen.sequence, "queues": declarations.queues.len(),
-        "bindings": declarations.bindings.len(), "risks": risks, "done": !confirmation.dry_run,
-    })))
+    Ok(ApiResponse::json(&CopyChange {
+        uid: Some(chosen.uid.clone()),
+        sequence: chosen.sequence,
+        queues: Some(declarations.queues.len()),
+        bindings: Some(declarations.bindings.len()),
+        ..CopyChange::new(node_name, request, risks)
+    }))
 }
 
 /// Replaces the copy on `node` with the saved copy that has `sequence`.
 ///
 /// The restored copy becomes authoritative. Always requires `force` and `confirm`.
-#[utoipa::path(post, path = "/journals/{name}/restore-copy",
-    responses((status = 200), (status = 409), (status = 412)))]
+#[utoipa::path(post, path = "/journals/{name}/restore-copy", request_body = CopyRequest,
+    responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let confirmation = Confirmation::from_request(&cx, name)?;
-    let sequence = cx.body.integer("sequence")?.and_then(|number| u64::try_from(number).ok());
-    let sequence = sequence.and_then(ActivationSequence::new_forced);
-    let to = sequence
-        .ok_or_else(|| ApiError::bad_request("'sequence' must be a valid activation sequence"))?;
+    let request: CopyRequest = cx.decode()?;
+    let to = activation::parse_sequence("sequence", request.sequence)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
@@ -373,7 +396,7 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             "journal '{name}' never had a backup, so it has no saved copies"
         ))
     })?;
-    let node = target_node_name(&cx)?;
+    let node = target_node_name(&cx, &request.node);
     let member = unlocked_copy(&state, &info, &node)?;
     let saved = member.copy.as_ref().map(|copy| copy.saved.as_slice()).unwrap_or_default();
     // If several match, use the most recently saved copy.
@@ -412,39 +435,38 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         None => format!("all messages confirmed after sequence {to} will be lost"),
     });
     let action = format!("restore a saved copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &risks)?;
-    let copy = saved_copy.map(|saved_copy| &saved_copy.name);
+    check_confirmed(&request, name, &action, &risks)?;
+    let copy = saved_copy.map(|saved_copy| saved_copy.name.clone());
     let mut from = member.copy.as_ref().map(|copy| copy.state_file_summary.clone());
-    if !confirmation.dry_run {
+    if !request.dry_run {
         if let Some(saved_copy) = saved_copy {
             let amendment = CopyAmendment::Restore { name: saved_copy.name.clone() };
             from = Some(amend_copy(&cx, member, &info.journal.uid, amendment).await?);
         }
         activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
-            journal = %name, node = member.name, copy, by = cx.username(), ?risks,
+            journal = %name, node = member.name, copy, by = cx.actor.as_str(), ?risks,
             "a saved copy was restored by an operator"
         );
     }
-    Ok(ApiResponse::Json(json!({
-        "node": member.name, "copy": copy, "from": from, "to": to.get(), "risks": risks,
-        "done": !confirmation.dry_run,
-    })))
+    let change = CopyChange::new(&member.name, &request, risks);
+    let to = Some(NumberOrText::Number(to.get()));
+    Ok(ApiResponse::json(&CopyChange { copy, from, to, ..change }))
 }
 
 /// Discards the unused copy on `node`, which then runs an initial sync from the active node.
 ///
 /// Requires `force` and `confirm` if the copy is eligible for activation or the journal has no
 /// active node.
-#[utoipa::path(post, path = "/journals/{name}/discard-copy",
-    responses((status = 200), (status = 409), (status = 412)))]
+#[utoipa::path(post, path = "/journals/{name}/discard-copy", request_body = CopyRequest,
+    responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let confirmation = Confirmation::from_request(&cx, name)?;
+    let request: CopyRequest = cx.decode()?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
-    let node = target_node_name(&cx)?;
+    let node = target_node_name(&cx, &request.node);
     let (member, copy) = reachable_copy(&info, &node)?;
     let mut risks = Vec::new();
     if info.may_activate(member) {
@@ -456,18 +478,21 @@ async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         ));
     }
     let action = format!("discard the copy of journal '{name}' on {}", member.name);
-    confirmation.check(&action, &risks)?;
+    check_confirmed(&request, name, &action, &risks)?;
     let mut from = copy.state_file_summary.clone();
-    if !confirmation.dry_run {
+    if !request.dry_run {
         from = amend_copy(&cx, member, &info.journal.uid, CopyAmendment::Discard).await?;
         tracing::warn!(
-            journal = %name, node = member.name, %from, by = cx.username(),
+            journal = %name, node = member.name, %from, by = cx.actor.as_str(),
             "a copy was discarded by an operator"
         );
     }
-    Ok(ApiResponse::Json(json!({
-        "node": member.name, "from": from, "to": "none", "risks": risks, "done": !confirmation.dry_run,
-    })))
+    let (from, to) = (Some(from), Some(NumberOrText::new(None, "none")));
+    Ok(ApiResponse::json(&CopyChange {
+        from,
+        to,
+        ..CopyChange::new(&member.name, &request, risks)
+    }))
 }
 
 async fn change<N: AdminApi>(cx: &RequestContext<N>, change: JournalChange) -> ApiResult {
@@ -482,21 +507,20 @@ fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<No
         .ok_or_else(|| ApiError::bad_request(format!("there is no node '{name}' in the cluster")))
 }
 
-fn to_json<N: AdminApi>(cx: &RequestContext<N>, journal: &Journal) -> Value {
+fn describe<N: AdminApi>(cx: &RequestContext<N>, journal: &journal::Journal) -> Journal {
     let names = cx.node.node_names();
-    let name = |node: NodeId| Value::from(names.name_of(node));
-    let local_copy = cx.node.journal_copies().into_iter().find(|copy| *copy.uid == *journal.uid);
-    let register = cx.state.coordination_view(&journal.uid).register.map(|register| register.value);
-    json!({
-        "name": &*journal.name,
-        "uid": &*journal.uid,
-        "active": journal.active.map_or(Value::Null, |served| name(NodeId(served.node))),
-        "backup": journal.peer_of(journal.home()).map_or(Value::Null, name),
-        "nodes": journal.nodes().map(name).collect::<Vec<_>>(),
-        "paired": journal.paired,
-        "coordinated_sequence": register,
-        "queues": cx.state.queues_in_journal(&journal.name).count(),
-        "term": journal.term,
-        "here": local_copy,
-    })
+    let name = |node: NodeId| names.name_of(node).to_owned();
+    let register = cx.state.coordination_view(&journal.uid).register;
+    Journal {
+        name: journal.name.to_string(),
+        uid: journal.uid.to_string(),
+        active: journal.active.map(|served| name(NodeId(served.node))),
+        backup: journal.peer_of(journal.home()).map(name),
+        nodes: journal.nodes().map(name).collect(),
+        paired: journal.paired,
+        coordinated_sequence: register.map(|register| register.value),
+        queues: cx.state.queues_in_journal(&journal.name).count(),
+        term: journal.term,
+        here: cx.node.journal_copies().into_iter().find(|copy| *copy.uid == *journal.uid),
+    }
 }

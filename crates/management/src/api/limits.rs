@@ -1,17 +1,21 @@
 //! `/vhost-limits` and `/user-limits`.
 
+use std::collections::BTreeMap;
+
 use admin_api::AdminApi;
+use admin_api::body::definitions::LimitValue;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use super::users;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -30,8 +34,26 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// Limits by name.
+pub(super) type Limits = BTreeMap<&'static str, i64>;
+
+/// `max-connections` and `max-queues` of a virtual host, if set.
+#[derive(Serialize, ToSchema)]
+struct VhostLimits<'a> {
+    vhost: &'a str,
+    value: BTreeMap<&'static str, i64>,
+}
+
+/// `max-connections` and `max-channels` of a user, if set.
+#[derive(Serialize, ToSchema)]
+struct UserLimits<'a> {
+    user: &'a str,
+    value: BTreeMap<&'static str, i64>,
+}
+
 /// Lists the limits of the virtual hosts that have any.
-#[utoipa::path(get, path = "/vhost-limits", params(list::ListParams))]
+#[utoipa::path(get, path = "/vhost-limits", params(list::ListParams),
+    responses((status = 200, body = Vec<VhostLimits<'_>>)))]
 async fn list_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
@@ -41,32 +63,34 @@ async fn list_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.monitored_vhosts().into_iter().filter(is_selected);
     let items = vhosts.filter_map(|vhost| {
         let value = vhost_limits(&cx, &vhost.name);
-        (!value.is_empty()).then(|| json!({"vhost": &*vhost.name, "value": value}))
+        (!value.is_empty()).then_some(VhostLimits { vhost: &vhost.name, value })
     });
     list::respond(items, &cx.query)
 }
 
-pub(super) fn vhost_limits<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Map<String, Value> {
+pub(super) fn vhost_limits<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Limits {
     let limits = cx.state.vhost_limits(vhost);
-    limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
+    limits.map(|(limit, value)| (limit.as_str(), value)).collect()
 }
 
 /// Returns a limit of a virtual host.
-#[utoipa::path(get, path = "/vhost-limits/{vhost}/{name}")]
+#[utoipa::path(get, path = "/vhost-limits/{vhost}/{name}",
+    responses((status = 200, body = VhostLimits<'_>)))]
 async fn get_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_monitoring(vhost)?;
-    let value = vhost_limits(&cx, vhost).remove(name).ok_or_else(ApiError::not_found)?;
-    Ok(ApiResponse::Json(json!({"vhost": vhost, "value": {name: value}})))
+    let value = vhost_limits(&cx, vhost).remove_entry(name).ok_or_else(ApiError::not_found)?;
+    Ok(ApiResponse::json(&VhostLimits { vhost, value: [value].into() }))
 }
 
 /// Sets a limit of a virtual host to `value`.
-#[utoipa::path(put, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
+#[utoipa::path(put, path = "/vhost-limits/{vhost}/{name}", request_body = LimitValue,
+    responses((status = 204)))]
 async fn put_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
-    let value = cx.body.required_integer("value")?;
+    let LimitValue { value } = cx.decode()?;
     let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
@@ -89,13 +113,12 @@ async fn delete_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 pub(super) async fn put_all<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &str,
-    limits: &JsonBody,
+    limits: &JsonObject,
 ) -> ApiResult {
     cx.require_administrator()?;
     let mut requested = Vec::new();
-    for name in limits.keys() {
-        let value = limits.required_integer(name)?;
-        requested.push((parse_vhost_limit(name)?, value));
+    for (name, value) in decode::<BTreeMap<String, i64>>(limits)? {
+        requested.push((parse_vhost_limit(&name)?, value));
     }
     let previous: Vec<VhostLimit> = cx.state.vhost_limits(vhost).map(|(limit, _)| limit).collect();
     let is_new = previous.is_empty();
@@ -127,13 +150,15 @@ pub(super) fn parse_vhost_limit(name: &str) -> ApiResult<VhostLimit> {
 }
 
 /// Lists the limits of the users that have any.
-#[utoipa::path(get, path = "/user-limits", params(list::ListParams))]
+#[utoipa::path(get, path = "/user-limits", params(list::ListParams),
+    responses((status = 200, body = Vec<UserLimits<'_>>)))]
 async fn list_users<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond_users(&cx, None)
 }
 
 /// Lists the limits of a user. Users may always view their own limits.
-#[utoipa::path(get, path = "/user-limits/{user}", params(list::ListParams))]
+#[utoipa::path(get, path = "/user-limits/{user}", params(list::ListParams),
+    responses((status = 200, body = Vec<UserLimits<'_>>)))]
 async fn list_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_user_visible(user)?;
@@ -146,32 +171,34 @@ fn respond_users<N: AdminApi>(cx: &RequestContext<N>, user: Option<&str>) -> Api
         cx.state.users().filter(|candidate| user.is_none_or(|name| &*candidate.name == name));
     let items = users.filter_map(|user| {
         let value = user_limits(cx, &user.name);
-        (!value.is_empty()).then(|| json!({"user": &*user.name, "value": value}))
+        (!value.is_empty()).then_some(UserLimits { user: &user.name, value })
     });
     list::respond(items, &cx.query)
 }
 
-pub(super) fn user_limits<N: AdminApi>(cx: &RequestContext<N>, user: &str) -> Map<String, Value> {
+fn user_limits<N: AdminApi>(cx: &RequestContext<N>, user: &str) -> Limits {
     let limits = cx.state.user_limits(user);
-    limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
+    limits.map(|(limit, value)| (limit.as_str(), value)).collect()
 }
 
 /// Returns a limit of a user.
-#[utoipa::path(get, path = "/user-limits/{user}/{name}")]
+#[utoipa::path(get, path = "/user-limits/{user}/{name}",
+    responses((status = 200, body = UserLimits<'_>)))]
 async fn get_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user, name] = cx.params();
     cx.require_user_visible(user)?;
-    let value = user_limits(&cx, user).remove(name).ok_or_else(ApiError::not_found)?;
-    Ok(ApiResponse::Json(json!({"user": user, "value": {name: value}})))
+    let value = user_limits(&cx, user).remove_entry(name).ok_or_else(ApiError::not_found)?;
+    Ok(ApiResponse::json(&UserLimits { user, value: [value].into() }))
 }
 
 /// Sets a limit of a user to `value`.
-#[utoipa::path(put, path = "/user-limits/{user}/{name}", responses((status = 204)))]
+#[utoipa::path(put, path = "/user-limits/{user}/{name}", request_body = LimitValue,
+    responses((status = 204)))]
 async fn put_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user, name] = cx.params();
     users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
-    let value = cx.body.required_integer("value")?;
+    let LimitValue { value } = cx.decode()?;
     let command = Command::PutUserLimit { user: user.into(), limit, value };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)

@@ -4,29 +4,34 @@
 use std::iter::once;
 
 use admin_api::AdminApi;
-use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PublishOutcome, PublishRequest,
-};
+use admin_api::body::messages::{self, MessageProperties, PayloadEncoding};
+use admin_api::view::message::{FetchedMessage, GetMode, GetRequest, PublishRequest};
 use axum::http::StatusCode;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use client_api::request::PublishOutcome;
 use metadata::refusal::Refusal;
 use model::message::Message;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
+use super::browse::encode_payload;
 use super::context::RequestContext;
 use super::queues;
 use super::router::{BodyKind, Route};
+use crate::http::body::JsonObject;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::properties;
 use crate::http::reserved::{self, Chunks};
 use crate::http::response::ApiResponse;
+use crate::http::streaming::CHUNK_BYTES;
 
 /// Maximum number of messages that one request fetches.
-const MAX_GET_COUNT: i64 = 100_000;
+const MAX_GET_COUNT: u32 = 100_000;
 /// Limit on the total size of fetched messages, which stay in memory until the response is sent.
 /// The last message may exceed it.
 const MAX_GET_BYTES: usize = 32 << 20;
@@ -44,23 +49,63 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// Publishes a message with `routing_key`, `properties`, `payload` and `payload_encoding`.
-#[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/publish")]
+/// A message to publish.
+#[derive(Deserialize, ToSchema)]
+#[schema(examples(json!({
+    "routing_key": "created", "properties": {"delivery_mode": 2},
+    "payload": "hello", "payload_encoding": "string",
+})))]
+struct NewMessage {
+    routing_key: String,
+    #[schema(value_type = MessageProperties)]
+    properties: JsonObject,
+    payload: String,
+    payload_encoding: PayloadEncoding,
+}
+
+/// The result of a publish.
+#[derive(Serialize, ToSchema)]
+struct PublishResult {
+    /// Whether the message reached a queue.
+    routed: bool,
+}
+
+/// The messages to fetch.
+#[derive(Deserialize, ToSchema)]
+#[schema(examples(json!({"count": 10, "ackmode": "ack_requeue_true", "encoding": "auto"})))]
+struct FetchRequest {
+    /// The maximum number of messages. A request fetches at most 100,000 messages or about 32 MiB.
+    count: u64,
+    ackmode: GetMode,
+    encoding: Encoding,
+    /// The maximum number of bytes to return of each body.
+    truncate: Option<usize>,
+}
+
+/// The encoding of payloads in a response. `auto` is text for UTF-8, and otherwise base64.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Encoding {
+    Auto,
+    Base64,
+}
+
+/// Publishes a message.
+#[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/publish", request_body = NewMessage,
+    responses((status = 200, body = PublishResult)))]
 async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     if cx.state.exchange(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found"));
     }
-    let routing_key = validate_short_string("routing_key", cx.body.string("routing_key")?)?;
-    cx.body.required("properties")?;
-    let properties = properties::from_json(&cx.body)?;
-    let payload = cx.body.string("payload")?;
-    let body = match cx.body.string("payload_encoding")?.as_str() {
-        "string" => payload.into_bytes(),
-        "base64" => {
+    let NewMessage { routing_key, properties, payload, payload_encoding } = cx.decode()?;
+    let routing_key = validate_short_string("routing_key", routing_key)?;
+    let properties = properties::from_json(&properties)?;
+    let body = match payload_encoding {
+        PayloadEncoding::String => payload.into_bytes(),
+        PayloadEncoding::Base64 => {
             STANDARD.decode(payload).map_err(|_| ApiError::bad_request("payload is not base64"))?
         }
-        other => return Err(ApiError::bad_request(format!("unsupported_encoding: {other}"))),
     };
     let request = PublishRequest {
         vhost: vhost.to_owned(),
@@ -68,8 +113,8 @@ async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         user: cx.user.clone(),
     };
     match cx.node.publish(request).await.map_err(publish_error)? {
-        PublishOutcome::Routed => Ok(ApiResponse::Json(json!({"routed": true}))),
-        PublishOutcome::Unroutable => Ok(ApiResponse::Json(json!({"routed": false}))),
+        PublishOutcome::Routed => Ok(ApiResponse::json(&PublishResult { routed: true })),
+        PublishOutcome::Unroutable => Ok(ApiResponse::json(&PublishResult { routed: false })),
         PublishOutcome::Rejected => {
             Err(ApiError::bad_request("rejected: Unable to publish message. Check queue limits."))
         }
@@ -91,41 +136,18 @@ fn publish_error(refusal: Refusal) -> ApiError {
     ApiError::bad_request(format!("{} {refusal}", refusal.code))
 }
 
-/// Fetches up to `count` messages with `ackmode`, `encoding` and optionally `truncate`.
-#[utoipa::path(post, path = "/queues/{vhost}/{name}/get")]
+/// Fetches messages.
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/get", request_body = FetchRequest,
+    responses((status = 200, body = Vec<messages::FetchedMessage>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let Some(queue) = cx.state.queue(vhost, name) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found"));
     };
     queues::require_destructive_reads(queue, "basic.get")?;
-    let count = cx.body.required_integer("count")?;
-    let count = u32::try_from(count.min(MAX_GET_COUNT))
-        .map_err(|_| ApiError::bad_request("count must not be negative"))?;
-    let mode = match cx.body.string("ackmode")?.as_str() {
-        "ack_requeue_true" => GetMode::NackRequeue,
-        "ack_requeue_false" => GetMode::Ack,
-        "reject_requeue_true" => GetMode::RejectRequeue,
-        "reject_requeue_false" => GetMode::Reject,
-        other => {
-            return Err(ApiError::bad_request(format!(
-                "Invalid ackmode value: {other}. Valid values are: ack_requeue_true, \
-                 ack_requeue_false, reject_requeue_true, reject_requeue_false"
-            )));
-        }
-    };
-    let encoding = match cx.body.string("encoding")?.as_str() {
-        "auto" => Encoding::Auto,
-        "base64" => Encoding::Base64,
-        _ => {
-            return Err(ApiError::bad_request("Unsupported encoding. Please use auto or base64."));
-        }
-    };
-    let truncate = match cx.body.integer("truncate")? {
-        None => usize::MAX,
-        Some(bytes) => usize::try_from(bytes)
-            .map_err(|_| ApiError::bad_request("truncate must not be negative"))?,
-    };
+    let FetchRequest { count, ackmode: mode, encoding, truncate } = cx.decode()?;
+    let count = u32::try_from(count).unwrap_or(u32::MAX).min(MAX_GET_COUNT);
+    let truncate = truncate.unwrap_or(usize::MAX);
     let request = GetRequest {
         vhost: vhost.to_owned(),
         queue: name.to_owned(),
@@ -134,20 +156,28 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         mode,
         user: cx.user.clone(),
     };
-    let mut memory = cx.node.memory().http.charge(0);
+    let mut memory = cx.memory.pool.charge(0);
     let fetched = cx.node.get(request, &mut memory).await?;
     if memory.bytes() == 0 {
-        return Ok(ApiResponse::RawJson(
-            encode_messages(&fetched, encoding, truncate).collect::<String>().into_bytes(),
-        ));
+        let text: String = encode_messages(&fetched, encoding, truncate).collect();
+        if text.len() <= CHUNK_BYTES {
+            return Ok(ApiResponse::RawJson(text.into_bytes()));
+        }
+        memory.resize(CHUNK_BYTES as u64);
     }
-    // JSON can be six times as large as the payload, so it is streamed.
-    Ok(reserved::stream(fetched, move |all| encode_messages(all, encoding, truncate), memory))
+    // JSON can be six times as large as the payload. Unlike a large text, a stream is never refused.
+    let body =
+        reserved::stream(fetched, move |all| encode_messages(all, encoding, truncate), memory);
+    Ok(ApiResponse::Stream(body))
 }
 
 /// Returns a ready message without dequeuing it. Positions start at 1, in delivery order.
 #[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/peek/{position}",
-    params(("truncate" = Option<u64>, Query)))]
+    params(
+        ("truncate" = Option<u64>, Query,
+            description = "The maximum number of body bytes to return."),
+    ),
+    responses((status = 200, body = messages::FetchedMessage)))]
 async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name, position] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
@@ -168,29 +198,31 @@ async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let Some(peeked) = peeked.map_err(|error| ApiError::unavailable(error.to_string()))? else {
         return Err(ApiError::bad_request("Target queue does not have a message at that position"));
     };
-    let body = peeked.message.body();
-    let (payload, payload_encoding) = match std::str::from_utf8(body) {
-        Ok(text) => (text.to_owned(), "string"),
-        Err(_) => (STANDARD.encode(body), "base64"),
-    };
-    Ok(ApiResponse::Json(json!({
-        "position": position,
-        "payload_bytes": peeked.payload_bytes,
-        "redelivered": peeked.redelivered,
-        "exchange": peeked.message.exchange(),
-        "routing_key": peeked.message.routing_key(),
-        "properties": properties::to_json(peeked.message.properties()),
-        "payload": payload,
-        "payload_encoding": payload_encoding,
-    })))
+    let (payload, payload_encoding) = encode_payload(peeked.message.body());
+    Ok(ApiResponse::json(&messages::FetchedMessage {
+        position: Some(position),
+        payload_bytes: peeked.payload_bytes,
+        payload,
+        ..without_payload(&peeked.message, peeked.redelivered, payload_encoding)
+    }))
 }
 
-/// Encoding of payloads in a response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Encoding {
-    /// As text if it is UTF-8, else as base64.
-    Auto,
-    Base64,
+fn without_payload(
+    message: &Message,
+    redelivered: bool,
+    payload_encoding: PayloadEncoding,
+) -> messages::FetchedMessage {
+    messages::FetchedMessage {
+        exchange: message.exchange().to_owned(),
+        routing_key: message.routing_key().to_owned(),
+        redelivered,
+        properties: properties::to_json(message.properties()),
+        message_count: None,
+        position: None,
+        payload_bytes: message.body().len() as u64,
+        payload_encoding,
+        payload: String::new(),
+    }
 }
 
 /// Encodes messages as a JSON array, in chunks of bounded size.
@@ -220,18 +252,12 @@ fn encode_message(
         }
     }
     let mut text = std::str::from_utf8(body).ok().filter(|_| encoding == Encoding::Auto);
-    let mut prefix = json!({
-        "payload_bytes": full_body.len(),
-        "redelivered": fetched.redelivered,
-        "exchange": message.exchange(),
-        "routing_key": message.routing_key(),
-        "message_count": fetched.message_count,
-        "properties": properties::to_json(message.properties()),
-        "payload_encoding": if text.is_some() { "string" } else { "base64" },
-    })
-    .to_string();
-    prefix.pop();
-    prefix.push_str(",\"payload\":\"");
+    let encoding = if text.is_some() { PayloadEncoding::String } else { PayloadEncoding::Base64 };
+    let mut fields = without_payload(message, fetched.redelivered, encoding);
+    fields.message_count = Some(fetched.message_count);
+    let mut prefix = serde_json::to_string(&fields).expect("all map keys are strings");
+    // The empty payload is the last field. Its chunks go before the closing quote.
+    prefix.truncate(prefix.len() - "\"}".len());
     let mut binary = body.chunks(PAYLOAD_CHUNK_BYTES);
     let payload = std::iter::from_fn(move || {
         let Some(rest) = &mut text else {

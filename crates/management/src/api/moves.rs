@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use admin_api::AdminApi;
+use admin_api::body::messages::NewMove;
 use admin_api::moves::{MoveRequest, MoveStatus, check_permissions};
+use admin_api::request::Moves;
 use axum::http::StatusCode;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use utoipa::ToSchema;
+use serde_json::json;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -29,25 +29,6 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// The messages to move. Needs either `destination` or `replay`.
-// A misspelled `ids` or `limit` must not select every message.
-#[derive(Debug, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct NewMove {
-    /// The queue that the messages leave.
-    source: String,
-    /// The queue that the messages go to.
-    destination: Option<String>,
-    /// Sends each message to the queue that dead-lettered it last.
-    #[serde(default)]
-    replay: bool,
-    /// Up to 10,000 message IDs, as decimal strings. By default, all ready messages are moved.
-    ids: Option<Vec<String>>,
-    /// Maximum number of messages to move, oldest first.
-    #[schema(value_type = Option<u64>, minimum = 1)]
-    limit: Option<NonZeroU64>,
-}
-
 /// Lists running and recently finished moves, newest first. Moves of nodes that are down are
 /// omitted. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/moves", responses((status = 200, body = Vec<MoveStatus>)))]
@@ -56,10 +37,10 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
-    let mut moves = cx.node.moves().await;
+    let mut moves = cx.node.collect(Moves).await.concat();
     moves.retain(|entry| vhost.is_none_or(|vhost| vhost == entry.vhost) && can_view(&cx, entry));
     moves.sort_by_key(|entry| Reverse(entry.started_at));
-    Ok(ApiResponse::Json(json!(moves)))
+    Ok(ApiResponse::json(&moves))
 }
 
 /// Starts moving messages to another queue, or replaying dead letters, in the background.
@@ -69,9 +50,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 201, body = MoveStatus)))]
 async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
-    let NewMove { source, destination, replay, ids, limit } =
-        serde_json::from_value(Value::Object(cx.body.fields().clone()))
-            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let NewMove { source, destination, replay, ids, limit } = cx.decode()?;
     if destination.is_some() == replay {
         return Err(ApiError::bad_request("give either a destination or \"replay\": true"));
     }
@@ -90,7 +69,7 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         .await;
     let started = cx.node.start_move(cx.user.clone(), access, request)?;
     tracing::info!(
-        target: "audit", by = cx.username(), id = started.id.as_str(), vhost,
+        target: "audit", by = cx.actor.as_str(), id = started.id.as_str(), vhost,
         queue = started.source.as_str(), destination = started.destination.as_deref(),
         "start move"
     );
@@ -107,26 +86,24 @@ fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
 
 /// Returns the progress of a move. The status is 503 while its node is down, and 404 once that
 /// node has restarted.
-#[utoipa::path(get, path = "/moves/{vhost}/{id}",
-    responses((status = 200, body = MoveStatus)))]
+#[utoipa::path(get, path = "/moves/{vhost}/{id}", responses((status = 200, body = MoveStatus)))]
 async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (_, found) = find(&cx).await?;
-    Ok(ApiResponse::Json(json!(found)))
+    Ok(ApiResponse::json(&found))
 }
 
 /// Cancels a move. Messages that were already moved stay in their targets.
 ///
 /// Only administrators may cancel the moves of other users. A finished move is left unchanged.
-#[utoipa::path(delete, path = "/moves/{vhost}/{id}",
-    responses((status = 200, body = MoveStatus)))]
+#[utoipa::path(delete, path = "/moves/{vhost}/{id}", responses((status = 200, body = MoveStatus)))]
 async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (id, found) = find(&cx).await?;
     if !cx.owns(&found) {
         cx.require_administrator()?;
     }
-    tracing::info!(target: "audit", by = cx.username(), id, "cancel move");
+    tracing::info!(target: "audit", by = cx.actor.as_str(), id, "cancel move");
     let cancelled = cx.node.move_status(id, true).await?.ok_or_else(move_not_found)?;
-    Ok(ApiResponse::Json(json!(cancelled)))
+    Ok(ApiResponse::json(&cancelled))
 }
 
 async fn find<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<(u64, MoveStatus)> {

@@ -2,8 +2,9 @@
 //! commands.
 
 use admin_api::AdminApi;
+use admin_api::body::cluster::ConfigValue;
+use admin_api::request::{Config, ReloadConfig, SetConfig, Shutdown};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
-use serde_json::json;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -27,9 +28,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     responses((status = 200, body = Vec<ConfigSetting>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let node = resolve_node(&cx, name)?;
-    let settings: Vec<ConfigSetting> = cx.node.node_config(node).await?;
-    Ok(ApiResponse::Json(json!(settings)))
+    Ok(ApiResponse::json(&cx.node.call(resolve_node(&cx, name)?, Config).await?))
 }
 
 /// Makes a node read its configuration again, as on SIGHUP.
@@ -40,17 +39,17 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn reload<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
-    let report: ReloadReport = cx.node.reload_config(node, cx.username()).await?;
-    Ok(ApiResponse::Json(json!(report)))
+    Ok(ApiResponse::json(&cx.node.call_audited(node, ReloadConfig, &cx.actor).await?))
 }
 
 /// Sets a reloadable key on a node until its next reload or restart.
-#[utoipa::path(put, path = "/nodes/{node}/config/{key}", responses((status = 204)))]
+#[utoipa::path(put, path = "/nodes/{node}/config/{key}", request_body = ConfigValue,
+    responses((status = 204)))]
 async fn set<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name, key] = cx.params();
     let node = resolve_node(&cx, name)?;
-    let value = cx.body.string("value")?;
-    cx.node.set_config(node, key, &value, cx.username()).await?;
+    let ConfigValue { value } = cx.decode()?;
+    cx.node.call_audited(node, SetConfig { key: key.to_owned(), value }, &cx.actor).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -59,6 +58,6 @@ async fn set<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn shutdown<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
-    cx.node.shut_down(node, cx.username()).await?;
+    cx.node.call_audited(node, Shutdown, &cx.actor).await?;
     Ok(ApiResponse::Accepted)
 }

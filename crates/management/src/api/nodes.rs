@@ -1,23 +1,23 @@
 //! `/nodes`, `/cluster-name`.
 
-mod links;
-
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
-use admin_api::view::counters::ChurnCounters;
+use admin_api::body::cluster::{Node, NodeDetails, NodeMemory};
+use admin_api::body::statistics::{Churn, Statistics as _};
+use admin_api::body::{Named, with_fields};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::node::{Listener, NodeStats, RemoteNodeStatus};
+use admin_api::{AdminApi, response, version};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
+use model::counters::{AuthCounters, ChurnCounters};
 use serde_json::{Map, Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
-use super::overview::CHURN_FIELDS;
 use super::router::Route;
 use crate::clock::now_ms;
 use crate::history::readings::Object;
@@ -25,8 +25,13 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
-use crate::sampler::rate_details;
-use crate::version;
+
+/// RabbitMQ's categories of memory that do not apply. Tools require every key, so they are 0.
+const ERLANG_MEMORY: &str = "connection_readers connection_writers connection_channels \
+    connection_other quorum_queue_dlx_procs stream_queue_replica_reader_procs \
+    stream_queue_coordinator_procs plugins metadata_store other_proc metrics mgmt_db mnesia \
+    quorum_ets metadata_store_ets other_ets msg_index code atom allocated_unused \
+    reserved_unallocated";
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -42,40 +47,55 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// Logins since the node started.
+    struct AuthAttempts(protocol: &'static str, counters: AuthCounters) {
+        /// `amqp091` or `http`.
+        protocol: &'static str = protocol,
+        auth_attempts: u64 = counters.succeeded + counters.failed,
+        auth_attempts_failed: u64 = counters.failed,
+        auth_attempts_succeeded: u64 = counters.succeeded,
+    }
+}
+
 /// Lists the nodes of the cluster.
-#[utoipa::path(get, path = "/nodes", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/nodes", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<Node>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let reachable = fetch_node_stats(&cx).await;
-    let mut nodes: Vec<Value> =
-        reachable.values().map(|(stats, churn)| to_json(&cx, stats, churn)).collect();
-    let unreachable = cx.node.other_nodes();
-    let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
-    nodes.extend(unreachable.map(unreachable_to_json));
-    nodes.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
-    let object = |node: &Value| Object::Node(node["name"].as_str().unwrap_or_default().into());
-    HistoryWriter::new(&cx)?.respond(nodes, Value::clone, object)
+    let mut nodes = BTreeMap::new();
+    for other in cx.node.other_nodes() {
+        nodes.insert(other.name.clone(), NodeLookup::Unreachable(other));
+    }
+    for (name, (stats, churn)) in fetch_node_stats(&cx).await {
+        nodes.insert(name, NodeLookup::Reachable(Box::new(stats), churn));
+    }
+    HistoryWriter::new(&cx)?.respond(
+        &nodes,
+        |(_, node)| describe(&cx, node),
+        |(name, _)| Object::Node(name.as_str().into()),
+    )
 }
 
 /// Returns a node.
-#[utoipa::path(get, path = "/nodes/{node}", params(RangeParams))]
+#[utoipa::path(get, path = "/nodes/{node}", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = Node)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let item = match find_node(&cx, name).await? {
-        NodeLookup::Reachable(stats, churn) => to_json(&cx, &stats, &churn),
-        NodeLookup::Unreachable(other) => unreachable_to_json(&other),
-    };
+    let item = describe(&cx, &find_node(&cx, name).await?);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Node(name.into())])
 }
 
 /// Returns the memory usage of a node in bytes.
-#[utoipa::path(get, path = "/nodes/{node}/memory")]
+#[utoipa::path(get, path = "/nodes/{node}/memory", params(list::ItemParams),
+    responses((status = 200, body = NodeMemory)))]
 async fn memory_bytes<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, false).await
 }
 
 /// Returns the memory usage of a node in percent.
-#[utoipa::path(get, path = "/nodes/{node}/memory/relative")]
+#[utoipa::path(get, path = "/nodes/{node}/memory/relative", params(list::ItemParams),
+    responses((status = 200, body = NodeMemory)))]
 async fn memory_percent<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, true).await
@@ -83,7 +103,7 @@ async fn memory_percent<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool) -> ApiResult {
     let NodeLookup::Reachable(stats, _) = find_node(cx, name).await? else {
-        return Ok(list::respond_one(json!({ "memory": "not_available" }), &cx.query));
+        return Ok(list::respond_one(NodeMemory { memory: "not_available".into() }, &cx.query));
     };
     let is_local = cx.node.stats().name == name;
     let query = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
@@ -98,33 +118,8 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
         bodies += queue.stats.in_memory_bytes;
     }
     let total = stats.memory_used;
-    let mut breakdown = Map::new();
-    // Tools require every key, so categories that do not apply are reported as 0.
-    for key in [
-        "connection_readers",
-        "connection_writers",
-        "connection_channels",
-        "connection_other",
-        "quorum_queue_dlx_procs",
-        "stream_queue_replica_reader_procs",
-        "stream_queue_coordinator_procs",
-        "plugins",
-        "metadata_store",
-        "other_proc",
-        "metrics",
-        "mgmt_db",
-        "mnesia",
-        "quorum_ets",
-        "metadata_store_ets",
-        "other_ets",
-        "msg_index",
-        "code",
-        "atom",
-        "allocated_unused",
-        "reserved_unallocated",
-    ] {
-        breakdown.insert(key.to_owned(), json!(0));
-    }
+    let mut breakdown: Map<String, Value> =
+        ERLANG_MEMORY.split(' ').map(|key| (key.to_owned(), json!(0))).collect();
     let measured = [
         ("queue_procs", classic),
         ("quorum_queue_procs", quorum),
@@ -143,7 +138,7 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
         let totals = json!({"rss": total, "allocated": total, "erlang": total});
         breakdown.insert("total".to_owned(), totals);
     }
-    Ok(list::respond_one(json!({ "memory": breakdown }), &cx.query))
+    Ok(list::respond_one(NodeMemory { memory: breakdown.into() }, &cx.query))
 }
 
 fn percent(part: u64, total: u64) -> u64 {
@@ -151,15 +146,15 @@ fn percent(part: u64, total: u64) -> u64 {
 }
 
 /// Returns the name of the cluster.
-#[utoipa::path(get, path = "/cluster-name")]
+#[utoipa::path(get, path = "/cluster-name", responses((status = 200, body = Named)))]
 async fn cluster_name<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
-    ApiResponse::Json(json!({"name": cx.node.stats().cluster_name}))
+    ApiResponse::json(&Named { name: cx.node.stats().cluster_name })
 }
 
 /// Renames the cluster to `name`.
-#[utoipa::path(put, path = "/cluster-name", responses((status = 204)))]
+#[utoipa::path(put, path = "/cluster-name", request_body = Named, responses((status = 204)))]
 async fn rename_cluster<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let value = Value::from(cx.body.string("name")?);
+    let value = Value::from(cx.decode::<Named>()?.name);
     let command =
         Command::PutGlobalParameter(GlobalParameter { name: "cluster_name".into(), value });
     cx.submit(command).await?;
@@ -173,21 +168,15 @@ async fn delete_cluster_name() -> ApiError {
 }
 
 /// Returns the authentication counters of a node.
-#[utoipa::path(get, path = "/auth/attempts/{node}")]
+#[utoipa::path(get, path = "/auth/attempts/{node}",
+    responses((status = 200, body = Vec<AuthAttempts>)))]
 async fn auth_attempts<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let NodeLookup::Reachable(stats, _) = find_node(&cx, name).await? else {
         return Err(ApiError::unavailable(format!("node {name} did not respond")));
     };
-    let rows = [("amqp091", stats.auth), ("http", stats.http_auth)].map(|(protocol, auth)| {
-        json!({
-            "protocol": protocol,
-            "auth_attempts": auth.succeeded + auth.failed,
-            "auth_attempts_failed": auth.failed,
-            "auth_attempts_succeeded": auth.succeeded,
-        })
-    });
-    Ok(ApiResponse::Json(json!(rows)))
+    let amqp = AuthAttempts::new("amqp091", stats.auth);
+    Ok(ApiResponse::json(&[amqp, AuthAttempts::new("http", stats.http_auth)]))
 }
 
 /// The result of looking up a cluster node by name.
@@ -202,7 +191,7 @@ async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult
         return Ok(NodeLookup::Reachable(Box::new(local), cx.node.counters().churn));
     }
     let other = cx.node.other_nodes().into_iter().find(|other| other.name == name);
-    let other = other.ok_or_else(ApiError::not_found)?;
+    let other = other.ok_or_else(|| ApiError::unknown_node(name))?;
     Ok(match fetch_node_stats(cx).await.remove(name) {
         Some((stats, churn)) => NodeLookup::Reachable(Box::new(stats), churn),
         None => NodeLookup::Unreachable(other),
@@ -219,21 +208,7 @@ async fn fetch_node_stats<N: AdminApi>(
     stats.map(|(stats, churn)| (stats.name.clone(), (stats, churn))).collect()
 }
 
-pub(super) fn listeners_to_json(nodes: &[&NodeStats]) -> Value {
-    let to_json = |(stats, listener): (&NodeStats, &Listener)| {
-        json!({
-            "node": stats.name,
-            "protocol": listener.protocol,
-            "ip_address": listener.address,
-            "port": listener.port,
-            "socket_opts": {},
-            "tls": listener.tls,
-        })
-    };
-    all_listeners(nodes).map(to_json).collect()
-}
-
-fn all_listeners<'a>(
+pub(super) fn all_listeners<'a>(
     nodes: &'a [&NodeStats],
 ) -> impl Iterator<Item = (&'a NodeStats, &'a Listener)> {
     nodes.iter().flat_map(|stats| stats.listeners.iter().map(|listener| (*stats, listener)))
@@ -264,118 +239,28 @@ pub(super) fn contexts_to_json(nodes: &[&NodeStats], path_prefix: &str, with_nod
     all_listeners(nodes).filter_map(to_json).collect()
 }
 
-pub(super) fn exchange_types(stats: &NodeStats) -> Value {
-    let to_json = |name: &String| {
-        let description = format!("AMQP exchange type {name}");
-        json!({"name": name, "description": description, "enabled": true})
+fn describe<N>(cx: &RequestContext<N>, node: &NodeLookup) -> Value {
+    let (stats, churn) = match node {
+        NodeLookup::Reachable(stats, churn) => (stats, churn),
+        NodeLookup::Unreachable(RemoteNodeStatus { name, running, error, .. }) => {
+            return json!(Node { link_error: error.clone(), ..Node::new(name, *running, None) });
+        }
     };
-    stats.exchange_types.iter().map(to_json).collect()
-}
-
-/// A JSON field name and the accessor for its value.
-type StatField = (&'static str, fn(&NodeStats) -> u64);
-
-pub(super) const FIELDS_WITH_RATES: [StatField; 9] = [
-    ("mem_used", |node| node.memory_used),
-    ("fd_used", |node| node.fd_used),
-    ("sockets_used", |node| node.sockets_used),
-    ("disk_free", |node| node.disk_free),
-    ("io_write_count", |node| node.journal.writes),
-    ("io_write_bytes", |node| node.journal.written_bytes),
-    ("io_read_count", |node| node.journal.reads),
-    ("io_read_bytes", |node| node.journal.read_bytes),
-    ("io_sync_count", |node| node.journal.syncs),
-];
-
-/// Describes a node that did not respond. As in RabbitMQ, statistics are omitted: zeros would look
-/// like a full disk.
-fn unreachable_to_json(other: &RemoteNodeStatus) -> Value {
-    let mut item = json!({"name": other.name, "type": "disc", "running": other.running});
-    if let Some(error) = &other.error {
-        item["link_error"] = json!(error);
-    }
-    item
-}
-
-fn to_json<N>(cx: &RequestContext<N>, stats: &NodeStats, churn: &ChurnCounters) -> Value {
-    let rates = &cx.rates;
-    let data_dir = stats.data_dir.to_string_lossy();
-    let config_files: Vec<_> =
-        stats.config_files.iter().map(|file| file.to_string_lossy()).collect();
-    let mechanisms: Vec<Value> = stats
-        .auth_mechanisms
-        .iter()
-        .map(|name| json!({"name": name, "description": format!("SASL {name}"), "enabled": true}))
-        .collect();
-    let mut item = json!({
-        "name": stats.name,
-        "type": "disc",
-        "running": true,
-        "being_drained": stats.draining,
-        "os_pid": stats.pid.to_string(),
-        "uptime": now_ms().saturating_sub(stats.started_at_ms),
-        "run_queue": 0,
-        "processors": stats.processors,
-        "fd_total": stats.fd_total,
-        "sockets_total": stats.connection_limit.unwrap_or(stats.fd_total),
-        "proc_used": 0,
-        "proc_total": 1_048_576,
-        "mem_limit": stats.memory_limit,
-        "mem_alarm": stats.memory_alarm,
-        "mem_calculation_strategy": "rss",
-        "disk_free_limit": stats.disk_free_limit,
-        "disk_free_alarm": stats.disk_alarm,
-        "rates_mode": "basic",
-        "net_ticktime": 60,
-        "partitions": [],
-        "cluster_links": links::to_json(stats, rates),
-        "log_files": stats.log_files,
-        "config_files": config_files,
-        "db_dir": data_dir,
-        "enabled_plugins": ["rabbitmq_management", "rabbitmq_prometheus"],
-        "exchange_types": exchange_types(stats),
-        "auth_mechanisms": mechanisms,
-        "applications": [{
-            "name": "leveret", "description": version::PRODUCT_NAME, "version": version::PRODUCT_VERSION,
-        }],
+    let samples = cx.rates.map(|sample| sample.nodes.get(&stats.name)?.stats.clone());
+    let churn =
+        Churn::new(churn, &cx.rates.map(|sample| Some(sample.nodes.get(&stats.name)?.churn)));
+    let details = NodeDetails::new(stats, &samples, churn, now_ms());
+    let application = json!({
+        "name": "leveret",
+        "description": version::PRODUCT_NAME,
+        "version": version::PRODUCT_VERSION,
+    });
+    let constants = json!({
+        "run_queue": 0, "proc_used": 0, "proc_total": 1_048_576, "context_switches": 0,
+        "gc_num": 0, "gc_bytes_reclaimed": 0, "rates_mode": "basic", "net_ticktime": 60,
+        "partitions": [], "ra_open_file_metrics": {}, "metrics_gc_queue_length": {},
+        "applications": [application],
         "contexts": contexts_to_json(&[stats], &cx.config.path_prefix, false),
-        "ra_open_file_metrics": {},
-        "metrics_gc_queue_length": {},
     });
-    let journal = &stats.journal;
-    let extra = json!({
-        "rabbitmq_version": version::RABBITMQ_VERSION,
-        "erlang_version": version::ERLANG_VERSION,
-        "erlang_full_version": version::ERLANG_FULL_VERSION,
-        "crypto_lib_version": version::CRYPTO_LIBRARY,
-        "product_name": version::PRODUCT_NAME,
-        "product_version": version::PRODUCT_VERSION,
-        "io_sync_avg_time": mean_millis(journal.sync_micros, journal.syncs),
-        "io_write_avg_time": mean_millis(journal.write_micros, journal.writes),
-        "io_read_avg_time": mean_millis(journal.read_micros, journal.reads),
-        "gc_num": 0,
-        "gc_bytes_reclaimed": 0,
-        "context_switches": 0,
-    });
-    if let (Value::Object(item), Value::Object(extra)) = (&mut item, extra) {
-        item.extend(extra);
-        for (name, value) in FIELDS_WITH_RATES {
-            let rate = rates
-                .signed_rate(|sample| Some(value(sample.nodes.get(&stats.name)?.stats.as_ref()?)));
-            item.insert(name.to_owned(), json!(value(stats)));
-            item.insert(format!("{name}_details"), rate_details(rate));
-        }
-        for (name, value) in CHURN_FIELDS {
-            let rate =
-                rates.counter_rate(|sample| Some(value(&sample.nodes.get(&stats.name)?.churn)));
-            item.insert(name.to_owned(), json!(value(churn)));
-            item.insert(format!("{name}_details"), rate_details(rate));
-        }
-    }
-    item
-}
-
-#[expect(clippy::cast_precision_loss, reason = "a mean is shown with a few digits")]
-fn mean_millis(micros: u64, count: u64) -> f64 {
-    if count == 0 { 0.0 } else { micros as f64 / count as f64 / 1000.0 }
+    with_fields(Node::new(&stats.name, true, Some(details)), constants)
 }

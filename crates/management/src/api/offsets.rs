@@ -1,10 +1,11 @@
 //! `/queues/VHOST/NAME/offsets`: the positions that a stream tracks for named consumers.
 
-use admin_api::AdminApi;
-use admin_api::stream::{OffsetCommand, OffsetReply, TrackedOffset};
+use admin_api::body::messages::OffsetRequest;
+use admin_api::{AdminApi, response};
 use axum::http::StatusCode;
 use metadata::access::Right;
 use model::id::QueueId;
+use model::stream::{OffsetCommand, OffsetReply, TrackedOffset};
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -12,7 +13,6 @@ use super::browse::find_readable;
 use super::context::RequestContext;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::reserved;
 use crate::http::response::ApiResponse;
 
 /// An estimate of the memory for the longest list and its JSON.
@@ -26,15 +26,28 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// The position that a stream tracks for a consumer.
+    struct ConsumerOffset(tracked: TrackedOffset) {
+        /// The consumer tag.
+        name: String = tracked.name,
+        /// The first offset that the consumer has not acknowledged.
+        offset: u64 = tracked.offset,
+        /// The number of retained messages from `offset` on.
+        lag: u64 = tracked.lag,
+    }
+}
+
 /// Lists the tracked consumer offsets of a stream, sorted by name.
 ///
 /// Requires read permission on the stream.
-#[utoipa::path(get, path = "/queues/{vhost}/{name}/offsets")]
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/offsets",
+    responses((status = 200, body = Vec<ConsumerOffset>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_readable(&cx).await?;
-    let memory = reserved::reserve(&cx.node.memory().http, LIST_BYTES).await?;
+    let _memory = cx.memory.reserve(LIST_BYTES).await?;
     let offsets = execute(&*cx.node, queue, OffsetCommand::List).await?;
-    Ok(reserved::json(&offsets, memory))
+    Ok(ApiResponse::json(&offsets.into_iter().map(ConsumerOffset::new).collect::<Vec<_>>()))
 }
 
 /// Sets the `offset` at which a consumer resumes when it next subscribes.
@@ -42,12 +55,11 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Requires configure permission on the stream. The offset must not be beyond the end of the stream.
 /// A running consumer moves the offset forwards again.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/offsets/{consumer}",
-    responses((status = 204)))]
+    request_body = OffsetRequest, responses((status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let id = find_configurable(&cx).await?;
     let [vhost, queue, consumer] = cx.params();
-    let offset = u64::try_from(cx.body.required_integer("offset")?)
-        .map_err(|_| ApiError::bad_request("offset must not be negative"))?;
+    let OffsetRequest { offset } = cx.decode()?;
     // The end only moves forwards, so the check still holds when the offset is set.
     let end = next_offset(&*cx.node, id).await?;
     if offset > end {
@@ -57,7 +69,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     execute(&*cx.node, id, OffsetCommand::Set { name: consumer.to_owned(), offset }).await?;
     tracing::info!(
-        target: "audit", by = cx.username(), vhost, queue, consumer, offset, "set stream offset"
+        target: "audit", by = cx.actor.as_str(), vhost, queue, consumer, offset, "set stream offset"
     );
     Ok(ApiResponse::NoContent)
 }
@@ -72,7 +84,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, queue, consumer] = cx.params();
     execute(&*cx.node, id, OffsetCommand::Delete { name: consumer.to_owned() }).await?;
     tracing::info!(
-        target: "audit", by = cx.username(), vhost, queue, consumer, "delete stream offset"
+        target: "audit", by = cx.actor.as_str(), vhost, queue, consumer, "delete stream offset"
     );
     Ok(ApiResponse::NoContent)
 }

@@ -1,39 +1,28 @@
 //! `/overview`.
 
-use admin_api::AdminApi;
-use admin_api::view::counters::{ChurnCounters, MessageCounters};
+use admin_api::body::cluster::{Capability, Listener, ObjectTotals, Overview, Versions};
+use admin_api::body::statistics::{Churn, MessageStats, QueueTotals, Statistics as _};
+use admin_api::body::with_fields;
 use admin_api::view::node::NodeStats;
+use admin_api::view::queue::QueueDepth;
+use admin_api::{AdminApi, version};
 use chrono::{DateTime, SecondsFormat, Utc};
-use serde_json::{Map, Value, json};
+use model::counters::{ChurnCounters, MessageCounters};
+use serde_json::json;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
+use super::nodes;
 use super::router::Route;
 use super::vhosts::VhostTotals;
-use super::{nodes, stats};
 use crate::history::RETENTION;
 use crate::history::readings::Object;
 use crate::http::error::ApiResult;
+use crate::http::list;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
-use crate::sampler::{QueueDepth, Rates, SamplePair, rate_details};
-use crate::version;
-
-/// A JSON field name and the accessor for its value.
-type ChurnField = (&'static str, fn(&ChurnCounters) -> u64);
-
-/// The fields of `churn_rates` and of each node, named as in RabbitMQ.
-pub(super) const CHURN_FIELDS: [ChurnField; 7] = [
-    ("connection_created", |churn| churn.connection_created),
-    ("connection_closed", |churn| churn.connection_closed),
-    ("channel_created", |churn| churn.channel_created),
-    ("channel_closed", |churn| churn.channel_closed),
-    ("queue_declared", |churn| churn.queue_declared),
-    ("queue_created", |churn| churn.queue_created),
-    ("queue_deleted", |churn| churn.queue_deleted),
-];
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -45,7 +34,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Returns cluster-wide totals and rates.
 ///
 /// Users without monitoring access get the totals of their own virtual hosts and no node details.
-#[utoipa::path(get, path = "/overview", params(RangeParams))]
+#[utoipa::path(get, path = "/overview", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = Overview)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
@@ -74,54 +64,43 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         // Node-wide counters also cover deleted queues and unroutable messages.
         totals.messages = message_totals;
     }
-    let rates = &*cx.rates;
-    let sampled = rates.map(|sample| {
-        if is_monitor {
+    let samples = cx.rates.map(|sample| {
+        Some(if is_monitor {
             VhostTotals::sampled_for_cluster(sample)
         } else {
             VhostTotals::sampled_for_vhosts(&cx, &vhosts, sample)
-        }
+        })
     });
-    let message_stats = stats::for_totals(&totals.messages, &sampled, |sum| &sum.messages);
+    let node_stats: Vec<&NodeStats> =
+        cluster_stats.nodes.values().filter_map(|info| info.stats.as_ref()).collect();
+    let listeners = nodes::all_listeners(&node_stats).map(|(on, it)| Listener::new(&on.name, it));
+    let tags = cx.state.global_parameter("cluster_tags").and_then(|tags| tags.value.as_object());
+    let consumers = is_monitor.then_some(consumers);
+    let overview = Overview {
+        exchange_types: Capability::exchange_types(&node),
+        cluster_name: node.cluster_name,
+        cluster_tags: tags.cloned().unwrap_or_default(),
+        versions: Versions::new(),
+        default_queue_type: node.default_queue_type,
+        object_totals: ObjectTotals { connections, channels, exchanges, queues, consumers },
+        queue_totals: QueueTotals::new(&totals.depth, &samples.map(|sum| Some(sum.depth))),
+        message_stats: MessageStats::new(&totals.messages, &samples.map(|sum| Some(sum.messages))),
+        churn_rates: Churn::new(&churn_totals, &cx.rates.map(|sample| Some(sample.churn))),
+        node: is_monitor.then_some(node.name),
+        listeners: is_monitor.then(|| listeners.collect()),
+    };
     let ages = RETENTION.map(|(age, _)| age);
-    let mut item = json!({
+    let mut constants = json!({
         "management_version": version::RABBITMQ_VERSION,
-        "rabbitmq_version": version::RABBITMQ_VERSION,
-        "erlang_version": version::ERLANG_VERSION,
-        "erlang_full_version": version::ERLANG_FULL_VERSION,
-        "crypto_lib_version": version::CRYPTO_LIBRARY,
-        "product_name": version::PRODUCT_NAME,
-        "product_version": version::PRODUCT_VERSION,
-        "rates_mode": "basic",
         "sample_retention_policies": {"global": ages, "basic": ages, "detailed": []},
-        "cluster_name": node.cluster_name,
-        "cluster_tags": cluster_tags(&cx),
-        "node_tags": {},
-        "release_series_support_status": "supported",
-        "statistics_db_event_queue": 0,
-        "disable_stats": false,
-        "enable_queue_totals": false,
+        "rates_mode": "basic", "node_tags": {}, "release_series_support_status": "supported",
+        "statistics_db_event_queue": 0, "disable_stats": false, "enable_queue_totals": false,
         "is_op_policy_updating_enabled": true,
-        "default_queue_type": node.default_queue_type,
-        "exchange_types": nodes::exchange_types(&node),
-        "object_totals": {
-            "connections": connections,
-            "channels": channels,
-            "queues": queues,
-            "exchanges": exchanges,
-        },
-        "queue_totals": queue_totals(totals.depth, &sampled),
-        "message_stats": message_stats,
-        "churn_rates": churn(&churn_totals, rates),
     });
     if is_monitor {
-        let node_stats: Vec<&NodeStats> =
-            cluster_stats.nodes.values().filter_map(|info| info.stats.as_ref()).collect();
-        item["node"] = json!(node.name);
-        item["listeners"] = nodes::listeners_to_json(&node_stats);
-        item["contexts"] = nodes::contexts_to_json(&node_stats, &cx.config.path_prefix, true);
-        item["object_totals"]["consumers"] = json!(consumers);
+        constants["contexts"] = nodes::contexts_to_json(&node_stats, &cx.config.path_prefix, true);
     }
+    let item = with_fields(overview, constants);
     let objects: Vec<Object> = if is_monitor {
         vec![Object::Cluster]
     } else {
@@ -131,37 +110,10 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the RabbitMQ version that the node is compatible with.
-#[utoipa::path(get, path = "/version")]
+#[utoipa::path(get, path = "/version",
+    responses((status = 200, body = String, content_type = "application/json")))]
 async fn get_version() -> ApiResponse {
-    ApiResponse::Json(Value::from(version::RABBITMQ_VERSION))
-}
-
-fn cluster_tags<N: AdminApi>(cx: &RequestContext<N>) -> Value {
-    let parameter = cx.state.global_parameter("cluster_tags");
-    match parameter.map(|parameter| &parameter.value) {
-        Some(tags @ Value::Object(_)) => tags.clone(),
-        _ => json!({}),
-    }
-}
-
-fn queue_totals(depth: QueueDepth, sampled: &SamplePair<VhostTotals>) -> Value {
-    let mut totals = Map::new();
-    for (name, details_key, value) in stats::DEPTH_FIELDS {
-        let details = rate_details(sampled.signed_rate(|sum| value(&sum.depth)));
-        totals.insert(name.to_owned(), json!(value(&depth)));
-        totals.insert(details_key.to_owned(), details);
-    }
-    Value::Object(totals)
-}
-
-fn churn(churn: &ChurnCounters, rates: &Rates) -> Value {
-    let mut object = Map::new();
-    for (name, value) in CHURN_FIELDS {
-        let rate = rates.counter_rate(|sample| Some(value(&sample.churn)));
-        object.insert(name.to_owned(), json!(value(churn)));
-        object.insert(format!("{name}_details"), rate_details(rate));
-    }
-    Value::Object(object)
+    ApiResponse::json(&version::RABBITMQ_VERSION)
 }
 
 /// Formats milliseconds since the Unix epoch as RabbitMQ does: `2026-01-31T12:00:00.000+00:00`,

@@ -1,7 +1,8 @@
 //! `/parameters` and `/global-parameters`.
 
-use admin_api::AdminApi;
+use admin_api::body::definitions::{Parameter, ParameterValue};
 use admin_api::shovels::{COMPONENT as SHOVEL, Owner, StoredShovel};
+use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use super::{limits, policies, shovels};
-use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -31,77 +31,79 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// A parameter of the cluster.
+    #[schema(as = GlobalParameter)]
+    pub(super) struct GlobalParameterBody<'a>(parameter: &'a GlobalParameter) {
+        name: &'a str = &parameter.name,
+        value: &'a Value = &parameter.value,
+    }
+}
+
 /// Lists virtual host parameters.
-#[utoipa::path(get, path = "/parameters", params(list::ListParams))]
+#[utoipa::path(get, path = "/parameters", params(list::ListParams),
+    responses((status = 200, body = Vec<Parameter>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let component = cx.param("component");
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(&cx, &vhost.name));
-    let is_selected =
-        |item: &Value| component.is_none_or(|component| item["component"] == component);
+    let is_selected = |item: &Parameter| component.is_none_or(|name| item.component == name);
     list::respond(parameters.filter(is_selected), &cx.query)
 }
 
 /// Returns a virtual host parameter.
-#[utoipa::path(get, path = "/parameters/{component}/{vhost}/{name}")]
+#[utoipa::path(get, path = "/parameters/{component}/{vhost}/{name}", params(list::ItemParams),
+    responses((status = 200, body = Parameter)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
     let mut all = vhost_parameters(&cx, vhost).into_iter();
-    let found = all.find(|item| item["component"] == component && item["name"] == name);
+    let found = all.find(|item| item.component == component && item.name == name);
     Ok(list::respond_one(found.ok_or_else(ApiError::not_found)?, &cx.query))
 }
 
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters. Only administrators and the owner of a shovel
 /// get the credentials in its URIs.
-pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
+pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Parameter> {
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
-        items.push(to_json("vhost-limits", vhost, "limits", &Value::Object(limits)));
+        items.push(parameter("vhost-limits", vhost, "limits", json!(limits)));
     }
     items.extend(cx.state.operator_policies(vhost).map(|policy| {
-        let mut value = policies::to_json(policy);
-        if let Value::Object(fields) = &mut value {
-            fields.retain(|name, _| name != "vhost" && name != "name");
-        }
-        to_json("operator_policy", vhost, &policy.name, &value)
+        parameter("operator_policy", vhost, &policy.name, json!(policies::settings(policy)))
     }));
-    items.extend(cx.state.parameters(vhost).filter_map(|parameter| {
-        let shovel = StoredShovel::from_parameter(parameter)?;
+    items.extend(cx.state.parameters(vhost).filter_map(|stored| {
+        let shovel = StoredShovel::from_parameter(stored)?;
         let is_trusted = cx.user.is_administrator() || shovel.owner == Some(Owner::new(&cx.user));
         let definition = if is_trusted { shovel.definition } else { shovel.redacted_definition() };
-        let mut item = to_json(SHOVEL, vhost, &parameter.name, &definition);
-        if let Some(owner) = shovel.owner {
-            item["owner"] = json!(owner.exported(&cx.state));
-        }
-        Some(item)
+        let owner = shovel.owner.map(|owner| json!(owner.exported(&cx.state)));
+        Some(Parameter { owner, ..parameter(SHOVEL, vhost, &stored.name, definition) })
     }));
     items
 }
 
-pub(super) fn to_json(component: &str, vhost: &str, name: &str, value: &Value) -> Value {
-    json!({"component": component, "vhost": vhost, "name": name, "value": value})
+pub(super) fn parameter(component: &str, vhost: &str, name: &str, value: Value) -> Parameter {
+    let vhost = Some(vhost.to_owned());
+    Parameter { component: component.to_owned(), vhost, name: name.to_owned(), value, owner: None }
 }
 
 /// Sets a parameter to `value`.
 ///
 /// The component is `shovel`, `vhost-limits` or `operator_policy`. The last two need an
 /// administrator.
-#[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}",
+#[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}", request_body = ParameterValue,
     responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
-    let value = cx.body.required("value")?.clone();
+    let ParameterValue { value } = cx.decode()?;
     // RabbitMQ models limits and operator policies as parameters; here they have dedicated
     // commands.
     match (component, &value) {
-        ("vhost-limits", Value::Object(limits)) => {
-            limits::put_all(&cx, vhost, &JsonBody::from(limits.clone())).await
-        }
+        ("vhost-limits", Value::Object(limits)) => limits::put_all(&cx, vhost, limits).await,
         ("operator_policy", Value::Object(policy)) => {
             cx.require_administrator()?;
-            let policy = policies::parse(&JsonBody::from(policy.clone()), vhost, name)?;
+            let policy = policies::parse(policy, vhost, name)?;
             let command = Command::PutOperatorPolicy(policy);
             Ok(ApiResponse::for_put(cx.submit(command).await?))
         }
@@ -122,7 +124,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             policies::remove_operator(&cx, vhost, name).await
         }
         SHOVEL => shovels::remove(&cx, vhost, name).await,
-        _ => Err(ApiError::not_found()),
+        _ => Err(ApiError::missing_in("Parameter", vhost, name)),
     }
 }
 
@@ -132,25 +134,31 @@ pub(super) fn validation_error(reason: &str) -> ApiError {
 }
 
 /// Lists global parameters.
-#[utoipa::path(get, path = "/global-parameters", params(list::ListParams))]
+#[utoipa::path(get, path = "/global-parameters", params(list::ListParams),
+    responses((status = 200, body = Vec<GlobalParameterBody<'_>>)))]
 async fn list_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let items = cx.state.global_parameters().map(|parameter| global_to_json(parameter));
+    let items = cx.state.global_parameters().map(|parameter| GlobalParameterBody::new(parameter));
     list::respond(items, &cx.query)
 }
 
 /// Returns a global parameter.
-#[utoipa::path(get, path = "/global-parameters/{name}")]
+#[utoipa::path(get, path = "/global-parameters/{name}", params(list::ItemParams),
+    responses((status = 200, body = GlobalParameterBody<'_>)))]
 async fn get_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let found = cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(global_to_json(found), &cx.query))
+    let found = cx
+        .state
+        .global_parameter(name)
+        .ok_or_else(|| ApiError::missing("Global parameter", name))?;
+    Ok(list::respond_one(GlobalParameterBody::new(found), &cx.query))
 }
 
 /// Sets a global parameter to `value`.
-#[utoipa::path(put, path = "/global-parameters/{name}", responses((status = 201), (status = 204)))]
+#[utoipa::path(put, path = "/global-parameters/{name}", request_body = ParameterValue,
+    responses((status = 201), (status = 204)))]
 async fn put_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let value = cx.body.required("value")?.clone();
+    let ParameterValue { value } = cx.decode()?;
     let command = Command::PutGlobalParameter(GlobalParameter { name: name.into(), value });
     Ok(ApiResponse::for_put(cx.submit(command).await?))
 }
@@ -159,12 +167,8 @@ async fn put_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/global-parameters/{name}", responses((status = 204)))]
 async fn delete_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
+    cx.state.global_parameter(name).ok_or_else(|| ApiError::missing("Global parameter", name))?;
     let command = Command::DeleteGlobalParameter { name: name.into() };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
-}
-
-pub(super) fn global_to_json(parameter: &GlobalParameter) -> Value {
-    json!({"name": &*parameter.name, "value": parameter.value})
 }

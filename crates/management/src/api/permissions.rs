@@ -1,16 +1,16 @@
 //! `/permissions` and `/topic-permissions`.
 
-use admin_api::AdminApi;
+use admin_api::body::definitions::{PermissionSettings, TopicPermissionSettings};
+use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
-use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use super::users;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -34,14 +34,40 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// Regular expressions for the names of queues and exchanges.
+    #[schema(as = Permission)]
+    pub(super) struct PermissionBody<'a>(permission: &'a Permission) {
+        vhost: &'a str = &permission.vhost,
+        user: &'a str = &permission.user,
+        configure: &'a str = &permission.configure,
+        write: &'a str = &permission.write,
+        read: &'a str = &permission.read,
+    }
+}
+
+response! {
+    /// Regular expressions for the routing keys of a topic exchange.
+    #[schema(as = TopicPermission)]
+    pub(super) struct TopicPermissionBody<'a>(permission: &'a TopicPermission) {
+        vhost: &'a str = &permission.vhost,
+        user: &'a str = &permission.user,
+        exchange: &'a str = &permission.exchange,
+        write: &'a str = &permission.write,
+        read: &'a str = &permission.read,
+    }
+}
+
 /// Lists all permissions.
-#[utoipa::path(get, path = "/permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<PermissionBody<'_>>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond(&cx, |_| true)
 }
 
 /// Lists the permissions in a virtual host.
-#[utoipa::path(get, path = "/vhosts/{vhost}/permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/vhosts/{vhost}/permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<PermissionBody<'_>>)))]
 async fn list_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
@@ -49,7 +75,8 @@ async fn list_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Lists the permissions of a user.
-#[utoipa::path(get, path = "/users/{user}/permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/users/{user}/permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<PermissionBody<'_>>)))]
 async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
@@ -57,15 +84,16 @@ async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the permissions of a user in a virtual host.
-#[utoipa::path(get, path = "/permissions/{vhost}/{user}")]
+#[utoipa::path(get, path = "/permissions/{vhost}/{user}", params(list::ItemParams),
+    responses((status = 200, body = PermissionBody<'_>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     let permission = cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(to_json(permission), &cx.query))
+    Ok(list::respond_one(PermissionBody::new(permission), &cx.query))
 }
 
 /// Sets the `configure`, `write` and `read` patterns of a user in a virtual host.
-#[utoipa::path(put, path = "/permissions/{vhost}/{user}",
+#[utoipa::path(put, path = "/permissions/{vhost}/{user}", request_body = PermissionSettings,
     responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
@@ -85,13 +113,15 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Lists all topic permissions.
-#[utoipa::path(get, path = "/topic-permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/topic-permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
 async fn list_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond_topics(&cx, |_| true)
 }
 
 /// Lists the topic permissions in a virtual host.
-#[utoipa::path(get, path = "/vhosts/{vhost}/topic-permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/vhosts/{vhost}/topic-permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
 async fn list_topics_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
@@ -99,7 +129,8 @@ async fn list_topics_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult 
 }
 
 /// Lists the topic permissions of a user.
-#[utoipa::path(get, path = "/users/{user}/topic-permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/users/{user}/topic-permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
 async fn list_topics_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
@@ -107,28 +138,31 @@ async fn list_topics_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Lists the topic permissions of a user in a virtual host.
-#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}", params(list::ListParams))]
+#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}", params(list::ListParams),
+    responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
 async fn get_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     let found = find_topics(&cx, vhost, user, None);
     if found.is_empty() {
         return Err(ApiError::not_found());
     }
-    list::respond(found.into_iter().map(topic_to_json), &cx.query)
+    list::respond(found.into_iter().map(TopicPermissionBody::new), &cx.query)
 }
 
 /// Returns the topic permissions of a user for an exchange.
-#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}/{exchange}")]
+#[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}/{exchange}",
+    params(list::ItemParams),
+    responses((status = 200, body = TopicPermissionBody<'_>)))]
 async fn get_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user, exchange] = cx.params();
     let found = find_topics(&cx, vhost, user, Some(exchange));
     let permission = found.first().ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(topic_to_json(permission), &cx.query))
+    Ok(list::respond_one(TopicPermissionBody::new(permission), &cx.query))
 }
 
 /// Sets the `write` and `read` routing key patterns of a user for `exchange`.
 #[utoipa::path(put, path = "/topic-permissions/{vhost}/{user}",
-    responses((status = 201), (status = 204)))]
+    request_body = TopicPermissionSettings, responses((status = 201), (status = 204)))]
 async fn put_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
@@ -155,26 +189,20 @@ async fn delete_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Parses a permission from a request body or a definitions entry.
-pub(super) fn parse(body: &JsonBody, vhost: &str, user: &str) -> ApiResult<Permission> {
-    Ok(Permission {
-        vhost: vhost.into(),
-        user: user.into(),
-        configure: body.string("configure")?,
-        write: body.string("write")?,
-        read: body.string("read")?,
-    })
+pub(super) fn parse(body: &JsonObject, vhost: &str, user: &str) -> ApiResult<Permission> {
+    let PermissionSettings { configure, write, read } = decode(body)?;
+    Ok(Permission { vhost: vhost.into(), user: user.into(), configure, write, read })
 }
 
 /// Parses a topic permission from a request body or a definitions entry.
-pub(super) fn parse_topic(body: &JsonBody, vhost: &str, user: &str) -> ApiResult<TopicPermission> {
-    let exchange = body.string("exchange")?;
-    Ok(TopicPermission {
-        vhost: vhost.into(),
-        user: user.into(),
-        exchange: if exchange == "amq.default" { "".into() } else { exchange.into() },
-        write: body.string("write")?,
-        read: body.string("read")?,
-    })
+pub(super) fn parse_topic(
+    body: &JsonObject,
+    vhost: &str,
+    user: &str,
+) -> ApiResult<TopicPermission> {
+    let TopicPermissionSettings { exchange, write, read } = decode(body)?;
+    let exchange = if exchange == "amq.default" { "".into() } else { exchange.into() };
+    Ok(TopicPermission { vhost: vhost.into(), user: user.into(), exchange, write, read })
 }
 
 fn require_vhost_and_user<N: AdminApi>(
@@ -194,7 +222,7 @@ fn respond<N: AdminApi>(
 ) -> ApiResult {
     let vhosts = cx.state.vhosts();
     let permissions = vhosts.flat_map(|vhost| cx.state.permissions(&vhost.name));
-    let items = permissions.filter(|permission| is_selected(permission)).map(to_json);
+    let items = permissions.filter(|permission| is_selected(permission)).map(PermissionBody::new);
     list::respond(items, &cx.query)
 }
 
@@ -205,7 +233,7 @@ fn respond_topics<N: AdminApi>(
     let vhosts = cx.state.vhosts();
     let permissions = vhosts.flat_map(|vhost| cx.state.topic_permissions(&vhost.name));
     let selected = permissions.filter(|permission| is_selected(permission));
-    list::respond(selected.map(|permission| topic_to_json(permission)), &cx.query)
+    list::respond(selected.map(|permission| TopicPermissionBody::new(permission)), &cx.query)
 }
 
 fn find_topics<'a, N: AdminApi>(
@@ -219,24 +247,4 @@ fn find_topics<'a, N: AdminApi>(
         &*permission.user == user && exchange.is_none_or(|name| &*permission.exchange == name)
     };
     permissions.filter(is_selected).collect()
-}
-
-pub(super) fn to_json(permission: &Permission) -> Value {
-    json!({
-        "user": &*permission.user,
-        "vhost": &*permission.vhost,
-        "configure": permission.configure,
-        "write": permission.write,
-        "read": permission.read,
-    })
-}
-
-pub(super) fn topic_to_json(permission: &TopicPermission) -> Value {
-    json!({
-        "user": &*permission.user,
-        "vhost": &*permission.vhost,
-        "exchange": &*permission.exchange,
-        "write": permission.write,
-        "read": permission.read,
-    })
 }

@@ -1,15 +1,15 @@
 //! `/policies` and `/operator-policies`.
 
-use admin_api::AdminApi;
+use admin_api::body::definitions::PolicySettings;
+use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
-use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -27,60 +27,86 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// A policy or operator policy.
+    #[schema(as = Policy)]
+    struct PolicyBody<'a>(policy: &'a Policy) {
+        vhost: &'a str = &policy.vhost,
+        name: &'a str = &policy.name,
+        #[serde(flatten)]
+        settings: PolicySettings = settings(policy),
+    }
+}
+
 /// Lists policies.
-#[utoipa::path(get, path = "/policies", params(list::ListParams))]
+#[utoipa::path(get, path = "/policies", params(list::ListParams),
+    responses((status = 200, body = Vec<PolicyBody<'_>>)))]
 async fn list_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.policies(&vhost.name));
-    list::respond(policies.map(to_json), &cx.query)
+    list::respond(policies.map(PolicyBody::new), &cx.query)
 }
 
 /// Returns a policy.
-#[utoipa::path(get, path = "/policies/{vhost}/{name}")]
+#[utoipa::path(get, path = "/policies/{vhost}/{name}", params(list::ItemParams),
+    responses((status = 200, body = PolicyBody<'_>)))]
 async fn get_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    let policy = cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(to_json(policy), &cx.query))
+    let policy =
+        cx.state.policy(vhost, name).ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
+    Ok(list::respond_one(PolicyBody::new(policy), &cx.query))
 }
 
-/// Sets a policy with `pattern`, `definition`, `apply-to` and `priority`.
-#[utoipa::path(put, path = "/policies/{vhost}/{name}", responses((status = 201), (status = 204)))]
+/// Sets a policy.
+#[utoipa::path(put, path = "/policies/{vhost}/{name}", request_body = PolicySettings,
+    responses((status = 201), (status = 204)))]
 async fn put_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    let command = Command::PutPolicy(parse(&cx.body, vhost, name)?);
-    Ok(ApiResponse::for_put(cx.submit(command).await?))
+    let policy = parse(&cx.body, vhost, name)?;
+    if !cx.user.is_administrator() {
+        let access = cx.user.access(&cx.state, vhost).await?;
+        cx.user
+            .authorize(&access, |access| access.check_policy(&cx.state, &policy.definition))
+            .await?;
+    }
+    Ok(ApiResponse::for_put(cx.submit(Command::PutPolicy(policy)).await?))
 }
 
 /// Deletes a policy.
 #[utoipa::path(delete, path = "/policies/{vhost}/{name}", responses((status = 204)))]
 async fn delete_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    cx.state.policy(vhost, name).ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
     let command = Command::DeletePolicy { vhost: vhost.into(), name: name.into() };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Lists operator policies.
-#[utoipa::path(get, path = "/operator-policies", params(list::ListParams))]
+#[utoipa::path(get, path = "/operator-policies", params(list::ListParams),
+    responses((status = 200, body = Vec<PolicyBody<'_>>)))]
 async fn list_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.operator_policies(&vhost.name));
-    list::respond(policies.map(to_json), &cx.query)
+    list::respond(policies.map(PolicyBody::new), &cx.query)
 }
 
 /// Returns an operator policy.
-#[utoipa::path(get, path = "/operator-policies/{vhost}/{name}")]
+#[utoipa::path(get, path = "/operator-policies/{vhost}/{name}", params(list::ItemParams),
+    responses((status = 200, body = PolicyBody<'_>)))]
 async fn get_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    let policy = cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
-    Ok(list::respond_one(to_json(policy), &cx.query))
+    let policy = cx
+        .state
+        .operator_policy(vhost, name)
+        .ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
+    Ok(list::respond_one(PolicyBody::new(policy), &cx.query))
 }
 
-/// Sets an operator policy with `pattern`, `definition`, `apply-to` and `priority`.
-#[utoipa::path(put, path = "/operator-policies/{vhost}/{name}",
+/// Sets an operator policy.
+#[utoipa::path(put, path = "/operator-policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 201), (status = 204)))]
 async fn put_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
@@ -102,16 +128,18 @@ pub(super) async fn remove_operator<N: AdminApi>(
     vhost: &str,
     name: &str,
 ) -> ApiResult {
-    cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
+    cx.state
+        .operator_policy(vhost, name)
+        .ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
     let command = Command::DeleteOperatorPolicy { vhost: vhost.into(), name: name.into() };
     cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Parses a policy from a request body or a definitions entry.
-pub(super) fn parse(body: &JsonBody, vhost: &str, name: &str) -> ApiResult<Policy> {
-    body.required("definition")?;
-    let apply_to = match body.string_or("apply-to", "")?.as_str() {
+pub(super) fn parse(body: &JsonObject, vhost: &str, name: &str) -> ApiResult<Policy> {
+    let PolicySettings { pattern, definition, apply_to, priority } = decode(body)?;
+    let apply_to = match apply_to.as_str() {
         "" => ApplyTo::All,
         value => ApplyTo::parse(value).ok_or_else(|| {
             ApiError::bad_request(format!(
@@ -121,23 +149,10 @@ pub(super) fn parse(body: &JsonBody, vhost: &str, name: &str) -> ApiResult<Polic
             ))
         })?,
     };
-    Ok(Policy {
-        vhost: vhost.into(),
-        name: name.into(),
-        pattern: body.string("pattern")?,
-        apply_to,
-        definition: body.object("definition")?,
-        priority: body.integer("priority")?.unwrap_or(0),
-    })
+    Ok(Policy { vhost: vhost.into(), name: name.into(), pattern, apply_to, definition, priority })
 }
 
-pub(super) fn to_json(policy: &Policy) -> Value {
-    json!({
-        "vhost": &*policy.vhost,
-        "name": &*policy.name,
-        "pattern": policy.pattern,
-        "apply-to": policy.apply_to.as_str(),
-        "definition": policy.definition,
-        "priority": policy.priority,
-    })
+pub(super) fn settings(policy: &Policy) -> PolicySettings {
+    let Policy { pattern, apply_to, definition, priority, .. } = policy.clone();
+    PolicySettings { pattern, definition, apply_to: apply_to.as_str().to_owned(), priority }
 }

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::body::health::{Problem, ProblemList, ProblemObjectType, ProblemSeverity};
+use admin_api::request::JournalCopies;
+use admin_api::stats_query::StatsQuery;
 use axum::Extension;
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -20,10 +21,9 @@ use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
-use crate::problems::kind::ProblemSeverity;
 use crate::problems::replicas::ReplicaOverview;
 use crate::problems::rules::{self, Facts};
-use crate::problems::{Findings, Problem, stop};
+use crate::problems::{Findings, stop};
 
 const MAX_PROBLEMS: usize = 100;
 /// An assessment is reused for one second per this many queues, so that the load on the cluster
@@ -46,17 +46,6 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// The problems detected in the cluster.
-#[derive(Serialize, ToSchema)]
-struct ProblemList {
-    /// When the facts were collected, in milliseconds since the Unix epoch.
-    collected_at: u64,
-    /// Up to 100 problems, most severe first.
-    problems: Vec<Problem>,
-    /// The number of further problems.
-    omitted: usize,
-}
-
 /// Lists what needs attention, with cause and remedy.
 ///
 /// Users without the `monitoring` tag get only the problems of queues in their virtual hosts, and
@@ -73,7 +62,7 @@ async fn list<N: AdminApi>(
     let omitted = problems.len().saturating_sub(MAX_PROBLEMS);
     problems.truncate(MAX_PROBLEMS);
     let response = ProblemList { collected_at: assessment.collected_at_ms, problems, omitted };
-    Ok(ApiResponse::Json(json!(response)))
+    Ok(ApiResponse::json(&response))
 }
 
 /// Returns the quorum queue leaders, members and replication lag of each node.
@@ -87,7 +76,7 @@ async fn replica_overview<N: AdminApi>(
 ) -> ApiResult {
     let assessment = cache.get(&cx.node, cx.query.is_true("fresh")).await?;
     let overview = assessment.replicas.for_user(|vhost| cx.can_view_vhost(vhost));
-    Ok(ApiResponse::Json(json!(overview)))
+    Ok(ApiResponse::json(&overview))
 }
 
 /// The consequences of stopping a node.
@@ -111,7 +100,7 @@ async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let node = resolve_node(&cx, name)?;
     let (health, copies, clients) = tokio::join!(
         cx.node.member_health(None),
-        cx.node.all_journal_copies(),
+        cx.node.collect(JournalCopies),
         cx.node.cluster_stats(StatsQuery::CLIENTS),
     );
     let names = cx.node.node_names();
@@ -120,13 +109,13 @@ async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let safe = reasons.iter().all(|reason| reason.severity != ProblemSeverity::Critical);
     reasons.truncate(MAX_PROBLEMS);
     let response = StopCheck { node: name.to_owned(), safe, reasons };
-    Ok(ApiResponse::Json(json!(response)))
+    Ok(ApiResponse::json(&response))
 }
 
 fn visible_problems<N: AdminApi>(cx: &RequestContext<N>, findings: &Findings) -> Vec<Problem> {
     let mut problems = findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost));
     if cx.authorize(Access::MonitoringOrPolicymaker).is_err() {
-        problems.retain(|problem| !problem.concerns_shovels());
+        problems.retain(|problem| problem.object.kind != ProblemObjectType::Shovel);
     }
     problems
 }
@@ -225,9 +214,9 @@ async fn collect_facts<N: AdminApi>(node: &N) -> Facts {
     let (stats, health, lost_members, copies, shovels) = tokio::join!(
         timeout(STATS_TIMEOUT, node.cluster_stats(query)),
         node.member_health(None),
-        node.lost_members(),
-        node.all_journal_copies(),
-        node.shovels(),
+        super::health::lost_members(node),
+        node.collect(JournalCopies),
+        super::shovels::collect(node),
     );
     let state = node.state();
     // A queue that was declared or deleted meanwhile would seem to lack members.

@@ -2,30 +2,32 @@
 
 mod row;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
-use admin_api::cluster_stats::QueueInfo;
-use admin_api::view::declaration::{QueueDeclaration, QueueDeletion};
+use admin_api::body::with_fields;
+use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
+use client_api::request::{QueueDeclare, Request};
 use metadata::objects::queue::Queue;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use self::row::{DefinitionRow, RowBuilder};
+use self::row::{Details, RowBuilder};
 use super::access::Access;
-use super::consumers;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
 use super::router::Route;
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::object::{JsonText, ListItem};
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
+
+/// Estimated memory of the statistics of one queue, in bytes.
+const STATS_BYTES: usize = 1024;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -41,11 +43,36 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// The properties of a new queue.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(default)]
+#[schema(examples(json!({"durable": true, "arguments": {"x-message-ttl": 60_000}})))]
+struct QueueDeclaration {
+    durable: bool,
+    auto_delete: bool,
+    /// The arguments of `queue.declare`, such as `x-queue-type`, `x-message-ttl` or `x-max-length`.
+    arguments: Map<String, Value>,
+    /// `classic`, `quorum` or `stream`. Used if there is no `x-queue-type` argument.
+    queue_type: Option<String>,
+}
+
+/// An action for mirrored queues.
+#[derive(Deserialize, ToSchema)]
+struct QueueAction {
+    /// `sync` or `cancel_sync`.
+    action: String,
+}
+
 /// Lists queues.
 ///
 /// With a `user` in the path, lists only the queues that this user declared.
-#[utoipa::path(get, path = "/queues", params(list::ListParams, RangeParams,
-    ("disable_stats" = Option<bool>, Query), ("enable_queue_totals" = Option<bool>, Query)))]
+#[utoipa::path(get, path = "/queues",
+    params(
+        list::ListParams, RangeParams, ("disable_stats" = Option<bool>, Query),
+        ("enable_queue_totals" = Option<bool>, Query,
+            description = "Includes the statistics despite `disable_stats`."),
+    ),
+    responses((status = 200, body = Vec<row::Queue<'_>>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let mut history = HistoryWriter::new(&cx)?;
@@ -64,104 +91,87 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     } else {
         None
     };
-    let only_queues = page.as_ref().map(|(page, _)| page.iter().map(|queue| queue.id.0).collect());
+    let listed = page.as_ref().map_or(&queues, |(page, _)| page);
+    let is_subset = page.is_some() || listed.len() < cx.state.all_queues().count() / 2;
+    let only_queues = is_subset.then(|| listed.iter().map(|queue| queue.id.0).collect());
     // Needed even without statistics: the metadata does not record which node leads a queue or
     // which members are online.
     let query = StatsQuery { only_queues, head_timestamps: with_stats, ..StatsQuery::QUEUES };
-    let builder = row_builder(&cx, query).await;
+    let builder = row_builder(&cx, query, with_stats).await;
     if with_stats && list::is_plain_query(&cx.query) && !history.is_requested() {
         let queues = queues.into_iter().cloned().collect();
-        return Ok(list::respond_streaming(builder.stream_rows(queues)));
+        let memory =
+            cx.memory.admit(builder.cluster_stats.queues.values().len() * STATS_BYTES).await?;
+        return Ok(list::respond_streaming(builder.stream_rows(queues), memory));
     }
-    let row = |queue: &Queue| {
-        if with_stats {
-            return builder.row(queue).map(JsonText::new);
-        }
-        let placement = Arc::clone(&builder.cluster_stats.queues.get(&queue.id)?.placement);
-        Some(JsonText::new(DefinitionRow::new(&cx.state, queue, placement)))
-    };
-    let (queues, envelope) = match page {
-        Some(page) => page,
-        None => list::select(queues, &cx.query, |queue| {
-            row(queue).map_or(Value::Null, ListItem::into_value)
-        })?,
-    };
-    let rows = queues.into_iter().filter_map(|queue| Some((row(queue)?, queue.id)));
-    envelope.respond(rows.map(|(text, id)| history.serialize(text, Object::Queue(id))))
+    let to_value = |queue: &&Arc<Queue>| json!(builder.row(queue));
+    let (queues, envelope) =
+        page.map_or_else(|| list::select(queues, &cx.query, to_value, |_| 0), Ok)?;
+    let rows = queues.into_iter().filter_map(|queue| Some((builder.row(queue)?, queue.id)));
+    envelope.respond(rows.map(|(row, id)| history.serialize(row, Object::Queue(id))))
 }
 
-async fn row_builder<N: AdminApi>(cx: &RequestContext<N>, query: StatsQuery) -> RowBuilder {
+async fn row_builder<N: AdminApi>(
+    cx: &RequestContext<N>,
+    query: StatsQuery,
+    with_stats: bool,
+) -> RowBuilder {
     let cluster_stats = cx.node.cluster_stats(query).await;
-    RowBuilder { cluster_stats, state: Arc::clone(&cx.state), rates: Arc::clone(&cx.rates) }
+    RowBuilder {
+        cluster_stats,
+        state: Arc::clone(&cx.state),
+        rates: Arc::clone(&cx.rates),
+        with_stats,
+    }
 }
 
 /// Returns a queue with its consumers.
-#[utoipa::path(get, path = "/queues/{vhost}/{name}", params(RangeParams))]
+#[utoipa::path(get, path = "/queues/{vhost}/{name}", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = row::Queue<'_>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
-    let builder = row_builder(&cx, StatsQuery::queue(queue.id)).await;
-    let consumer_details: Value =
-        builder.cluster_stats.consumers().map(consumers::to_json).collect();
-    let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?.into_value();
-    item["consumer_details"] = consumer_details;
-    if let Some(info) = builder.cluster_stats.queues.get(&queue.id)
-        && info.stats.stream.is_some()
-    {
-        item["readers"] = json!(count_readers(info));
-    }
-    item["incoming"] = json!([]);
-    item["deliveries"] = json!([]);
+    let builder = row_builder(&cx, StatsQuery::queue(queue.id), true).await;
+    let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?;
+    item.details = builder.cluster_stats.queues.get(&queue.id).map(Details::new);
+    let item = with_fields(item, json!({"incoming": [], "deliveries": []}));
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Queue(queue.id)])
 }
 
-/// The number of consumers of a stream on each node that has a member or a consumer.
-fn count_readers(info: &QueueInfo) -> BTreeMap<&str, u64> {
-    let mut readers: BTreeMap<&str, u64> =
-        info.placement.members.iter().map(|node| (node.as_str(), 0)).collect();
-    for consumer in &info.consumers {
-        *readers.entry(consumer.node.as_str()).or_default() += 1;
-    }
-    readers
-}
-
-/// Declares a queue with `durable`, `auto_delete` and `arguments`.
-#[utoipa::path(put, path = "/queues/{vhost}/{name}", responses((status = 201), (status = 204)))]
+/// Declares a queue.
+#[utoipa::path(put, path = "/queues/{vhost}/{name}", request_body = QueueDeclaration,
+    responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = http::name::validate_name("queue", name.to_owned())?;
-    let mut arguments = table::from_json(&cx.body.object("arguments")?)?;
+    let QueueDeclaration { durable, auto_delete, arguments, queue_type } = cx.decode()?;
+    let mut arguments = table::from_json(&arguments)?;
     // rabbitmqadmin sends the type as a top-level field instead of an argument.
-    if cx.body.get("queue_type").is_some() && !arguments.contains_key("x-queue-type") {
-        let kind = AMQPValue::LongString(cx.body.string("queue_type")?.into());
-        arguments.insert("x-queue-type".into(), kind);
+    if let Some(kind) = queue_type.filter(|_| !arguments.contains_key("x-queue-type")) {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
     }
-    let declaration = QueueDeclaration {
-        vhost: vhost.to_owned(),
-        queue,
-        durable: cx.body.bool_or("durable", false)?,
-        auto_delete: cx.body.bool_or("auto_delete", false)?,
-        arguments,
-        user: cx.user.clone(),
-    };
-    Ok(ApiResponse::for_put(cx.node.declare_queue(declaration).await?))
+    let is_new = cx.state.queue(vhost, &queue).is_none();
+    let declare =
+        QueueDeclare { queue, durable, auto_delete, arguments, ..QueueDeclare::default() };
+    cx.node.perform(&cx.user, vhost, Request::QueueDeclare(declare)).await?;
+    Ok(ApiResponse::for_put(is_new))
 }
 
 /// Deletes a queue.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}",
-    params(("if-unused" = Option<bool>, Query), ("if-empty" = Option<bool>, Query)),
+    params(
+        ("if-unused" = Option<bool>, Query,
+            description = "Fails with 400 if the queue has consumers, or the exchange has bindings."),
+        ("if-empty" = Option<bool>, Query,
+            description = "Fails with 400 if the queue has messages."),
+    ),
     responses((status = 204)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
-    let deletion = QueueDeletion {
-        vhost: vhost.to_owned(),
-        queue: name.to_owned(),
-        if_unused: cx.query.is_true("if-unused"),
-        if_empty: cx.query.is_true("if-empty"),
-        user: cx.user.clone(),
-    };
-    cx.node.delete_queue(deletion).await?;
+    let (if_unused, if_empty) = (cx.query.is_true("if-unused"), cx.query.is_true("if-empty"));
+    let delete = Request::QueueDelete { channel: 0, queue: name.to_owned(), if_unused, if_empty };
+    cx.node.perform(&cx.user, vhost, delete).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -170,16 +180,19 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     require_destructive_reads(find(&cx, vhost, name)?, "queue.purge")?;
-    cx.node.purge_queue(vhost, name, &cx.user).await?;
+    cx.node
+        .perform(&cx.user, vhost, Request::QueuePurge { channel: 0, queue: name.to_owned() })
+        .await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Accepts and ignores an `action` for mirrored queues.
-#[utoipa::path(post, path = "/queues/{vhost}/{name}/actions", responses((status = 204)))]
+#[utoipa::path(post, path = "/queues/{vhost}/{name}/actions", request_body = QueueAction,
+    responses((status = 204)))]
 async fn run_action<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
-    match cx.body.string("action")?.as_str() {
+    match cx.decode::<QueueAction>()?.action.as_str() {
         "sync" | "cancel_sync" => Ok(ApiResponse::NoContent),
         other => Err(ApiError::bad_request(format!("not_an_action: {other}"))),
     }
@@ -203,5 +216,8 @@ pub(super) fn find<'a, N: AdminApi>(
     name: &str,
 ) -> ApiResult<&'a Queue> {
     cx.require_vhost_visible(vhost)?;
-    cx.state.queue(vhost, name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
+    cx.state
+        .queue(vhost, name)
+        .map(AsRef::as_ref)
+        .ok_or_else(|| ApiError::missing_in("Queue", vhost, name))
 }

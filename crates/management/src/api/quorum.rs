@@ -2,9 +2,10 @@
 //! streams.
 
 use admin_api::AdminApi;
+use admin_api::body::TargetNode;
+use admin_api::body::members::{QueueResult, QueueSelection, QuorumMember};
 use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::Queue;
-use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -25,7 +26,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists the Raft status of each member of a quorum queue.
-#[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/status", params(list::ListParams))]
+#[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/status", params(list::ListParams),
+    responses((status = 200, body = Vec<QuorumMember>)))]
 async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
@@ -33,22 +35,19 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         tokio::join!(cx.node.quorum_status(queue.id), cx.node.member_health(Some(queue.id)));
     let names = cx.node.node_names();
     let to_row = |report: &MemberReport| {
-        let mut row = to_json(report);
-        let node = names.find(&report.node);
-        if let Some(warning) = node.and_then(|node| health.warning(queue.id, node)) {
-            row["Warning"] = json!(warning);
-        }
-        row
+        let warning = names.find(&report.node).and_then(|node| health.warning(queue.id, node));
+        QuorumMember::new(report, warning)
     };
     list::respond(reports.iter().map(to_row), &cx.query)
 }
 
 /// Transfers the leadership of a quorum queue to `node`.
-#[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", responses((status = 204)))]
+#[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", request_body = TargetNode,
+    responses((status = 204)))]
 async fn transfer_leadership<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
-    let to = replicas::resolve_node(&cx, &cx.body.string("node")?)?;
+    let to = replicas::resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
     cx.node.transfer_leadership(queue.id, to).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -65,18 +64,13 @@ async fn snapshot<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Snapshots the queues that match `vhost_pattern` and `queue_pattern`; one row per queue.
-#[utoipa::path(post, path = "/queues/quorum/replicas/checkpoint")]
+#[utoipa::path(post, path = "/queues/quorum/replicas/checkpoint", request_body = QueueSelection,
+    responses((status = 200, body = Vec<QueueResult>)))]
 async fn snapshot_matching<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let queues = replicas::matching_queues(&cx)?;
+    let queues = replicas::matching_queues(&cx, &cx.decode()?)?;
     let failed = cx.node.snapshot_queues(queues.iter().map(|queue| queue.id).collect()).await;
-    let row = |queue: &&Queue| {
-        let result = match failed.get(&queue.id) {
-            None => "ok".to_owned(),
-            Some(reason) => format!("error: {reason}"),
-        };
-        json!({"vhost": &*queue.vhost, "name": &*queue.name, "result": result})
-    };
-    Ok(ApiResponse::Json(queues.iter().map(row).collect()))
+    let row = |queue: &Queue| QueueResult::new(queue, failed.get(&queue.id).map(String::as_str));
+    Ok(ApiResponse::json(&queues.into_iter().map(row).collect::<Vec<_>>()))
 }
 
 pub(super) fn find<'a, N: AdminApi>(
@@ -88,38 +82,8 @@ pub(super) fn find<'a, N: AdminApi>(
     if queue.has_raft_group() {
         return Ok(queue);
     }
-    Err(ApiError::bad_request("not a quorum queue"))
-}
-
-fn to_json(report: &MemberReport) -> Value {
-    match &report.member {
-        Ok(member) => json!({
-            "Node Name": report.node,
-            "Raft State": member.state(),
-            "Membership": member.role.membership(),
-            "Last Log Index": member.last_index,
-            "Last Log Term": member.last_term,
-            "Last Written": member.last_index,
-            "Last Applied": member.applied_index,
-            "Commit Index": member.commit_index,
-            "Snapshot Index": member.snapshot_index,
-            "Term": member.term,
-            "Machine Version": member.machine_version,
-            "Hibernated": member.hibernated,
-        }),
-        Err(reason) => json!({
-            "Node Name": report.node,
-            "Raft State": reason,
-            "Membership": "",
-            "Last Log Index": "",
-            "Last Log Term": "",
-            "Last Written": "",
-            "Last Applied": "",
-            "Commit Index": "",
-            "Snapshot Index": "",
-            "Term": "",
-            "Machine Version": "",
-            "Hibernated": "",
-        }),
-    }
+    let detail = format!(
+        "Queue '{name}' in virtual host '{vhost}' is a classic queue, which has no members"
+    );
+    Err(ApiError::bad_request("not a quorum queue").with_detail(detail))
 }

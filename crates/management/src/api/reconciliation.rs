@@ -1,9 +1,13 @@
 //! `/reconciliation` and `/queues/quorum/VHOST/NAME/plan`: membership reconciliation of quorum
 //! queues.
 
+use std::collections::BTreeMap;
+
 use admin_api::AdminApi;
+use admin_api::body::members::ReconciliationResult;
+use admin_api::request::{ReconcileNow, Reconciliation};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
-use serde_json::{Value, json};
+use metadata::refusal::Refusal;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -26,20 +30,25 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 #[utoipa::path(get, path = "/reconciliation", params(list::ListParams),
     responses((status = 200, body = Vec<ReconciliationReport>)))]
 async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let reports = cx.node.reconciliation_reports().await;
-    let reports = reports.iter().map(|report| json!(report));
+    let mut reports = cx.node.collect(Reconciliation).await;
+    reports.sort_by(|a, b| a.node.cmp(&b.node));
     list::respond(reports, &cx.query)
 }
 
 /// Starts a reconciliation pass on every reachable node.
-#[utoipa::path(post, path = "/reconciliation/now")]
+#[utoipa::path(post, path = "/reconciliation/now",
+    responses((status = 200, body = Vec<ReconciliationResult>)))]
 async fn trigger<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let results = cx.node.reconcile_now().await;
-    let rows = results.into_iter().map(|(node, result)| match result {
-        Ok(()) => json!({"node": node, "result": "ok"}),
-        Err(reason) => json!({"node": node, "result": "error", "reason": reason}),
+    let names = cx.node.node_names();
+    let not_connected = || Err(Refusal::unavailable("the node is not connected"));
+    let outcomes = cx.node.broadcast(ReconcileNow).await;
+    let known = cx.state.nodes().filter(|node| !node.lost).map(|node| (node.id, not_connected()));
+    let results: BTreeMap<_, _> =
+        known.chain(outcomes).map(|(node, outcome)| (names.name_of(node), outcome)).collect();
+    let rows = results.into_iter().map(|(node, result)| {
+        ReconciliationResult::new(node, result.err().map(|refusal| refusal.text))
     });
-    Ok(ApiResponse::Json(Value::Array(rows.collect())))
+    Ok(ApiResponse::json(&rows.collect::<Vec<_>>()))
 }
 
 /// Returns the reconciler's plan for a quorum queue.
@@ -49,5 +58,5 @@ async fn plan<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let plan = cx.node.reconciliation_plan(queue.id).await?;
-    Ok(ApiResponse::Json(json!(plan)))
+    Ok(ApiResponse::json(&plan))
 }

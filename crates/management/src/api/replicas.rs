@@ -3,15 +3,19 @@
 use std::pin::Pin;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::MemberChangeResult;
-use admin_api::members::MemberError;
+use admin_api::body::NumberOrText;
+use admin_api::body::members::{
+    AddMemberRequest, ForceShrinkRequest, GrowRequest, MemberRequest, QueueResult, QueueSelection,
+    ShrinkRequest,
+};
+use admin_api::members::{MemberChangeResult, MemberError};
 use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
-use serde_json::{Value, json};
+use serde_json::json;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -37,24 +41,25 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 
 /// Adds a member on `node` to a quorum queue.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/add",
-    responses((status = 204)))]
+    request_body = AddMemberRequest, responses((status = 204), (status = 405)))]
 async fn add<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
-    validate_membership(&cx)?;
-    let node = resolve_node(&cx, &cx.body.string("node")?)?;
+    let AddMemberRequest { node, membership } = cx.decode()?;
+    validate_membership(membership.as_deref())?;
+    let node = resolve_node(&cx, &node)?;
     cx.node.add_member(queue.id, node).await.map_err(to_api_error)?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Removes the member on `node` from a quorum queue, optionally with `force`.
 #[utoipa::path(delete, path = "/queues/quorum/{vhost}/{name}/replicas/delete",
-    responses((status = 202)))]
+    request_body = MemberRequest, responses((status = 202), (status = 405)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
-    let force = cx.body.bool_or("force", false)?;
-    let nodes = resolve_incarnations(&cx, &cx.body.string("node")?)?;
+    let MemberRequest { node, force } = cx.decode()?;
+    let nodes = resolve_incarnations(&cx, &node)?;
     let node = find_member_node(queue, &nodes).unwrap_or(nodes[0]);
     cx.node.delete_member(queue.id, node, force).await.map_err(to_api_error)?;
     Ok(ApiResponse::Accepted)
@@ -63,13 +68,15 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Adds a member on a node to the queues that match `vhost_pattern` and `queue_pattern`.
 ///
 /// The `strategy` `even` selects only queues with an even member count.
-#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/grow")]
+#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/grow", request_body = GrowRequest,
+    responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
 async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    validate_membership(&cx)?;
+    let request: GrowRequest = cx.decode()?;
+    validate_membership(request.membership.as_deref())?;
     let node = resolve_node(&cx, name)?;
-    let even_only = is_even_strategy(&cx)?;
-    let queues = matching_queues(&cx)?;
+    let even_only = is_even_strategy(&request)?;
+    let queues = matching_queues(&cx, &request.queues)?;
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues {
         let size = queue.members.len();
@@ -77,7 +84,7 @@ async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             tasks.push(Box::pin(add_members(&cx, queue, vec![node])));
         }
     }
-    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
+    Ok(ApiResponse::json(&run_tasks(tasks).await))
 }
 
 /// Adds members one at a time, stopping at the first error.
@@ -85,7 +92,7 @@ async fn add_members<N: AdminApi>(
     cx: &RequestContext<N>,
     queue: &Queue,
     nodes: Vec<NodeId>,
-) -> Value {
+) -> QueueResult {
     let mut result: MemberChangeResult = Err(MemberError::NotStable);
     for node in nodes {
         result = if is_stable(cx, queue).await {
@@ -106,7 +113,7 @@ async fn remove_members<N: AdminApi>(
     queue: &Queue,
     nodes: Vec<NodeId>,
     force: bool,
-) -> Value {
+) -> QueueResult {
     let mut result: MemberChangeResult = Err(MemberError::NotFound);
     for node in nodes {
         result = cx.node.delete_member(queue.id, node, force).await;
@@ -121,13 +128,14 @@ async fn remove_members<N: AdminApi>(
 ///
 /// `vhost_pattern`, `queue_pattern` and `strategy` select the queues. `count` is capped at the
 /// number of running nodes.
-#[utoipa::path(post, path = "/queues/quorum/replicas/grow")]
+#[utoipa::path(post, path = "/queues/quorum/replicas/grow", request_body = GrowRequest,
+    responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
 async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    validate_membership(&cx)?;
-    let count = cx.body.integer("count")?.and_then(|count| usize::try_from(count).ok());
-    let count = count.filter(|count| *count > 0);
+    let request: GrowRequest = cx.decode()?;
+    validate_membership(request.membership.as_deref())?;
+    let count = request.count.filter(|count| *count > 0).map(|count| count as usize);
     let count = count.ok_or_else(|| ApiError::bad_request("count must be a positive number"))?;
-    let even_only = is_even_strategy(&cx)?;
+    let even_only = is_even_strategy(&request)?;
     let running = cx.node.running_nodes();
     let count = count.min(running.len());
     let state = cx.node.state();
@@ -138,7 +146,7 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         })
         .collect();
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
-    for queue in matching_queues(&cx)? {
+    for queue in matching_queues(&cx, &request.queues)? {
         let size = queue.members.len();
         if size >= count || (even_only && !size.is_multiple_of(2)) {
             continue;
@@ -156,18 +164,19 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             .collect();
         tasks.push(Box::pin(add_members(&cx, queue, chosen)));
     }
-    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
+    Ok(ApiResponse::json(&run_tasks(tasks).await))
 }
 
 /// Removes a node's member from every queue. The node may be down.
 #[utoipa::path(delete, path = "/queues/quorum/replicas/on/{node}/shrink",
-    responses((status = 202)))]
+    request_body = ShrinkRequest,
+    responses((status = 202, body = Vec<QueueResult>), (status = 405)))]
 async fn shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let nodes = resolve_incarnations(&cx, name)?;
-    let force = cx.body.bool_or("force", false)?;
+    let ShrinkRequest { force } = cx.decode()?;
     let rows = shrink_all(&cx, &nodes, force, |_| true).await;
-    Ok(ApiResponse::Status(StatusCode::ACCEPTED, rows.into()))
+    Ok(ApiResponse::Status(StatusCode::ACCEPTED, json!(rows)))
 }
 
 /// Removes the members on `nodes` from the selected queues. Returns one row per affected queue.
@@ -176,7 +185,7 @@ pub(super) async fn shrink_all<N: AdminApi>(
     nodes: &[NodeId],
     force: bool,
     is_selected: impl Fn(&Queue) -> bool,
-) -> Vec<Value> {
+) -> Vec<QueueResult> {
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in quorum_queues(cx).filter(|queue| is_selected(queue)) {
         let members: Vec<NodeId> = queue.nodes().filter(|node| nodes.contains(node)).collect();
@@ -189,12 +198,13 @@ pub(super) async fn shrink_all<N: AdminApi>(
 
 /// Reduces a queue that has permanently lost its majority to the member on `node`. Needs `force`.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/force-shrink",
-    responses((status = 204)))]
+    request_body = MemberRequest, responses((status = 204), (status = 405)))]
 async fn force_shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
-    let node = resolve_node(&cx, &cx.body.string("node")?)?;
-    require_force(&cx)?;
+    let MemberRequest { node, force } = cx.decode()?;
+    let node = resolve_node(&cx, &node)?;
+    require_force(force)?;
     cx.node.force_shrink(queue.id, node).await.map_err(to_api_error)?;
     Ok(ApiResponse::NoContent)
 }
@@ -202,12 +212,15 @@ async fn force_shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Force-shrinks the queues that have a member on a node. Needs `force`.
 ///
 /// `vhost_pattern` and `queue_pattern` select the queues. Returns one row per queue.
-#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/force-shrink")]
+#[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/force-shrink",
+    request_body = ForceShrinkRequest,
+    responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
 async fn force_shrink_all<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
-    let queues = matching_queues(&cx)?;
-    require_force(&cx)?;
+    let request: ForceShrinkRequest = cx.decode()?;
+    let queues = matching_queues(&cx, &request.queues)?;
+    require_force(request.force)?;
     let local = &cx.node;
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in queues.into_iter().filter(|queue| queue.member(node).is_some()) {
@@ -215,12 +228,12 @@ async fn force_shrink_all<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             result_row(queue, &local.force_shrink(queue.id, node).await)
         }));
     }
-    Ok(ApiResponse::Json(run_tasks(tasks).await.into()))
+    Ok(ApiResponse::json(&run_tasks(tasks).await))
 }
 
 /// Force-shrinking can lose messages, so it needs explicit confirmation.
-fn require_force<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
-    if cx.body.bool_or("force", false)? {
+fn require_force(force: bool) -> ApiResult<()> {
+    if force {
         return Ok(());
     }
     Err(ApiError::bad_request(
@@ -229,35 +242,36 @@ fn require_force<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
 }
 
 /// A membership change of one queue. Resolves to its result row.
-type QueueTask<'a> = Pin<Box<dyn Future<Output = Value> + Send + 'a>>;
+type QueueTask<'a> = Pin<Box<dyn Future<Output = QueueResult> + Send + 'a>>;
 
-async fn run_tasks(tasks: Vec<QueueTask<'_>>) -> Vec<Value> {
+async fn run_tasks(tasks: Vec<QueueTask<'_>>) -> Vec<QueueResult> {
     stream::iter(tasks).buffered(MAX_CONCURRENT_CHANGES).collect().await
 }
 
-fn result_row(queue: &Queue, outcome: &MemberChangeResult) -> Value {
+fn result_row(queue: &Queue, outcome: &MemberChangeResult) -> QueueResult {
     let size = match outcome {
-        Ok(outcome) => json!(outcome.size),
+        Ok(outcome) => Some(outcome.size),
         // The change may still take effect.
-        Err(MemberError::TimedOut) => json!("?"),
-        Err(_) => json!(queue.members.len()),
+        Err(MemberError::TimedOut) => None,
+        Err(_) => Some(queue.members.len()),
     };
-    let result = match outcome {
-        Ok(_) => "ok".to_owned(),
-        Err(MemberError::LastMember) => "error: the last node cannot be removed".to_owned(),
-        Err(MemberError::TimedOut) => {
-            "error: the operation timed out and may not have been completed".to_owned()
-        }
-        Err(error) => format!("error: {error}"),
-    };
-    json!({"vhost": &*queue.vhost, "name": &*queue.name, "size": size, "result": result})
+    let size = Some(NumberOrText::new(size.map(|size| size as u64), "?"));
+    // RabbitMQ has sentences for these two, and codes for the others.
+    let error = outcome.as_ref().err().map(|error| match error {
+        MemberError::LastMember | MemberError::TimedOut => error.explanation(),
+        _ => error.to_string(),
+    });
+    QueueResult { size, ..QueueResult::new(queue, error.as_deref()) }
 }
 
 fn to_api_error(error: MemberError) -> ApiError {
     match error {
         MemberError::NotFound | MemberError::UnknownNode => ApiError::not_found(),
         MemberError::NotQuorumQueue => ApiError::bad_request("not a quorum queue"),
-        error => ApiError::unavailable(error.to_string()),
+        error if error.to_string() == error.explanation() => {
+            ApiError::unavailable(error.to_string())
+        }
+        error => ApiError::unavailable(error.to_string()).with_detail(error.explanation()),
     }
 }
 
@@ -273,28 +287,30 @@ fn quorum_queues<N: AdminApi>(cx: &RequestContext<N>) -> impl Iterator<Item = &Q
     queues.map(|queue| &**queue).filter(|queue| queue.has_raft_group())
 }
 
-pub(super) fn matching_queues<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<Vec<&Queue>> {
-    let pattern = |key: &str| {
-        let text = cx.body.string_or(key, ".*")?;
-        Matcher::pattern(&text).map_err(|error| ApiError::bad_request(format!("{key}: {error}")))
+pub(super) fn matching_queues<'a, N: AdminApi>(
+    cx: &'a RequestContext<N>,
+    selection: &QueueSelection,
+) -> ApiResult<Vec<&'a Queue>> {
+    let compile = |key: &str, pattern: Option<&str>| {
+        Matcher::filter(pattern.unwrap_or(".*"))
+            .map_err(|error| ApiError::bad_request(format!("{key}: {error}")))
     };
-    let (vhosts, queues) = (pattern("vhost_pattern")?, pattern("queue_pattern")?);
+    let vhosts = compile("vhost_pattern", selection.vhost_pattern.as_deref())?;
+    let queues = compile("queue_pattern", selection.queue_pattern.as_deref())?;
     let is_selected = |queue: &&Queue| vhosts.matches(&queue.vhost) && queues.matches(&queue.name);
     Ok(quorum_queues(cx).filter(is_selected).collect())
 }
 
-fn is_even_strategy<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<bool> {
-    match cx.body.string_or("strategy", "all")?.as_str() {
+fn is_even_strategy(request: &GrowRequest) -> ApiResult<bool> {
+    match request.strategy.as_deref().unwrap_or("all") {
         "all" => Ok(false),
         "even" => Ok(true),
         other => Err(ApiError::bad_request(format!("strategy '{other}' is not recognised."))),
     }
 }
 
-/// Validates the `membership` field. `promotable` and `voter` are equivalent: a member always joins
-/// as a learner and is promoted before the response is sent.
-fn validate_membership<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
-    match cx.body.string_or("membership", "promotable")?.as_str() {
+fn validate_membership(membership: Option<&str>) -> ApiResult<()> {
+    match membership.unwrap_or("promotable") {
         "promotable" | "voter" => Ok(()),
         "non_voter" => Err(ApiError::bad_request("permanent non-voters are not supported")),
         other => Err(ApiError::bad_request(format!("voter status '{other}' is not recognised."))),
@@ -303,7 +319,7 @@ fn validate_membership<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
 
 /// Looks up a current cluster node by name.
 pub(super) fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
-    cx.node.node_names().find(name).ok_or_else(ApiError::not_found)
+    cx.node.node_names().find(name).ok_or_else(|| ApiError::unknown_node(name))
 }
 
 /// Resolves a name to the node's current and previous incarnations. Also accepts a node ID (16
@@ -313,10 +329,11 @@ pub(super) fn resolve_incarnations<N: AdminApi>(
     name: &str,
 ) -> ApiResult<Vec<NodeId>> {
     let mut nodes = cx.node.node_names().incarnations(name);
-    if let (16, Ok(number)) = (name.len(), u64::from_str_radix(name, 16)) {
+    let id = model::address::short_node_name(name);
+    if let (16, Ok(number)) = (id.len(), u64::from_str_radix(id, 16)) {
         nodes.push(NodeId(number));
     }
-    if nodes.is_empty() { Err(ApiError::not_found()) } else { Ok(nodes) }
+    if nodes.is_empty() { Err(ApiError::unknown_node(name)) } else { Ok(nodes) }
 }
 
 /// Finds the incarnation in `nodes` that is a member of `queue`, preferring previous incarnations.

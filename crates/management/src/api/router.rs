@@ -79,44 +79,46 @@ impl<N> Route<N> {
     }
 }
 
-/// Returns the routes of each module, with its tag in the API description.
-fn modules<N: AdminApi>() -> Vec<(&'static str, Vec<Route<N>>)> {
+/// A tag in the API description, and the function that returns the routes with that tag.
+type Module<N> = (&'static str, fn() -> Vec<Route<N>>);
+
+/// The routes are created one module at a time, because their schemas take much memory.
+fn modules<N: AdminApi>() -> Vec<Module<N>> {
     vec![
-        ("activation", super::activation::routes()),
-        ("authentication", super::authentication::routes()),
-        ("backup", super::backup::routes()),
-        ("bindings", super::bindings::routes()),
-        ("browse", super::browse::routes()),
-        ("cluster", super::cluster::routes()),
-        ("connections", super::connections::routes()),
-        ("consumers", super::consumers::routes()),
-        ("definitions", super::definitions::routes()),
-        ("delayed", super::delayed::routes()),
-        ("exchanges", super::exchanges::routes()),
-        ("features", super::features::routes()),
-        ("health", super::health::routes()),
-        ("journals", super::journals::routes()),
-        ("limits", super::limits::routes()),
-        ("messages", super::messages::routes()),
-        ("moves", super::moves::routes()),
-        ("node_config", super::node_config::routes()),
-        ("nodes", super::nodes::routes()),
-        ("offsets", super::offsets::routes()),
-        ("openapi", openapi::routes()),
-        ("overview", super::overview::routes()),
-        ("parameters", super::parameters::routes()),
-        ("permissions", super::permissions::routes()),
-        ("policies", super::policies::routes()),
-        ("problems", super::problems::routes()),
-        ("queues", super::queues::routes()),
-        ("quorum", super::quorum::routes()),
-        ("reconciliation", super::reconciliation::routes()),
-        ("replicas", super::replicas::routes()),
-        ("routing", super::routing::routes()),
-        ("shovels", super::shovels::routes()),
-        ("unacknowledged", super::unacknowledged::routes()),
-        ("users", super::users::routes()),
-        ("vhosts", super::vhosts::routes()),
+        ("activation", super::activation::routes),
+        ("authentication", super::authentication::routes),
+        ("backup", super::backup::routes),
+        ("bindings", super::bindings::routes),
+        ("browse", super::browse::routes),
+        ("cluster", super::cluster::routes),
+        ("connections", super::connections::routes),
+        ("definitions", super::definitions::routes),
+        ("delayed", super::delayed::routes),
+        ("exchanges", super::exchanges::routes),
+        ("features", super::features::routes),
+        ("health", super::health::routes),
+        ("journals", super::journals::routes),
+        ("limits", super::limits::routes),
+        ("messages", super::messages::routes),
+        ("moves", super::moves::routes),
+        ("node_config", super::node_config::routes),
+        ("nodes", super::nodes::routes),
+        ("offsets", super::offsets::routes),
+        ("openapi", openapi::routes),
+        ("overview", super::overview::routes),
+        ("parameters", super::parameters::routes),
+        ("permissions", super::permissions::routes),
+        ("policies", super::policies::routes),
+        ("problems", super::problems::routes),
+        ("queues", super::queues::routes),
+        ("quorum", super::quorum::routes),
+        ("reconciliation", super::reconciliation::routes),
+        ("replicas", super::replicas::routes),
+        ("routing", super::routing::routes),
+        ("shovels", super::shovels::routes),
+        ("unacknowledged", super::unacknowledged::routes),
+        ("users", super::users::routes),
+        ("vhosts", super::vhosts::routes),
     ]
 }
 
@@ -124,11 +126,17 @@ fn modules<N: AdminApi>() -> Vec<(&'static str, Vec<Route<N>>)> {
 pub(super) fn describe<N: AdminApi>(path_prefix: &str) -> OpenApi {
     let mut description = openapi::new_description(path_prefix);
     for (tag, routes) in modules::<N>() {
-        for Route { handler: (schemas, mut paths, _), aliases, options, is_documented } in routes {
-            description.components.get_or_insert_default().schemas.extend(schemas);
+        for Route { handler: (schemas, mut paths, _), aliases, options, is_documented } in routes()
+        {
+            let known = &mut description.components.get_or_insert_default().schemas;
+            for (name, schema) in schemas {
+                let is_unique = known.get(&name).is_none_or(|other| *other == schema);
+                debug_assert!(is_unique, "two schemas are named {name}");
+                known.insert(name, schema);
+            }
             let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
             for path in aliases.iter().chain([&primary]).filter(|_| is_documented) {
-                openapi::add(&mut description, path, &primary, item.clone(), tag, options.access);
+                openapi::add(&mut description, path, item.clone(), tag, options.access);
             }
         }
     }
@@ -139,7 +147,7 @@ pub(super) fn describe<N: AdminApi>(path_prefix: &str) -> OpenApi {
 pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
     let config = Arc::clone(&api.config);
     let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, Methods)> = BTreeMap::new();
-    for route in modules::<N>().into_iter().flat_map(|(_, routes)| routes) {
+    for route in modules::<N>().into_iter().flat_map(|(_, routes)| routes()) {
         let Route { handler: (_, mut paths, handler), aliases, options, .. } = route;
         let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
         for path in aliases.into_iter().chain([primary]) {

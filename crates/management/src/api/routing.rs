@@ -1,6 +1,10 @@
 //! `/exchanges/VHOST/NAME/route`: shows where a message would go, without publishing it.
 
 use admin_api::AdminApi;
+use admin_api::body::messages::{
+    RouteTestBinding, RouteTestKey, RouteTestRequest, RouteTestResult, RouteTestSelection,
+    RouteTestStep,
+};
 use amq_protocol_types::FieldTable;
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
@@ -8,9 +12,7 @@ use metadata::objects::binding::Binding;
 use metadata::objects::exchange::ExchangeKind;
 use metadata::routes::content::Content;
 use metadata::routes::trace::{Step, matches_keys};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
-use utoipa::ToSchema;
+use serde_json::Map;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -19,93 +21,11 @@ use super::exchanges;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
-use crate::http::{reserved, table};
+use crate::http::response::ApiResponse;
+use crate::http::table;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![Route::new(Access::VhostPermission, routes!(test_route))]
-}
-
-/// The parts of a message on which routing can depend.
-#[derive(Debug, Deserialize, ToSchema)]
-struct RouteTestRequest {
-    /// Empty by default.
-    #[serde(default)]
-    routing_key: String,
-    /// Converted as for a publish over HTTP. The arrays `CC` and `BCC` add routing keys.
-    #[serde(default)]
-    #[schema(value_type = Object)]
-    headers: Map<String, Value>,
-    /// For consistent-hash exchanges with `hash-property`.
-    message_id: Option<String>,
-    /// For consistent-hash exchanges with `hash-property`.
-    correlation_id: Option<String>,
-    /// In seconds. For consistent-hash exchanges with `hash-property`.
-    timestamp: Option<u64>,
-}
-
-/// Where a message would go.
-#[derive(Debug, Serialize, ToSchema)]
-struct RouteTestResult {
-    /// The names of the queues that the message is routed to, sorted.
-    queues: Vec<String>,
-    /// The routing key, followed by the keys from `CC` and `BCC`.
-    routing_keys: Vec<RouteTestKey>,
-    /// The exchanges that the message passes, starting with the tested one. Each appears once.
-    steps: Vec<RouteTestStep>,
-    /// Whether an exchange chose at random, so that this is only one of the possible results.
-    random: bool,
-    /// Whether `steps` omits some of the matching bindings. `queues` is complete regardless.
-    truncated: bool,
-    /// Why a publish would be refused, regardless of the publisher's permissions.
-    refusal: Option<String>,
-}
-
-/// A key with which the message is routed.
-#[derive(Debug, Serialize, ToSchema)]
-struct RouteTestKey {
-    key: String,
-    /// `routing_key`, `CC` or `BCC`.
-    source: String,
-}
-
-/// The routing result of one exchange.
-#[derive(Debug, Serialize, ToSchema)]
-struct RouteTestStep {
-    exchange: String,
-    exchange_type: String,
-    selection: RouteTestSelection,
-    /// The matching bindings. For `hash` and `random`, all bindings to the chosen destination.
-    bindings: Vec<RouteTestBinding>,
-    /// Set if no binding matches and the message goes to this alternate exchange.
-    alternate_exchange: Option<String>,
-}
-
-/// Whether an exchange uses every matching binding, or chooses one by `hash` or at `random`. A
-/// choice by hash can change when bindings change. With `delay`, the message is routed only when
-/// it is due, and the delay queue is listed in place of a binding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum RouteTestSelection {
-    Match,
-    Hash,
-    Random,
-    Delay,
-}
-
-/// A binding that the message follows.
-#[derive(Debug, Serialize, ToSchema)]
-struct RouteTestBinding {
-    destination: String,
-    /// `queue` or `exchange`.
-    destination_type: String,
-    /// The binding key.
-    routing_key: String,
-    #[schema(value_type = Object)]
-    arguments: Value,
-    /// Identifies the binding, as in `/bindings`.
-    properties_key: String,
-    /// The first of the message's keys that matches. Set for direct and topic exchanges.
-    matched_key: Option<String>,
 }
 
 /// A request with its headers in the form that exchanges see.
@@ -148,8 +68,7 @@ impl Content for TestMessage {
 async fn test_route<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = exchanges::find(&cx, vhost, name)?;
-    let request: RouteTestRequest = serde_json::from_value(cx.body.fields().clone().into())
-        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let request: RouteTestRequest = cx.decode()?;
     let headers = table::from_json(&request.headers)?;
     let message = TestMessage { request, headers };
     let routing_keys = collect_keys(&message)?;
@@ -171,7 +90,7 @@ async fn test_route<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         refusal: refusal.map(str::to_owned),
     };
     // Waiting for memory could deadlock with the reservation for the request body.
-    Ok(reserved::json(&result, cx.node.memory().http.charge(0)))
+    Ok(ApiResponse::json(&result))
 }
 
 /// Returns the routing keys in the order in which a publish uses them.
@@ -224,7 +143,7 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
                 destination: queue.name.to_string(),
                 destination_type: "queue".to_owned(),
                 routing_key: String::new(),
-                arguments: Value::Object(Map::new()),
+                arguments: Map::new(),
                 properties_key: String::new(),
                 matched_key: None,
             }],

@@ -3,18 +3,19 @@
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::body::definitions::Parameter;
+use admin_api::body::messages::Shovel;
+use admin_api::request::{RestartShovel, Shovels};
 use admin_api::shovels::{
-    COMPONENT, EndpointUri, Origin, Owner, ShovelProgress, ShovelSpec, ShovelState, ShovelStatus,
-    StoredShovel, Target,
+    COMPONENT, EndpointUri, Owner, ShovelProgress, ShovelSpec, ShovelStatus, StoredShovel,
 };
+use admin_api::stats_query::StatsQuery;
 use chrono::DateTime;
 use metadata::command::Command;
 use metadata::state::State;
-use serde::{Deserialize as _, Serialize};
-use serde_json::{Value, json};
+use serde::Deserialize as _;
+use serde_json::Value;
 use tokio::sync::OnceCell;
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -22,7 +23,7 @@ use super::context::RequestContext;
 use super::parameters;
 use super::router::Route;
 use crate::clock::now_ms;
-use crate::http::body::JsonBody;
+use crate::http::body::JsonObject;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::name::validate_name;
@@ -37,144 +38,6 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// The status of a shovel. Its counters restart when the shovel restarts or moves to another node.
-#[derive(Debug, Serialize, ToSchema)]
-struct Shovel {
-    vhost: String,
-    name: String,
-    /// Always `dynamic`.
-    #[serde(rename = "type")]
-    kind: &'static str,
-    /// The node that runs the shovel; empty if no node reports it.
-    node: String,
-    /// When the counters started, in milliseconds since the Unix epoch; 0 if `node` is empty.
-    started_at: u64,
-    /// `starting`, `running` or `terminated`.
-    #[schema(value_type = String)]
-    state: ShovelState,
-    /// When the state last changed, in UTC, such as `2026-12-25 0:07:50`.
-    timestamp: String,
-    /// `blocked` if the shovel is running but cannot forward messages, otherwise `running`.
-    blocked_status: &'static str,
-    /// Why the shovel has terminated, is blocked or does not start.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
-    /// Messages that have been received and are not yet confirmed.
-    pending: u64,
-    /// Messages that the destination has confirmed.
-    forwarded: u64,
-    /// The number of messages to forward until the shovel deletes itself, or `unlimited`.
-    remaining: Value,
-    /// The same as `remaining`.
-    remaining_unacked: Value,
-    /// The offset at which a stream source would resume. Omitted until a message was received.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_offset: Option<u64>,
-    /// Messages that a stream source removed before the shovel had read them.
-    skipped: u64,
-    /// An upper bound on the messages that were forwarded twice because a connection failed.
-    possible_duplicates: u64,
-    /// Those of them that `forwarded` counts twice, because their acknowledgement was lost.
-    forwarded_again: u64,
-    /// The shovel forwards nothing more until it is restarted.
-    is_halted: bool,
-    /// Messages that stay in the source because they can never be forwarded.
-    unforwardable_count: u64,
-    /// The first 100 of them, each with a `message` that describes it and a `reason`.
-    #[schema(value_type = Vec<Object>)]
-    unforwardable: Vec<admin_api::shovels::UnforwardableMessage>,
-    #[serde(flatten)]
-    endpoints: ShovelEndpoints,
-}
-
-/// The source and destination of a shovel. Fields that do not apply are omitted.
-#[derive(Debug, Default, Serialize, ToSchema)]
-struct ShovelEndpoints {
-    /// The first URI of the source, without credentials and query parameters.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_uri: Option<String>,
-    /// `amqp091` or `local`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_protocol: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_queue: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_exchange: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    src_exchange_key: Option<String>,
-    /// The first URI of the destination, without credentials and query parameters.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dest_uri: Option<String>,
-    /// `amqp091` or `local`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dest_protocol: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dest_queue: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dest_exchange: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    dest_exchange_key: Option<String>,
-}
-
-impl Shovel {
-    fn new(status: ShovelStatus, definition: &Value) -> Self {
-        let ShovelStatus { vhost, name, node, started_ms, since_ms, progress } = status;
-        let since = i64::try_from(since_ms).ok().and_then(DateTime::from_timestamp_millis);
-        let is_blocked = progress.state == ShovelState::Running && progress.reason.is_some();
-        let remaining = progress.remaining.map_or_else(|| json!("unlimited"), Value::from);
-        let spec = ShovelSpec::parse(&name, definition);
-        Self {
-            vhost,
-            name,
-            kind: "dynamic",
-            node,
-            started_at: started_ms,
-            state: progress.state,
-            timestamp: since.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string(),
-            blocked_status: if is_blocked { "blocked" } else { "running" },
-            reason: progress.reason,
-            pending: progress.pending,
-            forwarded: progress.forwarded,
-            remaining_unacked: remaining.clone(),
-            remaining,
-            src_offset: progress.source_offset,
-            skipped: progress.skipped,
-            possible_duplicates: progress.possible_duplicates,
-            forwarded_again: progress.forwarded_again,
-            is_halted: progress.is_halted,
-            unforwardable_count: progress.unforwardable_count,
-            unforwardable: progress.unforwardable,
-            endpoints: spec.map(|spec| ShovelEndpoints::new(spec, definition)).unwrap_or_default(),
-        }
-    }
-}
-
-impl ShovelEndpoints {
-    fn new(spec: ShovelSpec, definition: &Value) -> Self {
-        let protocol = |key: &str| definition[key].as_str().unwrap_or("amqp091").to_owned();
-        let (src_queue, src_exchange, src_exchange_key) = match spec.source.origin {
-            Origin::Queue(queue) => (Some(queue.name), None, None),
-            Origin::Exchange { name, binding_key } => (None, Some(name), Some(binding_key)),
-        };
-        let (dest_queue, dest_exchange, dest_exchange_key) = match spec.destination.target {
-            Target::Queue { queue, .. } => (Some(queue.name), None, None),
-            Target::Exchange { name, routing_key } => (None, name, routing_key),
-        };
-        Self {
-            src_uri: spec.source.uris.first().map(ToString::to_string),
-            src_protocol: Some(protocol("src-protocol")),
-            src_queue,
-            src_exchange,
-            src_exchange_key,
-            dest_uri: spec.destination.uris.first().map(ToString::to_string),
-            dest_protocol: Some(protocol("dest-protocol")),
-            dest_queue,
-            dest_exchange,
-            dest_exchange_key,
-        }
-    }
-}
-
 /// Lists the status of shovels. A shovel that no node reports is `starting`.
 ///
 /// Needs the `monitoring` or `policymaker` tag, and covers the user's virtual hosts.
@@ -183,7 +46,7 @@ impl ShovelEndpoints {
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let mut reported = BTreeMap::new();
-    for status in cx.node.shovels().await {
+    for status in collect(&*cx.node).await {
         reported.insert((status.vhost.clone(), status.name.clone()), status);
     }
     let (mut items, suspension) = (Vec::new(), OnceCell::new());
@@ -199,7 +62,9 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             let (vhost, name) = key;
             ShovelStatus { vhost, name, since_ms: now_ms(), progress, ..ShovelStatus::default() }
         };
-        items.push(json!(Shovel::new(status, &stored.definition)));
+        let since = i64::try_from(status.since_ms).ok().and_then(DateTime::from_timestamp_millis);
+        let timestamp = since.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string();
+        items.push(Shovel::new(status, timestamp, &stored.definition));
     }
     list::respond(items, &cx.query)
 }
@@ -216,12 +81,14 @@ async fn describe_suspension(node: &impl AdminApi) -> Option<String> {
 /// Returns the parameter that defines a shovel, without the credentials in its URIs.
 ///
 /// Needs the `monitoring` or `policymaker` tag, and access to the virtual host.
-#[utoipa::path(get, path = "/shovels/vhost/{vhost}/{name}")]
+#[utoipa::path(get, path = "/shovels/vhost/{vhost}/{name}", params(list::ItemParams),
+    responses((status = 200, body = Parameter)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
-    let stored = find(&cx.state, vhost, name).ok_or_else(ApiError::not_found)?;
-    let item = parameters::to_json(COMPONENT, vhost, name, &stored.redacted_definition());
+    let stored =
+        find(&cx.state, vhost, name).ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
+    let item = parameters::parameter(COMPONENT, vhost, name, stored.redacted_definition());
     Ok(list::respond_one(item, &cx.query))
 }
 
@@ -236,10 +103,29 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}/restart", responses((status = 204)))]
 async fn restart<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    find(&cx.state, vhost, name).ok_or_else(ApiError::not_found)?;
-    cx.node.restart_shovel(vhost, name).await?;
-    tracing::info!(target: "audit", by = cx.username(), vhost, shovel = name, "restart shovel");
+    find(&cx.state, vhost, name).ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
+    let request = RestartShovel { vhost: vhost.to_owned(), name: name.to_owned() };
+    if !cx.node.collect(request).await.contains(&true) {
+        return Err(ApiError::unavailable(format!(
+            "shovel '{name}' in vhost '{vhost}' is not running on any reachable node; it starts as \
+             soon as a node takes it over"
+        )));
+    }
+    tracing::info!(target: "audit", by = cx.actor.as_str(), vhost, shovel = name, "restart shovel");
     Ok(ApiResponse::NoContent)
+}
+
+/// Collects the shovels of all nodes that respond.
+pub(super) async fn collect(node: &impl AdminApi) -> Vec<ShovelStatus> {
+    // Most clusters have no shovels, and need not ask their nodes.
+    let state = node.state();
+    let has_shovels =
+        |vhost: &str| state.parameters(vhost).any(|parameter| &*parameter.component == COMPONENT);
+    if state.vhosts().any(|vhost| has_shovels(&vhost.name)) {
+        node.collect(Shovels).await.concat()
+    } else {
+        Vec::new()
+    }
 }
 
 pub(super) fn find(state: &State, vhost: &str, name: &str) -> Option<StoredShovel> {
@@ -280,11 +166,16 @@ pub(super) async fn put<N: AdminApi>(
 /// Returns the owner for the import of `entry` over `old`, which has the same definition. An import
 /// must neither lift the restrictions of an owner, nor replace it with a new user of its name.
 pub(super) fn imported_owner(
-    entry: &JsonBody,
+    entry: &JsonObject,
     old: Option<&StoredShovel>,
 ) -> ApiResult<Option<Owner>> {
     let invalid = |_| ApiError::bad_request("the owner of a shovel must be a user name");
-    let exported = entry.get("owner").map(Owner::deserialize).transpose().map_err(invalid)?;
+    let exported = entry
+        .get("owner")
+        .filter(|owner| !owner.is_null())
+        .map(Owner::deserialize)
+        .transpose()
+        .map_err(invalid)?;
     let is_kept = |old: &Owner| exported.as_ref().is_none_or(|new| new.name() == old.name());
     Ok(old.and_then(|old| old.owner.clone()).filter(is_kept).or(exported))
 }
@@ -315,7 +206,9 @@ pub(super) async fn remove<N: AdminApi>(
     vhost: &str,
     name: &str,
 ) -> ApiResult {
-    cx.state.parameter(COMPONENT, vhost, name).ok_or_else(ApiError::not_found)?;
+    cx.state
+        .parameter(COMPONENT, vhost, name)
+        .ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
     let (component, vhost, name) = (COMPONENT.into(), vhost.into(), name.into());
     cx.submit(Command::DeleteParameter { component, vhost, name }).await?;
     Ok(ApiResponse::NoContent)

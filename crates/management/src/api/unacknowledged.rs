@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
-use admin_api::unacknowledged::{Holder, UnacknowledgedQuery};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
 use axum::extract::OriginalUri;
+use model::unacknowledged::{Holder, UnacknowledgedQuery};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -17,7 +17,7 @@ use super::context::RequestContext;
 use super::queues;
 use super::router::Route;
 use crate::http::error::ApiResult;
-use crate::http::reserved;
+use crate::http::response::ApiResponse;
 
 const DEFAULT_COUNT: usize = 100;
 /// An estimate of the memory for a full page with long names.
@@ -91,7 +91,7 @@ enum MessageHolderKind {
 
 /// Lists the unacknowledged messages of a queue with their holders, without their content.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/unacknowledged", params(UnacknowledgedParams),
-    responses((status = 200, body = UnacknowledgedList), (status = 400), (status = 503)))]
+    responses((status = 200, body = UnacknowledgedList)))]
 async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
@@ -100,7 +100,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
     let params: UnacknowledgedParams = parse_query(&uri.0)?;
     let range = parse_cursor(params.cursor.as_deref())?;
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT);
-    let memory = reserved::reserve(&cx.node.memory().http, PAGE_BYTES).await?;
+    let _memory = cx.memory.reserve(PAGE_BYTES).await?;
     let page = cx.node.unacknowledged(UnacknowledgedQuery { queue, range, max_messages }).await?;
     let mut connections = BTreeMap::new();
     if !page.messages.is_empty() {
@@ -120,7 +120,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
     });
     let response =
         UnacknowledgedList { items: items.collect(), next: page.next.map(format_cursor) };
-    Ok(reserved::json(&response, memory))
+    Ok(ApiResponse::json(&response))
 }
 
 /// `connections` are those that the user may view, by ID.

@@ -1,6 +1,8 @@
 //! `/users`, `/whoami`.
 
-use admin_api::AdminApi;
+use admin_api::body::definitions::{self, PasswordHash, UserSettings};
+use admin_api::{AdminApi, response};
+use auth::Principal;
 use auth::password::{ARGON2_LIMITS, is_valid_argon2};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -8,13 +10,15 @@ use metadata::access::password::is_argon2;
 use metadata::command::Command;
 use metadata::objects::limit::UserLimit;
 use metadata::objects::user::{HashingAlgorithm, User};
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
-use crate::http::body::{JsonBody, missing_field};
+use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -32,38 +36,57 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+/// The users to delete.
+#[derive(Deserialize, ToSchema)]
+#[schema(examples(json!({"users": ["app"]})))]
+struct UserNames {
+    users: Vec<String>,
+}
+
+response! {
+    /// The authenticated user.
+    struct CurrentUser<'a>(user: &'a Principal) {
+        name: &'a str = &user.name,
+        tags: &'a [String] = &user.tags,
+        is_internal_user: bool = user.is_internal(),
+    }
+}
+
 /// Lists users.
-#[utoipa::path(get, path = "/users", params(list::ListParams))]
+#[utoipa::path(get, path = "/users", params(list::ListParams),
+    responses((status = 200, body = Vec<definitions::User>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    list::respond(cx.state.users().map(|user| to_json(&cx, user)), &cx.query)
+    list::respond(cx.state.users().map(|user| describe(&cx, user)), &cx.query)
 }
 
 /// Lists the users that have no permissions in any virtual host.
-#[utoipa::path(get, path = "/users/without-permissions", params(list::ListParams))]
+#[utoipa::path(get, path = "/users/without-permissions", params(list::ListParams),
+    responses((status = 200, body = Vec<definitions::User>)))]
 async fn list_without_permissions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let has_permissions = |user: &User| {
         cx.state.vhosts().any(|vhost| cx.state.permission(&vhost.name, &user.name).is_some())
     };
     let users = cx.state.users().filter(|user| !has_permissions(user));
-    list::respond(users.map(|user| to_json(&cx, user)), &cx.query)
+    list::respond(users.map(|user| describe(&cx, user)), &cx.query)
 }
 
 /// Returns a user.
-#[utoipa::path(get, path = "/users/{user}")]
+#[utoipa::path(get, path = "/users/{user}", params(list::ItemParams),
+    responses((status = 200, body = definitions::User)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    Ok(list::respond_one(to_json(&cx, find(&cx, name)?), &cx.query))
+    Ok(list::respond_one(describe(&cx, find(&cx, name)?), &cx.query))
 }
 
-/// Creates or updates a user with `tags`, `limits`, and `password` or `password_hash`.
+/// Creates or updates a user.
 ///
 /// Omitting the password clears any existing password.
-#[utoipa::path(put, path = "/users/{user}", responses((status = 201), (status = 204)))]
+#[utoipa::path(put, path = "/users/{user}", request_body = UserSettings,
+    responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let (mut user, password) = parse(&cx.body, name)?;
+    let NewUser { mut user, password, limits } = parse(&cx.body, name)?;
     set_password(&*cx.node, &mut user, password.as_deref()).await?;
-    let limits = parse_limits(&cx.body)?;
     let is_new = cx.submit(Command::PutUser(user)).await?;
     for (limit, value) in limits {
         let command = Command::PutUserLimit { user: name.into(), limit, value };
@@ -82,10 +105,10 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Deletes the users named in `users`, skipping unknown names.
-#[utoipa::path(post, path = "/users/bulk-delete", responses((status = 204)))]
+#[utoipa::path(post, path = "/users/bulk-delete", request_body = UserNames,
+    responses((status = 204)))]
 async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let names = cx.body.string_list("users")?.ok_or_else(|| missing_field("users"))?;
-    for name in names {
+    for name in cx.decode::<UserNames>()?.users {
         if cx.state.user(&name).is_some() {
             cx.submit(Command::DeleteUser { name: name.into() }).await?;
         }
@@ -94,46 +117,49 @@ async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the authenticated user.
-#[utoipa::path(get, path = "/whoami")]
+#[utoipa::path(get, path = "/whoami", responses((status = 200, body = CurrentUser<'_>)))]
 async fn whoami<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
-    ApiResponse::Json(json!({
-        "name": cx.username(), "tags": cx.user.tags, "is_internal_user": cx.user.is_internal(),
-    }))
+    ApiResponse::json(&CurrentUser::new(&cx.user))
 }
 
 /// Returns a salted hash of a password.
-#[utoipa::path(method(get, put), path = "/auth/hash_password/{password}")]
+#[utoipa::path(method(get, put), path = "/auth/hash_password/{password}",
+    responses((status = 200, body = PasswordHash)))]
 async fn hash_password<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [text] = cx.params();
     let (_, hash) = cx.node.hash_password(text).await?;
-    Ok(ApiResponse::Json(json!({ "ok": hash })))
+    Ok(ApiResponse::json(&PasswordHash { ok: hash }))
 }
 
-/// Parses a user from a request body or a definitions entry. A plain password is returned
-/// separately, for [`set_password`].
-pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<(User, Option<String>)> {
+/// A user that is about to be stored.
+pub(super) struct NewUser {
+    pub(super) user: User,
+    /// The plain password, for [`set_password`].
+    pub(super) password: Option<String>,
+    pub(super) limits: Vec<(UserLimit, i64)>,
+}
+
+/// Parses a user from a request body or a definitions entry.
+pub(super) fn parse(body: &JsonObject, name: &str) -> ApiResult<NewUser> {
     if name.is_empty() {
         return Err(ApiError::bad_request("a user's name must not be empty"));
     }
-    let Some(tags) = body.string_list("tags")? else {
+    if body.get("tags").is_none_or(Value::is_null) {
         return Err(ApiError::bad_request("tags_not_present"));
-    };
-    let algorithm = match body.get("hashing_algorithm") {
-        Some(value) => value
-            .as_str()
-            .and_then(HashingAlgorithm::parse)
-            .ok_or_else(|| ApiError::bad_request(format!("unknown hashing_algorithm: {value}")))?,
+    }
+    let UserSettings { tags, password, password_hash, hashing_algorithm, limits } = decode(body)?;
+    let algorithm = match hashing_algorithm {
+        Some(name) => HashingAlgorithm::parse(&name)
+            .ok_or_else(|| ApiError::bad_request(format!("unknown hashing_algorithm: {name}")))?,
         None => HashingAlgorithm::default(),
     };
-    let (hashing_algorithm, password_hash) = match (body.get("password"), body.get("password_hash"))
-    {
+    let (hashing_algorithm, password_hash) = match (&password, password_hash) {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request("both_password_and_password_hash_are_provided"));
         }
         // An empty hash matches no password.
         (Some(_), None) => (HashingAlgorithm::default(), String::new()),
-        (None, Some(_)) => {
-            let hash = body.string("password_hash")?;
+        (None, Some(hash)) => {
             let claims_argon2 = algorithm == HashingAlgorithm::Argon2id && !hash.is_empty();
             if (claims_argon2 || is_argon2(&hash)) && !is_valid_argon2(&hash) {
                 return Err(ApiError::bad_request(format!(
@@ -147,8 +173,20 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<(User, Option<Stri
         }
         (None, None) => (algorithm, String::new()),
     };
-    let user = User { name: name.into(), password_hash, hashing_algorithm, tags, incarnation: 0 };
-    Ok((user, Some(body.string_or("password", "")?).filter(|password| !password.is_empty())))
+    let user = User {
+        name: name.into(),
+        password_hash,
+        hashing_algorithm,
+        tags,
+        incarnation: 0,
+        password_changes: 0,
+    };
+    let limits = limits.into_iter().flatten().map(|(name, value)| {
+        let unknown = || ApiError::bad_request(format!("unknown user limit: {name}"));
+        Ok((UserLimit::parse(&name).ok_or_else(unknown)?, value))
+    });
+    let password = password.filter(|password| !password.is_empty());
+    Ok(NewUser { user, password, limits: limits.collect::<ApiResult<_>>()? })
 }
 
 pub(super) async fn set_password(
@@ -162,27 +200,19 @@ pub(super) async fn set_password(
     Ok(())
 }
 
-pub(super) fn parse_limits(body: &JsonBody) -> ApiResult<Vec<(UserLimit, i64)>> {
-    let fields = JsonBody::from(body.object("limits")?);
-    let mut limits = Vec::new();
-    for name in fields.keys() {
-        let limit = UserLimit::parse(name)
-            .ok_or_else(|| ApiError::bad_request(format!("unknown user limit: {name}")))?;
-        limits.push((limit, fields.required_integer(name)?));
-    }
-    Ok(limits)
-}
-
 pub(super) fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
-    cx.state.user(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
+    cx.state.user(name).map(AsRef::as_ref).ok_or_else(|| ApiError::missing("User", name))
 }
 
-pub(super) fn to_json<N: AdminApi>(cx: &RequestContext<N>, user: &User) -> Value {
-    json!({
-        "name": &*user.name,
-        "password_hash": user.password_hash,
-        "hashing_algorithm": user.hashing_algorithm.as_str(),
-        "tags": user.tags,
-        "limits": super::limits::user_limits(cx, &user.name),
-    })
+pub(super) fn describe<N>(cx: &RequestContext<N>, user: &User) -> definitions::User {
+    let limits = cx.state.user_limits(&user.name);
+    let limits = limits.map(|(limit, value)| (limit.as_str().to_owned(), value));
+    let settings = UserSettings {
+        tags: user.tags.clone(),
+        password: None,
+        password_hash: Some(user.password_hash.clone()),
+        hashing_algorithm: Some(user.hashing_algorithm.as_str().to_owned()),
+        limits: Some(limits.collect()),
+    };
+    definitions::User { name: user.name.to_string(), settings }
 }

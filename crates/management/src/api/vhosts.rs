@@ -2,27 +2,30 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
+use admin_api::body::definitions::VhostSettings;
+use admin_api::body::statistics::{
+    MessageStats, QueueTotals, SamplePair, Statistics as _, Traffic,
+};
 use admin_api::cluster_stats::NodeInfo;
-use admin_api::view::counters::{ByteCounters, MessageCounters};
+use admin_api::view::queue::QueueDepth;
+use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
-use serde_json::{Value, json};
+use model::counters::{ByteCounters, MessageCounters};
 use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
 use super::router::Route;
-use super::stats;
 use crate::history::readings::Object;
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
-use crate::sampler::{QueueDepth, Sample, rate_details};
+use crate::sampler::Sample;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -36,32 +39,73 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
+response! {
+    /// A virtual host.
+    #[schema(as = Vhost)]
+    struct VhostBody<'a>(
+        vhost: &'a Vhost,
+        nodes: &'a [String],
+        totals: &VhostTotals,
+        samples: &SamplePair<VhostTotals>,
+    ) {
+        name: &'a str = &vhost.name,
+        #[serde(flatten)]
+        description: VhostMetadata<'a> = VhostMetadata::new(vhost),
+        protected_from_deletion: bool = vhost.protected,
+        tracing: bool = vhost.tracing,
+        metadata: VhostMetadata<'a> = VhostMetadata::new(vhost),
+        /// `running`, by node name. Every running node serves all virtual hosts.
+        cluster_state: BTreeMap<&'a str, &'a str> =
+            nodes.iter().map(|node| (node.as_str(), "running")).collect(),
+        #[serde(flatten)]
+        depth: QueueTotals = QueueTotals::new(&totals.depth, &samples.map(|sum| Some(sum.depth))),
+        #[serde(flatten)]
+        traffic: Traffic = Traffic::new(&totals.bytes, &samples.map(|sum| Some(sum.bytes))),
+        message_stats: MessageStats =
+            MessageStats::new(&totals.messages, &samples.map(|sum| Some(sum.messages))),
+    }
+}
+
+response! {
+    /// The settings of a virtual host that RabbitMQ repeats in `metadata`.
+    pub(super) struct VhostMetadata<'a>(vhost: &'a Vhost) {
+        description: &'a str = &vhost.description,
+        tags: &'a [String] = &vhost.tags,
+        /// `classic`, `quorum` or `stream`.
+        default_queue_type: &'a str = vhost.default_queue_type.as_deref().unwrap_or("classic"),
+    }
+}
+
 /// Lists the virtual hosts that the user may monitor.
-#[utoipa::path(get, path = "/vhosts", params(list::ListParams, RangeParams))]
+#[utoipa::path(get, path = "/vhosts", params(list::ListParams, RangeParams),
+    responses((status = 200, body = Vec<VhostBody<'_>>)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let totals = VhostTotals::by_vhost(&cx).await;
-    let nodes = cluster_state(&cx);
+    let nodes = running_nodes(&cx);
     HistoryWriter::new(&cx)?.respond(
         cx.monitored_vhosts(),
-        |vhost| to_json(&cx, vhost, &totals, &nodes),
+        |vhost| describe(&cx, vhost, &totals, &nodes),
         |vhost| Object::Vhost(vhost.incarnation),
     )
 }
 
 /// Returns a virtual host.
-#[utoipa::path(get, path = "/vhosts/{vhost}", params(RangeParams))]
+#[utoipa::path(get, path = "/vhosts/{vhost}", params(RangeParams, list::ItemParams),
+    responses((status = 200, body = VhostBody<'_>)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     let totals = VhostTotals::by_vhost(&cx).await;
-    let item = to_json(&cx, vhost, &totals, &cluster_state(&cx));
+    let nodes = running_nodes(&cx);
+    let item = describe(&cx, vhost, &totals, &nodes);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Vhost(vhost.incarnation)])
 }
 
-/// Creates or updates a virtual host with `description`, `tags` and `default_queue_type`.
+/// Creates or updates a virtual host.
 ///
-/// Omitted fields keep their values. The creator gets full permissions in the virtual host.
-#[utoipa::path(put, path = "/vhosts/{vhost}", responses((status = 201), (status = 204)))]
+/// The creator gets full permissions in the virtual host.
+#[utoipa::path(put, path = "/vhosts/{vhost}", request_body = VhostSettings,
+    responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
@@ -118,29 +162,26 @@ async fn set_protection<N: AdminApi>(cx: &RequestContext<N>, protected: bool) ->
 async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name, node] = cx.params();
     find(&cx, name)?;
-    if node != cx.node.stats().name {
-        return Err(ApiError::not_found());
+    if !cx.node.running_nodes().contains(&super::replicas::resolve_node(&cx, node)?) {
+        return Err(ApiError::unavailable(format!("node {node} is down or cut off")));
     }
     Ok(ApiResponse::NoContent)
 }
 
 /// Parses a virtual host from a request body or a definitions entry. Omitted fields are taken from
 /// `existing`.
-pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> ApiResult<Vhost> {
+pub(super) fn parse(body: &JsonObject, existing: Option<&Vhost>, name: &str) -> ApiResult<Vhost> {
     if name.is_empty() {
         return Err(ApiError::bad_request("a virtual host's name must not be empty"));
     }
     let mut vhost = existing.cloned().unwrap_or_else(|| Vhost::named(name));
-    let metadata = JsonBody::from(body.object("metadata")?);
-    for fields in [&metadata, body] {
-        if fields.get("description").is_some() {
-            vhost.description = fields.string("description")?;
-        }
-        if let Some(tags) = fields.string_list("tags")? {
-            vhost.tags = tags;
-        }
-        if fields.get("default_queue_type").is_some() {
-            vhost.default_queue_type = match fields.string("default_queue_type")?.as_str() {
+    let settings: VhostSettings = decode(body)?;
+    let metadata = settings.metadata.as_ref().map(decode::<VhostSettings>).transpose()?;
+    for settings in metadata.into_iter().chain([settings]) {
+        vhost.description = settings.description.unwrap_or(vhost.description);
+        vhost.tags = settings.tags.unwrap_or(vhost.tags);
+        if let Some(kind) = settings.default_queue_type {
+            vhost.default_queue_type = match kind.as_str() {
                 // RabbitMQ and its tools use these values for "not set".
                 "" | "undefined" => None,
                 "classic" | "rabbit_classic_queue" => Some("classic".to_owned()),
@@ -152,14 +193,14 @@ pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> Ap
                 }
             };
         }
-        vhost.protected = fields.bool_or("protected_from_deletion", vhost.protected)?;
-        vhost.tracing = fields.bool_or("tracing", vhost.tracing)?;
+        vhost.protected = settings.protected_from_deletion.unwrap_or(vhost.protected);
+        vhost.tracing = settings.tracing.unwrap_or(vhost.tracing);
     }
     Ok(vhost)
 }
 
 fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {
-    cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
+    cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(|| ApiError::missing("Virtual host", name))
 }
 
 /// Statistics summed over the queues and connections of one or more virtual hosts.
@@ -229,48 +270,18 @@ impl VhostTotals {
     }
 }
 
-/// The `cluster_state` field. Every running node serves all virtual hosts.
-fn cluster_state<N: AdminApi>(cx: &RequestContext<N>) -> Value {
+fn running_nodes<N: AdminApi>(cx: &RequestContext<N>) -> Vec<String> {
     let others = cx.node.other_nodes().into_iter().filter(|other| other.running);
-    let names = std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name));
-    names.map(|name| (name, json!("running"))).collect()
+    std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name)).collect()
 }
 
-fn to_json<N: AdminApi>(
+fn describe<'a, N: AdminApi>(
     cx: &RequestContext<N>,
-    vhost: &Vhost,
+    vhost: &'a Vhost,
     totals: &BTreeMap<String, VhostTotals>,
-    cluster_state: &Value,
-) -> Value {
-    let total = totals.get(&*vhost.name).copied().unwrap_or_default();
-    let sums = cx.rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
-    let mut item = definition_to_json(vhost);
-    item["cluster_state"] = cluster_state.clone();
-    item["recv_oct"] = json!(total.bytes.received);
-    item["recv_oct_details"] = rate_details(sums.signed_rate(|sum| sum.bytes.received).max(0.0));
-    item["send_oct"] = json!(total.bytes.sent);
-    item["send_oct_details"] = rate_details(sums.signed_rate(|sum| sum.bytes.sent).max(0.0));
-    item["message_stats"] = stats::for_totals(&total.messages, &sums, |sum| &sum.messages);
-    for (name, details_key, value) in stats::DEPTH_FIELDS {
-        item[name] = json!(value(&total.depth));
-        item[details_key] = rate_details(sums.signed_rate(|sum| value(&sum.depth)));
-    }
-    item
-}
-
-pub(super) fn definition_to_json(vhost: &Vhost) -> Value {
-    let kind = vhost.default_queue_type.as_deref().unwrap_or("classic");
-    json!({
-        "name": &*vhost.name,
-        "description": vhost.description,
-        "tags": vhost.tags,
-        "default_queue_type": kind,
-        "protected_from_deletion": vhost.protected,
-        "tracing": vhost.tracing,
-        "metadata": {
-            "description": vhost.description,
-            "tags": vhost.tags,
-            "default_queue_type": kind,
-        },
-    })
+    nodes: &'a [String],
+) -> VhostBody<'a> {
+    let samples =
+        cx.rates.map(|sample| Some(VhostTotals::sampled_for_vhosts(cx, &[vhost], sample)));
+    VhostBody::new(vhost, nodes, &totals.get(&*vhost.name).copied().unwrap_or_default(), &samples)
 }

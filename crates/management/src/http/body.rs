@@ -1,6 +1,14 @@
-//! Lenient parsing of JSON request bodies. Tools may send numbers and booleans as strings.
+//! Lenient decoding of JSON request bodies.
+//!
+//! As in RabbitMQ, a number or boolean may be sent as a string, a list as comma-separated text, and
+//! an object as a string of JSON. A field that is null counts as absent. Serde buffers the fields
+//! of a flattened struct, so those are not converted.
+
+use std::fmt::Display;
 
 use admin_api::from_json;
+use serde::de::value::{MapDeserializer, SeqDeserializer};
+use serde::de::{self, DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
 use serde_json::{Map, Value};
 
 use super::error::{ApiError, ApiResult};
@@ -9,110 +17,22 @@ use super::upload::measure;
 /// Maximum parsed size of an object that is sent as a string, in bytes.
 const MAX_EMBEDDED_BYTES: usize = 16 << 10;
 
-/// A JSON object from a request body, with typed accessors.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct JsonBody {
-    fields: Map<String, Value>,
-}
+pub type JsonObject = Map<String, Value>;
 
-impl From<Map<String, Value>> for JsonBody {
-    fn from(fields: Map<String, Value>) -> Self {
-        Self { fields }
+/// Parses a body, ignoring a byte order mark. An empty body yields an empty object.
+pub fn parse(bytes: &[u8]) -> ApiResult<JsonObject> {
+    match serde_json::from_slice(json_text(bytes)) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        _ => Err(ApiError::bad_request("not_json")),
     }
 }
 
-impl JsonBody {
-    pub fn keys(&self) -> impl Iterator<Item = &str> {
-        self.fields.keys().map(String::as_str)
-    }
-
-    /// Parses a body, ignoring a byte order mark. An empty body yields an empty object.
-    pub fn parse(bytes: &[u8]) -> ApiResult<Self> {
-        match serde_json::from_slice(json_text(bytes)) {
-            Ok(Value::Object(fields)) => Ok(Self { fields }),
-            _ => Err(ApiError::bad_request("not_json")),
-        }
-    }
-
-    pub fn fields(&self) -> &Map<String, Value> {
-        &self.fields
-    }
-
-    /// Returns a field, treating null as absent.
-    pub fn get(&self, key: &str) -> Option<&Value> {
-        self.fields.get(key).filter(|value| !value.is_null())
-    }
-
-    /// Returns a field that must be present.
-    pub fn required(&self, key: &str) -> ApiResult<&Value> {
-        self.get(key).ok_or_else(|| missing_field(key))
-    }
-
-    /// Returns a required string field. Numbers and booleans are converted.
-    pub fn string(&self, key: &str) -> ApiResult<String> {
-        from_json::string(key, self.required(key)?).map_err(ApiError::bad_request)
-    }
-
-    /// Returns a string field, or `default` if it is missing.
-    pub fn string_or(&self, key: &str, default: &str) -> ApiResult<String> {
-        if self.get(key).is_some() { self.string(key) } else { Ok(default.to_owned()) }
-    }
-
-    /// Returns a boolean field, or `default` if it is missing.
-    pub fn bool_or(&self, key: &str, default: bool) -> ApiResult<bool> {
-        match self.get(key) {
-            None => Ok(default),
-            Some(Value::Bool(flag)) => Ok(*flag),
-            Some(Value::String(text)) if text == "true" => Ok(true),
-            Some(Value::String(text)) if text == "false" => Ok(false),
-            Some(_) => Err(ApiError::bad_request(format!("not_boolean: {key}"))),
-        }
-    }
-
-    /// Returns an optional integer field.
-    pub fn integer(&self, key: &str) -> ApiResult<Option<i64>> {
-        self.get(key).map(|_| self.required_integer(key)).transpose()
-    }
-
-    pub fn required_integer(&self, key: &str) -> ApiResult<i64> {
-        from_json::integer(key, self.required(key)?).map_err(ApiError::bad_request)
-    }
-
-    /// Returns an object field, which may be JSON-encoded in a string. A missing field yields an
-    /// empty object, as do `[]` and `""`, which some tools send.
-    pub fn object(&self, key: &str) -> ApiResult<Map<String, Value>> {
-        match self.get(key) {
-            None => Ok(Map::new()),
-            Some(Value::Object(object)) => Ok(object.clone()),
-            Some(Value::Array(items)) if items.is_empty() => Ok(Map::new()),
-            Some(Value::String(text)) if text.is_empty() => Ok(Map::new()),
-            Some(Value::String(text)) => {
-                match measure(text.as_bytes(), MAX_EMBEDDED_BYTES)
-                    .map(|_| serde_json::from_str(text))
-                {
-                    Ok(Ok(Value::Object(object))) => Ok(object),
-                    _ => Err(ApiError::bad_request(format!("{key} must be an object"))),
-                }
-            }
-            Some(_) => Err(ApiError::bad_request(format!("{key} must be an object"))),
-        }
-    }
-
-    /// Returns an optional list, given as an array of strings or as a comma-separated string.
-    pub fn string_list(&self, key: &str) -> ApiResult<Option<Vec<String>>> {
-        let values: Vec<String> = match self.get(key) {
-            None => return Ok(None),
-            Some(Value::String(text)) => text.split(',').map(str::to_owned).collect(),
-            Some(Value::Array(items)) => items
-                .iter()
-                .map(|item| item.as_str().map(str::to_owned))
-                .collect::<Option<_>>()
-                .ok_or_else(|| ApiError::bad_request(format!("{key} must be strings")))?,
-            Some(_) => return Err(ApiError::bad_request(format!("{key} must be strings"))),
-        };
-        let values = values.iter().map(|value| value.trim().to_owned());
-        Ok(Some(values.filter(|value| !value.is_empty()).collect()))
-    }
+/// Converts an object to the type of a body.
+///
+/// # Errors
+/// Returns 400 and names the field that is missing or invalid.
+pub fn decode<T: DeserializeOwned>(object: &JsonObject) -> ApiResult<T> {
+    T::deserialize(MapDeserializer::new(fields(object).filter(|(_, field)| !field.value.is_null())))
 }
 
 /// Strips the byte order mark, and replaces a blank body with `{}`.
@@ -126,50 +46,181 @@ pub fn missing_field(key: &str) -> ApiError {
     ApiError::bad_request(format!("[{{key_missing,{key}}}]"))
 }
 
+impl de::Error for ApiError {
+    fn custom<T: Display>(message: T) -> Self {
+        Self::bad_request(message.to_string())
+    }
+
+    fn missing_field(field: &'static str) -> Self {
+        missing_field(field)
+    }
+}
+
+/// A value, with its key for errors.
+#[derive(Clone, Copy)]
+struct Field<'a> {
+    key: &'a str,
+    value: &'a Value,
+}
+
+fn fields(object: &JsonObject) -> impl Iterator<Item = (&str, Field<'_>)> {
+    object.iter().map(|(key, value)| (key.as_str(), Field { key, value }))
+}
+
+impl Field<'_> {
+    fn invalid(self, error: impl Display) -> ApiError {
+        ApiError::bad_request(format!("{}: {error}", self.key))
+    }
+}
+
+macro_rules! deserialize_integers {
+    ($($method:ident)*) => {$(
+        fn $method<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+            let integer = from_json::integer(self.key, self.value).map_err(ApiError::bad_request)?;
+            visitor.visit_i64(integer).map_err(|error: ApiError| self.invalid(error))
+        }
+    )*};
+}
+
+impl<'de> Deserializer<'de> for Field<'_> {
+    type Error = ApiError;
+
+    deserialize_integers!(deserialize_u32 deserialize_u64 deserialize_i64);
+
+    serde::forward_to_deserialize_any! {
+        i8 i16 i32 u8 u16 f32 f64 char str bytes byte_buf unit unit_struct newtype_struct tuple
+        tuple_struct struct identifier
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        self.value.clone().deserialize_any(visitor).map_err(|error| self.invalid(error))
+    }
+
+    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        visitor.visit_unit()
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        let flag = self.value.as_bool().or_else(|| self.value.as_str()?.parse().ok());
+        let invalid = || ApiError::bad_request(format!("not_boolean: {}", self.key));
+        visitor.visit_bool(flag.ok_or_else(invalid)?)
+    }
+
+    fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        visitor
+            .visit_string(from_json::string(self.key, self.value).map_err(ApiError::bad_request)?)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> ApiResult<V::Value> {
+        let variant = self.value.clone().deserialize_enum(name, variants, visitor);
+        variant.map_err(|error| self.invalid(error))
+    }
+
+    /// Every list in a request holds strings.
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        let items: Option<Vec<&str>> = match self.value {
+            Value::String(text) => Some(text.split(',').collect()),
+            Value::Array(items) => items.iter().map(Value::as_str).collect(),
+            _ => None,
+        };
+        let items = items.ok_or_else(|| self.invalid("expected a list of strings"))?;
+        let items = items.into_iter().map(str::trim).filter(|item| !item.is_empty());
+        visitor.visit_seq(SeqDeserializer::new(items))
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> ApiResult<V::Value> {
+        let invalid = || ApiError::bad_request(format!("{} must be an object", self.key));
+        let object = match self.value {
+            Value::Object(object) => object,
+            Value::Array(items) if items.is_empty() => &JsonObject::new(),
+            Value::String(text) => &measure(text.as_bytes(), MAX_EMBEDDED_BYTES)
+                .and_then(|_| parse(text.as_bytes()))
+                .map_err(|_| invalid())?,
+            _ => return Err(invalid()),
+        };
+        visitor.visit_map(MapDeserializer::new(fields(object)))
+    }
+}
+
+impl IntoDeserializer<'_, ApiError> for Field<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use serde::{Deserialize, Serialize};
+    use serde_json::json;
+
     use super::*;
 
-    fn body(text: &str) -> JsonBody {
-        JsonBody::parse(text.as_bytes()).unwrap()
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    #[serde(default)]
+    struct Body {
+        flag: bool,
+        count: u32,
+        text: String,
+        list: Vec<String>,
+        table: JsonObject,
+    }
+
+    fn decode_field(key: &str, value: Value) -> Result<Value, String> {
+        let body = decode::<Body>(&JsonObject::from_iter([(key.to_owned(), value)]));
+        body.map(|body| json!(body)[key].clone()).map_err(|error| error.reason)
     }
 
     #[test]
-    fn strings_are_coerced_to_numbers_and_booleans() {
-        let body = body(r#"{"durable":"false","auto_delete":true,"priority":"5","value":6}"#);
-        assert!(!body.bool_or("durable", true).unwrap());
-        assert!(body.bool_or("auto_delete", false).unwrap());
-        assert!(body.bool_or("absent", true).unwrap());
-        assert_eq!(body.integer("priority").unwrap(), Some(5));
-        assert_eq!(body.integer("value").unwrap(), Some(6));
-        assert_eq!(body.string("value").unwrap(), "6");
-    }
-
-    #[test]
-    fn malformed_input_is_a_bad_request() {
-        for text in ["[]", "{", "1", "\"x\""] {
-            assert_eq!(JsonBody::parse(text.as_bytes()).unwrap_err().status, 400, "{text}");
+    fn values_are_converted() {
+        for (key, value, expected) in [
+            ("flag", json!("true"), json!(true)),
+            ("flag", json!(null), json!(false)),
+            ("count", json!("5"), json!(5)),
+            ("text", json!(6), json!("6")),
+            ("list", json!("x, y,"), json!(["x", "y"])),
+            ("list", json!(["x", ""]), json!(["x"])),
+            ("table", json!([]), json!({})),
+            ("table", json!(""), json!({})),
+            ("table", json!(r#"{"a":"1","b":null}"#), json!({"a": "1", "b": null})),
+        ] {
+            assert_eq!(decode_field(key, value), Ok(expected), "{key}");
         }
-        let body = body(r#"{"durable":"maybe","priority":"x","arguments":5,"tags":[1]}"#);
-        assert!(body.bool_or("durable", true).is_err());
-        assert!(body.integer("priority").is_err());
-        assert!(body.object("arguments").is_err());
-        assert!(body.string_list("tags").is_err());
-        assert_eq!(body.string("absent").unwrap_err().reason, "[{key_missing,absent}]");
     }
 
     #[test]
-    fn string_list_accepts_array_or_comma_separated_string() {
-        let body = body(r#"{"a":"x, y,","b":["x","y"],"c":""}"#);
-        assert_eq!(body.string_list("a").unwrap().unwrap(), ["x", "y"]);
-        assert_eq!(body.string_list("b").unwrap().unwrap(), ["x", "y"]);
-        assert!(body.string_list("c").unwrap().unwrap().is_empty());
-        assert!(body.string_list("d").unwrap().is_none());
+    fn errors_name_the_field() {
+        for (key, value) in [
+            ("flag", json!("maybe")),
+            ("count", json!("x")),
+            ("count", json!(-1)),
+            ("text", json!({})),
+            ("list", json!([1])),
+            ("table", json!(5)),
+            ("table", json!("[1]")),
+        ] {
+            let reason = decode_field(key, value).unwrap_err();
+            assert!(reason.contains(key), "{reason}");
+        }
+        let missing = decode::<admin_api::body::Named>(&JsonObject::new());
+        assert_eq!(missing.unwrap_err().reason, "[{key_missing,name}]");
     }
 
     #[test]
-    fn byte_order_mark_is_ignored() {
-        assert!(JsonBody::parse(b"\xEF\xBB\xBF{}").is_ok());
-        assert!(JsonBody::parse(b"").unwrap().fields().is_empty());
+    fn body_is_an_object_or_empty() {
+        for text in ["[]", "{", "1", "\"x\""] {
+            assert_eq!(parse(text.as_bytes()).unwrap_err().status, 400, "{text}");
+        }
+        assert!(parse(b"\xEF\xBB\xBF{}").unwrap().is_empty() && parse(b"").unwrap().is_empty());
     }
 }

@@ -4,7 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::Request;
-use axum::http::HeaderMap;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, header};
 use model::address::ClientAddress;
 use runtime::sockets::Permit;
 use runtime::sockets::proxy::TrustedProxies;
@@ -30,8 +31,9 @@ impl Client {
         match self {
             Self::Network { address, is_tls, proxies, permit } => {
                 let (ip, is_https) = resolve(address.ip, *is_tls, request.headers(), proxies);
+                let is_proxied = address.is_proxied || names_public_site(request.headers());
                 let extensions = request.extensions_mut();
-                extensions.insert(ClientAddress { ip, ..*address });
+                extensions.insert(ClientAddress { ip, is_proxied });
                 extensions.insert(permit.clone());
                 if is_https {
                     extensions.insert(Https);
@@ -48,6 +50,18 @@ impl Client {
             }
         }
     }
+}
+
+/// Whether `Host` is a name that anyone could have registered. Its owner can point it at the
+/// loopback address, and so make a local browser send requests (DNS rebinding).
+fn names_public_site(headers: &HeaderMap) -> bool {
+    let Some(host) = headers.get(header::HOST) else { return false };
+    Authority::try_from(host.as_bytes()).map_or(true, |authority| {
+        let host = authority.host().to_ascii_lowercase();
+        let is_address = host.starts_with('[') || host.parse::<IpAddr>().is_ok();
+        let is_reserved = [".localhost", ".localdomain"].iter().any(|end| host.ends_with(end));
+        host.contains('.') && !is_address && !is_reserved
+    })
 }
 
 /// Returns the client's address and whether it uses HTTPS.
@@ -114,6 +128,22 @@ mod tests {
             (vec!["127.0.0.1, unknown, 10.0.0.2"], "10.0.0.2"),
         ] {
             assert_eq!(resolve_from("10.0.0.1", &lines), (client.to_owned(), true), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn only_registrable_names_are_public_sites() {
+        for (host, is_public) in [
+            ("localhost:15672", false),
+            ("rabbit.localhost", false),
+            ("laptop", false),
+            ("127.0.0.1:1", false),
+            ("[::ffff:127.0.0.1]:1", false),
+            ("example.com:15672", true),
+            ("127.0.0.1.example.com", true),
+        ] {
+            let headers = HeaderMap::from_iter([(header::HOST, HeaderValue::from_static(host))]);
+            assert_eq!(names_public_site(&headers), is_public, "{host}");
         }
     }
 

@@ -1,23 +1,21 @@
 //! Error responses.
 
+use admin_api::body::ErrorBody;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use metadata::refusal::{Refusal, RefusalKind};
-use serde::Serialize;
 use serde_json::json;
-use utoipa::ToSchema;
 
 use super::response::ApiResponse;
 
-/// An HTTP status with the body `{"error": "...", "reason": "..."}`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
+/// An HTTP status with the fields of an [`ErrorBody`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
 pub struct ApiError {
-    #[serde(skip)]
     pub status: StatusCode,
-    /// Machine-readable error code.
     pub error: &'static str,
-    /// Human-readable explanation.
     pub reason: String,
+    pub detail: Option<String>,
 }
 
 /// The result of an API handler.
@@ -25,7 +23,17 @@ pub type ApiResult<T = ApiResponse> = Result<T, ApiError>;
 
 impl ApiError {
     pub fn new(status: StatusCode, error: &'static str, reason: impl Into<String>) -> Self {
-        Self { status, error, reason: reason.into() }
+        Self { status, error, reason: reason.into(), detail: None }
+    }
+
+    #[must_use]
+    pub fn with_detail(self, detail: impl Into<String>) -> Self {
+        Self { detail: Some(detail.into()), ..self }
+    }
+
+    pub fn body(&self) -> ErrorBody {
+        let (reason, detail) = (self.reason.clone(), self.detail.clone());
+        ErrorBody { error: Some(self.error.to_owned()), reason, detail }
     }
 
     pub fn bad_request(reason: impl Into<String>) -> Self {
@@ -34,6 +42,20 @@ impl ApiError {
 
     pub fn not_found() -> Self {
         Self::new(StatusCode::NOT_FOUND, "Object Not Found", "Not Found")
+    }
+
+    /// 404 for an object of a `kind` such as `User`.
+    pub fn missing(kind: &str, name: &str) -> Self {
+        Self::not_found().with_detail(format!("{kind} '{name}' does not exist"))
+    }
+
+    pub fn missing_in(kind: &str, vhost: &str, name: &str) -> Self {
+        Self::not_found()
+            .with_detail(format!("{kind} '{name}' in virtual host '{vhost}' does not exist"))
+    }
+
+    pub fn unknown_node(name: &str) -> Self {
+        Self::not_found().with_detail(format!("Node {name} is not a member of the cluster"))
     }
 
     /// 404 for an operation in a virtual host that does not exist.
@@ -70,6 +92,9 @@ impl From<Refusal> for ApiError {
         match refusal.kind {
             RefusalKind::NotFound => Self::new(StatusCode::NOT_FOUND, "not_found", refusal.text),
             RefusalKind::AccessRefused => Self::not_authorised(refusal.text),
+            RefusalKind::LimitReached => {
+                Self::new(StatusCode::BAD_REQUEST, "limit_reached", refusal.text)
+            }
             RefusalKind::Protected => Self::precondition_failed(refusal.text),
             RefusalKind::Unavailable => Self::unavailable(refusal.text),
             RefusalKind::Invalid
@@ -83,9 +108,7 @@ impl From<Refusal> for ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let body = json!(self).to_string();
-        let mut response =
-            (self.status, [(header::CONTENT_TYPE, "application/json")], body).into_response();
+        let mut response = ApiResponse::Status(self.status, json!(self.body())).into_response();
         if self.error == "not_authorized" {
             let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);

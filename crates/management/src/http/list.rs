@@ -5,13 +5,17 @@
 //! ```
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
+use admin_api::response;
 use axum::http::StatusCode;
 use metadata::pattern::{Matcher, escape};
+use runtime::memory::Reservation;
 use serde_json::{Map, Value};
 
 use super::error::{ApiError, ApiResult};
-use super::object::{JsonText, ListItem};
+use super::object::{JsonText, ListItem, append_fields};
+use super::reserved::{self, check_size};
 use super::response::ApiResponse;
 use super::streaming::JsonArrayStream;
 use super::uri::Query;
@@ -32,24 +36,56 @@ pub struct ListParams {
     /// The field to sort by. Dots select nested fields.
     pub sort: Option<String>,
     pub sort_reverse: Option<bool>,
-    /// Comma-separated fields to return.
+    /// Comma-separated fields to return. Dots select nested fields.
     pub columns: Option<String>,
+}
+
+/// The query parameters of [`respond_one`], for the API description.
+#[derive(Debug, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct ItemParams {
+    /// Comma-separated fields to return. Dots select nested fields.
+    pub columns: Option<String>,
+}
+
+response! {
+    /// The fields next to the `items` of a page.
+    pub struct PageCounts(page: (usize, usize), items: usize, filtered: usize, total: usize) {
+        /// The page number, from 1.
+        page: usize = page.0,
+        page_size: usize = page.1,
+        page_count: usize = filtered.div_ceil(page.1),
+        /// Items on this page.
+        item_count: usize = items,
+        /// Items that match the filter.
+        filtered_count: usize = filtered,
+        /// Items before filtering.
+        total_count: usize = total,
+    }
 }
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 500;
 const MAX_FILTER_BYTES: usize = 1_000;
+/// A longer column path selects the whole value at this depth.
+const MAX_COLUMN_DEPTH: usize = 16;
 
 /// Builds a listing as specified by `query`. Without `sort`, the order of `items` is preserved.
 ///
 /// # Errors
 /// Returns 400 for an invalid page number, page size or name filter, or a page past the end.
 pub fn respond<T: ListItem>(items: impl IntoIterator<Item = T>, query: &Query) -> ApiResult {
-    let (items, envelope) = select(items.into_iter().map(JsonText::new), query, JsonText::parse)?;
+    if !is_paginated(query) && is_in_given_order(query) {
+        let envelope = Envelope { query, page: None, total_count: 0, filtered_count: 0 };
+        return envelope.respond(items.into_iter().map(Ok));
+    }
+    let items = items.into_iter().map(JsonText::new);
+    let (items, envelope) = select(items, query, JsonText::parse, JsonText::size)?;
     envelope.respond(items.into_iter().map(Ok))
 }
 
 /// Filters, sorts and paginates `items`. Calls `to_value` only if `query` inspects their fields.
+/// `size` returns the bytes that an item occupies.
 ///
 /// # Errors
 /// See [`respond`].
@@ -57,22 +93,29 @@ pub fn select<T>(
     items: impl IntoIterator<Item = T>,
     query: &Query,
     to_value: impl Fn(&T) -> Value,
+    size: impl Fn(&T) -> usize,
 ) -> ApiResult<(Vec<T>, Envelope<'_>)> {
     let page = Page::from_query(query)?;
     let pattern = if page.is_some() { name_filter(query)? } else { None };
     let sort: Option<Vec<&str>> = sort_field(query).map(|path| path.split('.').collect());
-    let mut total_count = 0;
+    let known_page = page.filter(|_| is_in_given_order(query));
+    let (mut total_count, mut bytes) = (0, 0);
     let mut rows = Vec::new();
     for item in items {
         total_count += 1;
         let value = if pattern.is_some() || sort.is_some() { to_value(&item) } else { Value::Null };
         if pattern.as_ref().is_none_or(|pattern| name_matches(&value, pattern)) {
             let key = sort.as_ref().map_or(Value::Null, |path| value_at(&value, path).clone());
+            let item = known_page.is_none_or(|page| page.contains(rows.len())).then_some(item);
+            bytes += item.as_ref().map_or(0, &size);
+            check_size(bytes, query.max_response_bytes)?;
             rows.push((key, item));
         }
     }
     rows.sort_by(|a, b| compare_values(&a.0, &b.0));
-    Envelope { query, page, total_count, filtered_count: rows.len() }.paginate(rows)
+    let (items, envelope) =
+        Envelope { query, page, total_count, filtered_count: rows.len() }.paginate(rows)?;
+    Ok((items.into_iter().flatten().collect(), envelope))
 }
 
 /// Like [`select`], for a query that satisfies [`is_page_by_name`]. It needs only the name of each
@@ -128,26 +171,24 @@ impl Envelope<'_> {
         let Self { query, page, total_count, filtered_count } = self;
         let mut text = Vec::from(if page.is_some() { "{\"items\":[" } else { "[" });
         let mut item_count = 0_usize;
+        let columns = Columns::from_query(query);
         for item in items {
             if item_count > 0 {
                 text.push(b',');
             }
             item_count += 1;
-            if query.get("columns").is_some() {
-                select_columns(item?.into_value(), query).write_json(&mut text);
+            if let Some(columns) = &columns {
+                columns.project(item?.into_value()).write_json(&mut text);
             } else {
                 item?.write_json(&mut text);
             }
+            check_size(text.len(), query.max_response_bytes)?;
         }
         text.push(b']');
         if let Some(Page { number, size }) = page {
-            let page_count = filtered_count.div_ceil(size);
-            let counts = format!(
-                ",\"filtered_count\":{filtered_count},\"item_count\":{item_count},\
-                 \"page\":{number},\"page_count\":{page_count},\"page_size\":{size},\
-                 \"total_count\":{total_count}}}"
-            );
-            text.extend_from_slice(counts.as_bytes());
+            let counts = PageCounts::new((number, size), item_count, filtered_count, total_count);
+            append_fields(&mut text, &counts);
+            text.push(b'}');
         }
         Ok(ApiResponse::RawJson(text))
     }
@@ -164,6 +205,10 @@ pub fn is_page_by_name(query: &Query) -> bool {
     is_paginated(query) && sort_field(query).is_none_or(|field| field == "name")
 }
 
+fn is_in_given_order(query: &Query) -> bool {
+    sort_field(query).is_none() && !query.is_true("sort_reverse")
+}
+
 fn is_paginated(query: &Query) -> bool {
     query.get("page").is_some() || query.is_true("pagination")
 }
@@ -173,15 +218,16 @@ fn sort_field(query: &Query) -> Option<&str> {
 }
 
 /// Streams the listing, unless it fits in one chunk.
-pub fn respond_streaming(stream: JsonArrayStream) -> ApiResponse {
-    stream
-        .into_single_chunk()
-        .map_or_else(|stream| ApiResponse::Stream(stream.into_body()), ApiResponse::RawJson)
+pub fn respond_streaming(stream: JsonArrayStream, memory: Reservation) -> ApiResponse {
+    stream.into_single_chunk().map_or_else(
+        |stream| ApiResponse::Stream(reserved::stream(stream, |stream| Box::new(stream), memory)),
+        ApiResponse::RawJson,
+    )
 }
 
 /// Responds with a single object, reduced to the requested columns.
-pub fn respond_one(item: Value, query: &Query) -> ApiResponse {
-    ApiResponse::Json(select_columns(item, query))
+pub fn respond_one(item: impl ListItem, query: &Query) -> ApiResponse {
+    ApiResponse::json(&select_columns(item.into_value(), query))
 }
 
 /// Pagination parameters. Page numbers start at 1.
@@ -192,6 +238,10 @@ struct Page {
 }
 
 impl Page {
+    fn contains(self, index: usize) -> bool {
+        index / self.size + 1 == self.number
+    }
+
     fn from_query(query: &Query) -> ApiResult<Option<Self>> {
         if !is_paginated(query) {
             return Ok(None);
@@ -237,7 +287,7 @@ fn name_filter(query: &Query) -> ApiResult<Option<Matcher>> {
         return Err(ApiError::bad_request(format!("name is longer than {MAX_FILTER_BYTES} bytes")));
     }
     let source = if query.is_true("use_regex") { pattern.to_owned() } else { escape(pattern) };
-    let expression = Matcher::pattern(&format!("(?i){source}"))
+    let expression = Matcher::filter(&format!("(?i){source}"))
         .map_err(|error| ApiError::bad_request(format!("invalid regular expression: {error}")))?;
     Ok(Some(expression))
 }
@@ -274,38 +324,54 @@ fn compare_values(a: &Value, b: &Value) -> Ordering {
 
 /// Keeps only the fields in the `columns` parameter, if it is given.
 fn select_columns(item: Value, query: &Query) -> Value {
-    let Some(columns) = query.get("columns").filter(|columns| !columns.is_empty()) else {
-        return item;
-    };
-    let paths: Vec<Vec<&str>> =
-        columns.split(',').map(|column| column.split('.').collect()).collect();
-    let paths: Vec<&[&str]> = paths.iter().map(Vec::as_slice).collect();
-    project(item, &paths)
+    match Columns::from_query(query) {
+        Some(columns) => columns.project(item),
+        None => item,
+    }
 }
 
-/// Keeps only the fields at `paths`. Arrays are projected element by element.
-fn project(value: Value, paths: &[&[&str]]) -> Value {
-    let object = match value {
-        Value::Array(items) => {
-            return items.into_iter().map(|item| project(item, paths)).collect();
+/// The dotted paths of the `columns` parameter as a tree, so that the cost per item does not depend
+/// on their number.
+#[derive(Debug, Default)]
+struct Columns<'q> {
+    /// A path ends here.
+    is_whole: bool,
+    fields: BTreeMap<&'q str, Columns<'q>>,
+}
+
+impl<'q> Columns<'q> {
+    fn from_query(query: &'q Query) -> Option<Self> {
+        let mut root = Self::default();
+        for path in query.get("columns").filter(|columns| !columns.is_empty())?.split(',') {
+            let keys = path.split('.').take(MAX_COLUMN_DEPTH);
+            keys.fold(&mut root, |node, key| node.fields.entry(key).or_default()).is_whole = true;
         }
-        Value::Object(object) => object,
-        other => return other,
-    };
-    let mut projected = Map::new();
-    for (key, value) in object {
-        let subpaths = paths.iter().filter_map(|path| path.strip_prefix(&[&*key]));
-        let subpaths: Vec<&[&str]> = subpaths.collect();
-        if subpaths.iter().any(|path| path.is_empty()) {
-            projected.insert(key, value);
-        } else if !subpaths.is_empty() && matches!(value, Value::Object(_) | Value::Array(_)) {
-            let value = project(value, &subpaths);
-            if value != Value::Object(Map::new()) {
+        Some(root)
+    }
+
+    /// Keeps only the selected fields. Arrays are projected element by element.
+    fn project(&self, value: Value) -> Value {
+        let object = match value {
+            Value::Array(items) => {
+                return items.into_iter().map(|item| self.project(item)).collect();
+            }
+            Value::Object(object) => object,
+            other => return other,
+        };
+        let mut projected = Map::new();
+        for (key, value) in object {
+            let Some(field) = self.fields.get(key.as_str()) else { continue };
+            if field.is_whole {
                 projected.insert(key, value);
+            } else if matches!(value, Value::Object(_) | Value::Array(_)) {
+                let value = field.project(value);
+                if value != Value::Object(Map::new()) {
+                    projected.insert(key, value);
+                }
             }
         }
+        Value::Object(projected)
     }
-    Value::Object(projected)
 }
 
 #[cfg(test)]

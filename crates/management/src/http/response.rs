@@ -2,7 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::StreamExt as _;
+use serde::Serialize;
 use serde_json::Value;
 
 const JSON: [(&str, &str); 1] = [("content-type", "application/json")];
@@ -10,8 +10,6 @@ const JSON: [(&str, &str); 1] = [("content-type", "application/json")];
 /// The response of a handler that did not fail with an `ApiError`.
 #[derive(Debug)]
 pub enum ApiResponse {
-    /// 200 with JSON.
-    Json(Value),
     /// 200 with JSON that is already serialized.
     RawJson(Vec<u8>),
     /// 200 with JSON that is streamed.
@@ -33,6 +31,11 @@ pub enum ApiResponse {
 }
 
 impl ApiResponse {
+    /// 200 with `body` as JSON.
+    pub fn json(body: &impl Serialize) -> Self {
+        Self::RawJson(serde_json::to_vec(body).expect("all map keys are strings"))
+    }
+
     /// Returns 201 if the object was created, otherwise 204.
     pub fn for_put(is_new: bool) -> Self {
         if is_new { Self::Created } else { Self::NoContent }
@@ -44,13 +47,8 @@ impl IntoResponse for ApiResponse {
         let json =
             |status: StatusCode, value: &Value| (status, JSON, value.to_string()).into_response();
         match self {
-            Self::Json(value) => json(StatusCode::OK, &value),
             Self::RawJson(text) => (JSON, text).into_response(),
-            Self::Stream(body) => {
-                // The compression layer polls a body again after its end.
-                let chunks = body.into_data_stream().fuse();
-                (JSON, axum::body::Body::from_stream(chunks)).into_response()
-            }
+            Self::Stream(body) => (JSON, body).into_response(),
             Self::Binary(bytes) => bytes.into_response(),
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);
@@ -73,21 +71,5 @@ impl IntoResponse for ApiResponse {
             Self::Accepted => StatusCode::ACCEPTED.into_response(),
             Self::NoContent => StatusCode::NO_CONTENT.into_response(),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn stream_is_not_polled_after_its_end() {
-        let mut items = [None, Some(Err::<String, _>("polled after the end"))].into_iter();
-        let stream =
-            futures_util::stream::poll_fn(move |_| std::task::Poll::Ready(items.next().flatten()));
-        let response = ApiResponse::Stream(axum::body::Body::from_stream(stream)).into_response();
-        let mut chunks = response.into_body().into_data_stream();
-        assert!(chunks.next().await.is_none());
-        assert!(chunks.next().await.is_none());
     }
 }

@@ -3,10 +3,7 @@
 //! A listing of ten thousand queues is about 15 MB of text. With streaming, a slow client keeps
 //! only the source data in memory.
 
-use std::convert::Infallible;
-
-use axum::body::{Body, Bytes};
-use futures_util::stream;
+use axum::body::Bytes;
 
 /// Approximate size of a chunk.
 pub const CHUNK_BYTES: usize = 64 << 10;
@@ -37,10 +34,6 @@ impl JsonArrayStream {
     pub fn into_single_chunk(mut self) -> Result<Vec<u8>, Self> {
         self.fill_buffer();
         if self.producer.is_none() { Ok(self.buffer) } else { Err(self) }
-    }
-
-    pub fn into_body(self) -> Body {
-        Body::from_stream(stream::iter(self.map(Ok::<_, Infallible>)))
     }
 
     /// Produces the current chunk unless it is already buffered.

@@ -9,13 +9,8 @@ use super::error::{ApiError, ApiResult};
 pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
 
 /// Converts a table to JSON. Invalid UTF-8 is replaced.
-pub fn to_json(table: &FieldTable) -> Value {
-    Value::Object(
-        table
-            .into_iter()
-            .map(|(key, value)| (escape_key(key.as_str()), value_to_json(value)))
-            .collect(),
-    )
+pub fn to_json(table: &FieldTable) -> Map<String, Value> {
+    table.into_iter().map(|(key, value)| (escape_key(key.as_str()), value_to_json(value))).collect()
 }
 
 /// Prefixes a reserved key with a backslash. Listings and `leveretctl` parse this JSON, and one
@@ -47,7 +42,7 @@ pub fn value_to_json(value: &AMQPValue) -> Value {
             Value::String(String::from_utf8_lossy(bytes.as_slice()).into_owned())
         }
         AMQPValue::FieldArray(items) => items.as_slice().iter().map(value_to_json).collect(),
-        AMQPValue::FieldTable(table) => to_json(table),
+        AMQPValue::FieldTable(table) => to_json(table).into(),
         AMQPValue::Void => Value::Null,
     }
 }
@@ -70,14 +65,14 @@ mod tests {
             "list": [1, "a", {"b": []}], "negative": -1,
         });
         let table = from_json(json.as_object().unwrap()).unwrap();
-        assert_eq!(to_json(&table), json);
+        assert_eq!(json!(to_json(&table)), json);
     }
 
     #[test]
     fn table_with_a_reserved_key_can_be_parsed_as_json() {
         let hostile = json!({"$serde_json::private::RawValue": 1});
         let table = from_json(hostile.as_object().unwrap()).unwrap();
-        let parsed: Value = serde_json::from_str(&to_json(&table).to_string()).unwrap();
+        let parsed: Value = serde_json::from_str(&json!(to_json(&table)).to_string()).unwrap();
         assert_eq!(parsed, json!({"\\$serde_json::private::RawValue": 1}));
     }
 

@@ -11,7 +11,7 @@ use runtime::memory::{Pool, Reservation};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use tokio::time::timeout;
 
-use super::body::{JsonBody, json_text};
+use super::body::{self, JsonObject, json_text};
 use super::error::{ApiError, ApiResult};
 
 /// Maximum size of any request body, in bytes.
@@ -21,7 +21,7 @@ pub(crate) const MAX_STRUCTURE_BYTES: usize = 2 << 20;
 /// Bodies up to this size bypass the pool, so that ordinary requests never wait for uploads.
 const MAX_UNCOUNTED_BYTES: usize = 16 << 10;
 /// Copies of a body that exist while it is handled: raw, parsed, extracted and stored.
-const BODY_COPIES: u64 = 4;
+pub(crate) const BODY_COPIES: usize = 4;
 /// Time for receiving a body, and for waiting for memory.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
@@ -49,12 +49,14 @@ impl Upload {
                 if length > max {
                     drop((bytes, memory));
                     discard(axum::body::Body::from_stream(chunks)).await;
-                    return Err(ApiError::bad_request("Exceeded HTTP request body size limit"));
+                    return Err(ApiError::bad_request(format!(
+                        "Exceeded HTTP request body size limit of {max} bytes"
+                    )));
                 }
                 if let Some(pool) =
                     pool.filter(|_| length > MAX_UNCOUNTED_BYTES && memory.is_none())
                 {
-                    memory = Some(pool.reserve(BODY_COPIES * expected).await);
+                    memory = Some(pool.reserve(BODY_COPIES as u64 * expected).await);
                 }
                 bytes.extend_from_slice(&chunk);
             }
@@ -72,11 +74,11 @@ impl Upload {
         self,
         max: usize,
         pool: &Pool,
-    ) -> ApiResult<(JsonBody, Option<Reservation>)> {
+    ) -> ApiResult<(JsonObject, Option<Reservation>)> {
         let Self { bytes, mut memory } = self;
         let structure = measure(&bytes, max)?;
         if structure > MAX_UNCOUNTED_BYTES {
-            let needed = BODY_COPIES * (bytes.len() + structure) as u64;
+            let needed = (BODY_COPIES * (bytes.len() + structure)) as u64;
             // A large body must not wait here: it would be in memory without being counted.
             let is_large = memory.take().is_some();
             memory = if is_large {
@@ -89,7 +91,7 @@ impl Upload {
                 return Err(ApiError::unavailable(reason));
             }
         }
-        Ok((JsonBody::parse(&bytes)?, memory))
+        Ok((body::parse(&bytes)?, memory))
     }
 }
 

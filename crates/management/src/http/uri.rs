@@ -45,6 +45,8 @@ pub fn split_path(path: &str) -> ApiResult<Vec<Segment>> {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
     fields: BTreeMap<String, Vec<String>>,
+    /// A listing fails as soon as it exceeds this size.
+    pub max_response_bytes: Option<usize>,
 }
 
 impl Query {
@@ -56,7 +58,7 @@ impl Query {
                 fields.entry(key).or_default().push(value);
             }
         }
-        Self { fields }
+        Self { fields, max_response_bytes: None }
     }
 
     /// The first value of a field.

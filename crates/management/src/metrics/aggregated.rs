@@ -1,12 +1,12 @@
 //! `/metrics`: node-wide series, whose number does not depend on the number of queues.
 
-use admin_api::view::counters::{GlobalCounters, MessageCounters};
-use admin_api::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::report::NodeReport;
 use metadata::state::State;
 use model::cancel::CancelReason;
+use model::counters::{GlobalCounters, MessageCounters};
+use model::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};

@@ -1,7 +1,7 @@
 //! Connection and channel metrics, per object or summed over the node.
 
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
-use admin_api::view::counters::MessageCounters;
+use model::counters::MessageCounters;
 
 use super::family::{MetricFamilies, to_f64};
 

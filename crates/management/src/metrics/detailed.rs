@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use admin_api::stream::StreamStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::objects::queue::QueueKind;
 use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
+use model::stream::StreamStats;
 
 use super::family::{MetricFamilies, to_f64};
 use super::raft;

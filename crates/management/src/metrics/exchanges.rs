@@ -1,9 +1,9 @@
 //! Publishes of this node's clients, per exchange and per pair of an exchange and a queue, and the
 //! messages of delayed exchanges.
 
-use admin_api::view::counters::{ExchangeCounters, QueueExchangeCounter};
 use admin_api::view::report::{ExchangeReport, QueueReport};
 use metadata::state::State;
+use model::counters::{ExchangeCounters, QueueExchangeCounter};
 
 use super::detailed::{QueueMetric, Selection};
 use super::family::{MetricFamilies, to_f64};

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use admin_api::view::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
+use model::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
 use model::latency::{LATENCY_BOUNDS_MICROS, LatencyHistogram};
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};

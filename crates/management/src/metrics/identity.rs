@@ -1,9 +1,8 @@
 //! Identity and build information metrics.
 
-use admin_api::AdminApi;
+use admin_api::{AdminApi, version};
 
 use super::family::MetricFamilies;
-use crate::version;
 
 /// Writes `rabbitmq_identity_info` (exactly one series) and `rabbitmq_build_info`. `endpoint` is
 /// `aggregated`, `per-object` or `detailed`.

@@ -1,7 +1,7 @@
 //! Metrics for this node's copies of named journals.
 
-use admin_api::view::copy::{CopyCounters, JournalCopy, JournalState, register_view};
 use journal_activation::register::Register;
+use journal_activation::status::{CopyCounters, JournalCopy, JournalState};
 use metadata::state::State;
 
 use super::family::{MetricFamilies, to_f64};
@@ -23,7 +23,7 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
             .filter_map(|(journal, copy)| Some((vec![("journal", *journal)], value(copy)?)));
         families.gauges(&format!("leveret_journal_{name}"), help, series);
     };
-    let register = |copy: &JournalCopy| register_view(state, &copy.uid).register;
+    let register = |copy: &JournalCopy| state.register_view(&copy.uid).register;
     let flag = |flag: bool| Some(if flag { 1.0 } else { 0.0 });
     gauges(
         "local_sequence",

@@ -1,45 +1,13 @@
 //! The kinds of problems, with their severity and remedy.
 
+use std::fmt;
+
+use admin_api::body::health::{ProblemObjectType, ProblemSeverity};
 use serde::Serialize;
-use utoipa::ToSchema;
 
-/// `critical` if clients are affected or data is at risk, otherwise `warning`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum ProblemSeverity {
-    Critical,
-    Warning,
-}
-
-/// The type of the affected objects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum ProblemObjectType {
-    Cluster,
-    Node,
-    Journal,
-    Queue,
-    Connection,
-    Shovel,
-}
-
-impl ProblemObjectType {
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Self::Cluster => "cluster",
-            Self::Node => "node",
-            Self::Journal => "journal",
-            Self::Queue => "queue",
-            Self::Connection => "connection",
-            Self::Shovel => "shovel",
-        }
-    }
-}
-
-/// A stable identifier. Later versions may add kinds. Only a stop check returns those that begin
-/// with `stop_`.
+/// The `kind` of a problem. Only a stop check returns those that begin with `stop_`.
 // Problems of equal severity are listed in this order, so causes precede their effects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum ProblemKind {
     PublishersBlocked,
@@ -83,6 +51,12 @@ pub(super) enum ProblemKind {
     StopEndsReplication,
     StopInterruptsQueue,
     StopClosesConnections,
+}
+
+impl fmt::Display for ProblemKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
 /// The properties that all problems of a kind share.

@@ -6,13 +6,14 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, QueuePlacement};
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
-use admin_api::view::copy::NodeCopies;
 use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::{QueueState, QueueStats};
+use journal_activation::status::NodeCopies;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
@@ -20,7 +21,7 @@ use model::id::QueueId;
 
 use super::kind::ProblemKind;
 use super::{Findings, ProblemExample};
-use crate::journals::{JournalHealth, JournalInfo, JournalMember};
+use crate::journals::{JournalInfo, JournalMember};
 
 pub(super) const MINUTE_MS: u64 = 60_000;
 pub(super) const DAY_MS: u64 = 24 * 60 * MINUTE_MS;

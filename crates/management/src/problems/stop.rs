@@ -1,16 +1,17 @@
 //! The consequences of stopping a node.
 
+use admin_api::body::journals::JournalHealth;
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::view::connection::ConnectionInfo;
-use admin_api::view::copy::NodeCopies;
+use journal_activation::status::NodeCopies;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
 use super::kind::ProblemKind;
 use super::{Findings, ProblemExample};
-use crate::journals::{JournalHealth, JournalInfo};
+use crate::journals::JournalInfo;
 
 /// Finds what would fail or lose redundancy if `node` stopped.
 pub(crate) fn evaluate(

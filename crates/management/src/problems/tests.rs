@@ -1,8 +1,8 @@
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
-use admin_api::view::counters::MessageCounters;
 use admin_api::view::node::{CertificateFile, Listener, ListenerCertificates, NodeStats};
 use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
+use model::counters::MessageCounters;
 
 use super::kind::ProblemKind;
 use super::rules::{
@@ -23,7 +23,8 @@ fn queue(vhost: &str, name: &str) -> ProblemExample {
 fn node_problems(stats: &NodeStats) -> Vec<ProblemKind> {
     let mut findings = Findings::default();
     check_node_stats(stats, NOW, &mut findings);
-    findings.problems(true, |_| true).iter().map(|problem| problem.kind).collect()
+    let kinds = findings.0.keys().map(|(_, kind, _)| *kind);
+    kinds.filter(|kind| *kind != ProblemKind::PublishersBlocked).collect()
 }
 
 #[test]

@@ -229,6 +229,13 @@ async fn connection_access_depends_on_owner_and_tags() {
     let name = "127.0.0.1:5000 -> 127.0.0.1:5672".to_owned();
     assert_eq!(api.node.closed_connections(), [(name, "go away".to_owned())]);
     assert_eq!(api.delete(path).await.status, 404);
+
+    // A node that does not respond may have the connection.
+    api.node.add_unreachable(model::id::NodeId(9), "leveret@frozen");
+    for path in [path, "connections/username/guest", "vhosts/%2F/connections"] {
+        assert_eq!(api.delete(path).await.status, 503, "{path}");
+    }
+    assert_eq!(api.get("healthchecks/node/leveret@frozen").await.json["status"], "failed");
 }
 
 #[tokio::test]
@@ -255,5 +262,5 @@ async fn login_accepts_form_data() {
     assert_eq!(api.send("POST", "login", &[], String::new()).await.status, 400);
     // The endpoint is unauthenticated, so its body limit is small.
     let response = api.send("POST", "login", &[], "x".repeat(20_000)).await;
-    assert_eq!(response.refusal(), (400, "Exceeded HTTP request body size limit"));
+    assert_eq!(response.refusal(), (400, "Exceeded HTTP request body size limit of 16384 bytes"));
 }

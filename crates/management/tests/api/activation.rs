@@ -1,7 +1,7 @@
 //! Journal activation over HTTP: status, operator overrides, health checks and metrics.
 
 use admin_api::AdminApi;
-use admin_api::view::copy::{
+use journal_activation::status::{
     AbandonedJournalInfo, CopyAmendment, CopyCounters, JournalCopy, NodeAbandonedJournals,
     SavedCopy, StateFileStatus,
 };
@@ -266,7 +266,7 @@ async fn increasing_local_sequence_requires_force() {
     let body = with_confirmation(&json!({"sequence": i64::MAX}));
     let restored = api.post("journals/orders/restore-copy", body).await;
     assert_eq!(restored.status, 400);
-    assert!(restored.text.contains("must be a valid activation sequence"), "{}", restored.text);
+    assert!(restored.text.contains("must be an activation sequence"), "{}", restored.text);
     let viewer = api.create_user("viewer", "monitoring", true).await;
     assert_eq!(viewer.get("activation").await.status, 200);
     assert_eq!(viewer.put(path, json!({"to": 4})).await.status, 401);

@@ -2,11 +2,11 @@
 
 use admin_api::AdminApi as _;
 use admin_api::cluster_stats::{reported_queue_sums, sum_queues};
-use admin_api::view::counters::{ByteCounters, ExchangeCounters};
 use admin_api::view::node::{ClusterLink, Listener, NodeStats};
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
+use model::counters::{ByteCounters, ExchangeCounters};
 use model::id::{NodeId, QueueId};
 use serde_json::json;
 
@@ -108,10 +108,11 @@ async fn byte_and_churn_counters_have_rates() {
             bytes,
         }];
         let mut report = NodeReport::empty(SECOND);
-        report.node = Some(NodeStats { name: "second".into(), links, ..NodeStats::default() });
+        report.node =
+            Some(NodeStats { name: "leveret@second".into(), links, ..NodeStats::default() });
         report.vhost_bytes.insert("/".into(), bytes);
         report.churn.channel_closed = count;
-        api.node.set_node("second", report);
+        api.node.set_node("leveret@second", report);
         api.sample_at(at_ms).await;
     }
     let (received, sent) = (json!({"rate": 20.0}), json!({"rate": 40.0}));
@@ -292,7 +293,6 @@ async fn reconciliation_status_and_plan_are_reported() {
         results,
         json!([
             {"node": LOCAL_NAME, "result": "ok"},
-            {"node": "b", "result": "error", "reason": "node is unreachable"},
         ])
     );
     assert_eq!(api.get("reconciliation/now").await.status, 405);

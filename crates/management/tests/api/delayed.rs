@@ -1,9 +1,9 @@
 //! Delayed exchanges: pending messages, statistics, metrics and problems.
 
 use admin_api::AdminApi as _;
-use admin_api::delayed::DelayedPosition;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::RaftRole;
+use model::cursor::DelayedPosition;
 use model::id::QueueId;
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::fake::LOCAL_NAME;
 use crate::support::{TestResponse, fetch_description, test_api};
 
-async fn description() -> &'static Value {
+pub(crate) async fn description() -> &'static Value {
     static DESCRIPTION: OnceLock<Value> = OnceLock::new();
     if let Some(description) = DESCRIPTION.get() {
         return description;
@@ -17,11 +17,11 @@ async fn description() -> &'static Value {
     DESCRIPTION.get_or_init(|| description)
 }
 
-fn elements(value: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn elements(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+pub(crate) fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
@@ -63,8 +63,7 @@ impl Validator {
         if schema["enum"].as_array().is_some_and(|allowed| !allowed.contains(value)) {
             return Err(format!("{value} is not one of {}", schema["enum"]));
         }
-        let expected = elements(&schema["x-required-without-columns"]);
-        for name in elements(&schema["required"]).chain(expected.filter(|_| !self.has_columns)) {
+        for name in elements(&schema["required"]).filter(|_| !self.has_columns) {
             if value.is_object() && value.get(name.as_str().unwrap()).is_none() {
                 return Err(format!("{name} is missing"));
             }
@@ -128,12 +127,9 @@ pub(crate) async fn check_response(
 fn example_path(template: &str, operation: &Value) -> String {
     let mut path = template.trim_start_matches('/').to_owned();
     for parameter in elements(&operation["parameters"]).filter(|item| item["in"] == "path") {
-        let example = match &parameter["example"] {
-            _ if parameter["name"] == "node" => LOCAL_NAME.to_owned(),
-            Value::String(text) => text.clone(),
-            other => other.to_string(),
-        };
-        let encoded = utf8_percent_encode(&example, NON_ALPHANUMERIC).to_string();
+        let is_node = parameter["name"] == "node";
+        let example = if is_node { LOCAL_NAME } else { parameter["example"].as_str().unwrap() };
+        let encoded = utf8_percent_encode(example, NON_ALPHANUMERIC).to_string();
         path = path.replace(&format!("{{{}}}", parameter["name"].as_str().unwrap()), &encoded);
     }
     path

@@ -5,40 +5,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use admin_api::AdminApi;
-use admin_api::admin_request::{MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
-use admin_api::delayed::{DelayedPage, DelayedPosition, DelayedQuery};
+use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
-use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
+use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
+use admin_api::request::{self, Nodes as _, Payload as _};
 use admin_api::shovels::{ShovelStatus, admit};
-use admin_api::stream::{OffsetCommand, OffsetReply};
-use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
-use admin_api::view::config::{ConfigSetting, ReloadReport};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
-use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
-use admin_api::view::declaration::{
-    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
-};
 use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishRequest,
 };
-use admin_api::view::node::{
-    JournalStats, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
-};
+use admin_api::view::node::{Listener, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::{Authenticator, Login, Principal, Secret};
-use metadata::access::{Access, LoginRefusal, Right};
+use client_api::request::{PublishOutcome, Request};
+use journal_activation::status::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use metadata::access::{Access, LoginRefusal};
 use metadata::boot::{self, DefaultUser};
-use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode};
+use metadata::command::{Command, DeclareQueue, MemberRef, PutNode};
 use metadata::declarations::Declarations;
-use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::node::NodeRole;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::objects::user::HashingAlgorithm;
@@ -46,8 +38,12 @@ use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
+use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
+use model::cursor::DelayedPosition;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
+use model::stream::{OffsetCommand, OffsetReply};
+use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use parking_lot::Mutex;
 
 use self::clients::channel;
@@ -57,6 +53,7 @@ mod browse;
 mod clients;
 mod delayed;
 mod faults;
+mod requests;
 mod shovels;
 mod stream;
 
@@ -477,83 +474,32 @@ impl AdminApi for FakeNode {
         Authenticator::default().passwords().hash(password.as_bytes()).await
     }
 
-    async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
-        let access = declaration.user.access(&self.state(), &declaration.vhost).await?;
-        access.check_queue(Right::Configure, &declaration.queue)?;
-        let outcome = self.apply(Command::DeclareQueue(DeclareQueue {
-            vhost: declaration.vhost.into(),
-            name: declaration.queue.into(),
-            generated: false,
-            durable: declaration.durable,
-            auto_delete: declaration.auto_delete,
-            exclusive_owner: None,
-            home: LOCAL_ID,
-            members: Vec::new(),
-            offline_members: Vec::new(),
-            arguments: declaration.arguments,
-            user: Arc::clone(&declaration.user.name),
-        }))?;
-        Ok(outcome.created)
-    }
-
-    async fn delete_queue(&self, deletion: QueueDeletion) -> Result<(), Refusal> {
-        let id = self.queue_id(&deletion.vhost, &deletion.queue)?;
-        if deletion.if_empty && !self.inner.lock().queues[&id].is_empty() {
-            return Err(Refusal::in_use(format!(
-                "queue '{}' in vhost '{}' is not empty",
-                deletion.queue, deletion.vhost
-            )));
-        }
-        let (vhost, name) = (deletion.vhost.into(), deletion.queue.into());
-        self.apply(Command::DeleteQueue { vhost, name, id: None, term: None }).map(drop)
-    }
-
-    async fn purge_queue(
+    async fn perform(
         &self,
+        user: &Principal,
         vhost: &str,
-        queue: &str,
-        _user: &Principal,
-    ) -> Result<u64, Refusal> {
-        let id = self.queue_id(vhost, queue)?;
-        let mut inner = self.inner.lock();
-        let messages = inner.queues.get_mut(&id).unwrap();
-        let count = messages.len() as u64;
-        messages.clear();
-        Ok(count)
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let access = user.access(&self.state(), vhost).await?;
+        self.perform_as(&access, request)
     }
 
-    async fn declare_exchange(&self, declaration: ExchangeDeclaration) -> Result<bool, Refusal> {
-        let outcome = self.apply(Command::DeclareExchange(DeclareExchange {
-            vhost: declaration.vhost.into(),
-            name: declaration.exchange.into(),
-            kind: declaration.kind.into(),
-            durable: declaration.durable,
-            auto_delete: declaration.auto_delete,
-            internal: declaration.internal,
-            arguments: declaration.arguments,
-            user: Arc::clone(&declaration.user.name),
-            members: metadata::command::InitialMembers::default(),
-        }))?;
-        Ok(outcome.created)
+    async fn call_audited<R: request::Request>(
+        &self,
+        node: NodeId,
+        request: R,
+        _: &str,
+    ) -> request::Outcome<R> {
+        self.call(node, request).await
     }
 
-    async fn delete_exchange(&self, deletion: ExchangeDeletion) -> Result<(), Refusal> {
-        let access = deletion.user.access(&self.state(), &deletion.vhost).await?;
-        access.check_exchange(Right::Configure, &deletion.exchange)?;
-        self.apply(Command::DeleteExchange {
-            vhost: deletion.vhost.into(),
-            name: deletion.exchange.into(),
-            if_unused: deletion.if_unused,
-        })
-        .map(drop)
-    }
-
-    async fn bind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        self.apply(Command::Bind(to_binding(binding))).map(drop)
-    }
-
-    async fn unbind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        self.apply(Command::Unbind(to_binding(binding))).map(drop)
+    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal> {
+        let refusal = self.inner.lock().forget_refusal.clone();
+        match refusal {
+            Some(reason) if dry_run => Err(Refusal::unavailable(reason)),
+            _ if dry_run => Ok(()),
+            _ => self.apply(Command::ForgetNode { id: node.0 }).map(drop),
+        }
     }
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
@@ -623,7 +569,9 @@ impl AdminApi for FakeNode {
         }
         self.inner.lock().stats_queries.push(request);
         // Round-trip through the wire encoding, as reports from peers do.
-        let round_trip = |report: NodeReport| NodeReport::decode(&report.encode()).unwrap();
+        let round_trip = |report| {
+            NodeReport::decode_outcome(NodeReport::encode_outcome(Ok(report)).into()).unwrap()
+        };
         parts.into_iter().map(round_trip).collect()
     }
 
@@ -637,10 +585,6 @@ impl AdminApi for FakeNode {
 
     fn hibernations(&self) -> u64 {
         7
-    }
-
-    async fn lost_members(&self) -> BTreeSet<QueueId> {
-        self.inner.lock().lost_members.clone()
     }
 
     fn raft_members(&self) -> Vec<RaftMember> {
@@ -679,17 +623,6 @@ impl AdminApi for FakeNode {
             last_duration: Some(250),
             ..ReconciliationReport::default()
         }
-    }
-
-    async fn reconciliation_reports(&self) -> Vec<ReconciliationReport> {
-        vec![self.local_reconciliation_report()]
-    }
-
-    async fn reconcile_now(&self) -> Vec<(String, Result<(), String>)> {
-        vec![
-            (LOCAL_NAME.to_owned(), Ok(())),
-            ("b".to_owned(), Err("node is unreachable".to_owned())),
-        ]
     }
 
     async fn reconciliation_plan(&self, _queue: QueueId) -> Result<PlanReport, Refusal> {
@@ -782,18 +715,9 @@ impl AdminApi for FakeNode {
         self.apply_offset_command(queue, command)
     }
 
-    async fn shovels(&self) -> Vec<ShovelStatus> {
-        self.inner.lock().shovels.clone()
-    }
-
     fn local_shovels(&self) -> Vec<ShovelStatus> {
         let inner = self.inner.lock();
         inner.shovels.iter().filter(|status| status.node == LOCAL_NAME).cloned().collect()
-    }
-
-    async fn restart_shovel(&self, vhost: &str, name: &str) -> Result<(), Refusal> {
-        self.inner.lock().shovels.retain(|status| status.vhost != vhost || status.name != name);
-        Ok(())
     }
 
     async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
@@ -836,10 +760,6 @@ impl AdminApi for FakeNode {
         Ok(status)
     }
 
-    async fn moves(&self) -> Vec<MoveStatus> {
-        self.inner.lock().moves.clone()
-    }
-
     async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
         let mut inner = self.inner.lock();
         Ok(inner.moves.get_mut(usize::try_from(id).unwrap()).map(|status| {
@@ -848,10 +768,6 @@ impl AdminApi for FakeNode {
             }
             status.clone()
         }))
-    }
-
-    async fn sync_peer_metadata(&self) -> Result<(), Refusal> {
-        Ok(())
     }
 
     async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
@@ -884,63 +800,11 @@ impl AdminApi for FakeNode {
         Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
     }
 
-    async fn drain(&self, node: NodeId) -> Result<DrainReport, Refusal> {
-        if node != LOCAL_ID {
-            return Err(Refusal::unavailable("node is unreachable"));
-        }
-        let leaders_remaining = vec![("/".into(), "q".into(), "non_stable_members".into())];
-        let journals_remaining = vec![("orders".to_owned(), "journal has no backup".to_owned())];
-        Ok(DrainReport {
-            connections: 2,
-            leaders_moved: 3,
-            leaders_remaining,
-            journals_moved: 1,
-            journals_remaining,
-        })
-    }
-
-    async fn revive(&self, _: NodeId) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    async fn node_config(&self, _: NodeId) -> Result<Vec<ConfigSetting>, Refusal> {
-        let [key, value, origin] = ["log.level", "info", "default"].map(str::to_owned);
-        Ok(vec![ConfigSetting { key, value, origin, reloadable: true }])
-    }
-
-    async fn reload_config(&self, _: NodeId, _: &str) -> Result<ReloadReport, Refusal> {
-        Ok(ReloadReport::default())
-    }
-
-    async fn set_config(&self, _: NodeId, _: &str, _: &str, _: &str) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    async fn shut_down(&self, _: NodeId, _: &str) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    async fn check_forget(&self, _: NodeId) -> Result<(), Refusal> {
-        match &self.inner.lock().forget_refusal {
-            Some(reason) => Err(Refusal::unavailable(reason.clone())),
-            None => Ok(()),
-        }
-    }
-
-    async fn is_member_intact(&self, queue: QueueId, node: NodeId) -> bool {
-        let is_intact = |member: &RaftMember| member.queue == queue && !member.damaged;
-        node == LOCAL_ID && self.inner.lock().members.iter().any(is_intact)
-    }
-
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
         let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
         let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
         let id = Some(queue.id);
         self.apply(Command::DeleteQueue { vhost, name, id, term: None }).map(drop)
-    }
-
-    async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
-        self.apply(Command::ForgetNode { id: node.0 }).map(drop)
     }
 
     fn sample_history_bytes(&self) -> usize {
@@ -963,52 +827,11 @@ impl AdminApi for FakeNode {
         local.map(|entry| entry.copies.clone()).unwrap_or_default()
     }
 
-    async fn all_journal_copies(&self) -> Vec<NodeCopies> {
-        let copies = self.inner.lock().copies.clone();
-        let concurrent_commands = std::mem::take(&mut self.inner.lock().concurrent_commands);
-        for command in concurrent_commands {
-            self.apply(command).unwrap();
-        }
-        copies
-    }
-
-    async fn amend_copy(
-        &self,
-        node: NodeId,
-        uid: &str,
-        amendment: CopyAmendment,
-    ) -> Result<String, Refusal> {
-        let mut inner = self.inner.lock();
-        let copy = inner.copies.iter().flat_map(|entry| &entry.copies).find(|copy| copy.uid == uid);
-        let previous = copy.map(|copy| copy.state_file_summary.clone()).unwrap_or_default();
-        inner.amendments.push((node, amendment));
-        Ok(previous)
-    }
-
-    async fn abandoned_journals(&self) -> Vec<NodeAbandonedJournals> {
-        self.inner.lock().abandoned.clone()
-    }
-
-    async fn abandoned_declarations(&self, _: NodeId, uid: &str) -> Result<Declarations, Refusal> {
-        let inner = self.inner.lock();
-        let declarations =
-            inner.declarations.iter().find(|declarations| *declarations.uid == *uid).cloned();
-        declarations.ok_or_else(|| Refusal::invalid("no declarations were saved for this journal"))
-    }
-
     async fn sync_metadata(&self) -> Result<(), Refusal> {
         if self.no_majority.load(Ordering::Relaxed) {
             return Err(Refusal::unavailable("no majority of the cluster is reachable"));
         }
         Ok(())
-    }
-
-    async fn close_connection(&self, name: &str, reason: &str) -> bool {
-        let mut inner = self.inner.lock();
-        let count_before = inner.connections.len();
-        inner.connections.retain(|connection| connection.name != name);
-        inner.closed_connections.push((name.to_owned(), reason.to_owned()));
-        inner.connections.len() < count_before
     }
 
     async fn member_health(&self, _: Option<QueueId>) -> ClusterHealth {
@@ -1054,6 +877,7 @@ impl AdminApi for FakeNode {
         let node = |name: &str, running| RemoteNodeStatus {
             name: name.into(),
             running,
+            has_stopped: false,
             error: None,
             memory_alarm: false,
             disk_alarm: inner.remote_alarms.iter().any(|alarmed| alarmed == name),
@@ -1124,20 +948,5 @@ impl AdminApi for FakeNode {
             journal: JournalStats { syncs: 4, sync_micros: 2_000, ..JournalStats::default() },
             ..NodeStats::default()
         }
-    }
-}
-
-fn to_binding(binding: BindingRequest) -> Binding {
-    let destination = binding.destination.into();
-    Binding {
-        vhost: binding.vhost.into(),
-        source: binding.source.into(),
-        destination: if binding.to_queue {
-            Destination::Queue(destination)
-        } else {
-            Destination::Exchange(destination)
-        },
-        routing_key: binding.routing_key.into(),
-        arguments: binding.arguments,
     }
 }

@@ -1,7 +1,7 @@
 //! The history of samples in `*_details` objects.
 
-use admin_api::view::counters::ExchangeCounters;
 use admin_api::view::report::{ExchangeReport, NodeReport};
+use model::counters::ExchangeCounters;
 use model::id::NodeId;
 use serde_json::{Value, json};
 

@@ -32,4 +32,5 @@ mod strategies;
 mod streams;
 mod support;
 mod topology;
+mod typescript;
 mod users;

@@ -1,12 +1,12 @@
 //! The problem list, the stop check and the replica overview.
 
-use admin_api::view::counters::MessageCounters;
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
+use model::counters::MessageCounters;
 use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
 

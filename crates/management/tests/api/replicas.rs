@@ -166,7 +166,7 @@ async fn a_node_is_forgotten_with_its_members() {
     let sole = api.delete_with_body(path, json!({})).await;
     assert_eq!(sole.status, 412);
     let reason = "1 queues are only on leveret@second and would be lost, such as 'sole' in vhost '/'; use \
-         force to accept the loss";
+         --force to accept the loss";
     assert_eq!(sole.json["reason"], reason);
     assert_eq!(member_nodes(&api, "q"), [LOCAL_ID, SECOND, third], "nothing has changed");
     // The node appears down locally, but the node that makes the decision sees it running.
@@ -182,7 +182,11 @@ async fn a_node_is_forgotten_with_its_members() {
     let refused = api.delete_with_body(path, json!({"force": true})).await;
     assert_eq!(refused.status, 503, "{}", refused.text);
     assert_eq!(refused.json["queues"][0]["result"], "error: the queue has no leader");
-    assert!(refused.json["reason"].as_str().unwrap().contains("keep_members"), "{}", refused.text);
+    assert!(
+        refused.json["reason"].as_str().unwrap().contains("--keep-members"),
+        "{}",
+        refused.text
+    );
     assert!(api.node.state().node(SECOND).is_some());
     assert_eq!(member_nodes(&api, "sole"), [SECOND]);
     api.node.mark_running(third);

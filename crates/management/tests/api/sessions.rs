@@ -130,8 +130,15 @@ async fn session_ends_when_the_password_changes_or_the_user_is_recreated() {
     let api = test_api();
     api.create_user("ops", "management", false).await;
     let cookie = log_in(&api, "ops", "pw").await;
-    api.put("users/ops", json!({"password": "new", "tags": "management"})).await;
-    assert_eq!(session_user(&api, &cookie).await, None);
+    let old = api.get("users/ops").await.json["password_hash"].clone();
+    for body in [
+        json!({"password_hash": "", "tags": "management"}),
+        json!({"password_hash": old, "tags": "management"}),
+        json!({"password": "new", "tags": "management"}),
+    ] {
+        api.put("users/ops", body).await;
+        assert_eq!(session_user(&api, &cookie).await, None);
+    }
 
     let cookie = log_in(&api, "ops", "new").await;
     let hash = api.get("users/ops").await.json["password_hash"].clone();

@@ -1,11 +1,11 @@
 //! Streams: statistics, metrics, refusals, tracked offsets and definitions.
 
-use admin_api::stream::StreamStats;
-use admin_api::view::counters::MessageCounters;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::RaftRole;
+use model::counters::MessageCounters;
 use model::id::QueueId;
 use model::message::Message;
+use model::stream::StreamStats;
 use serde_json::json;
 
 use crate::fake::{LOCAL_ID, LOCAL_NAME};

@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use management::api::context::Api;
+use management::api::tenants::Tenants;
 use management::config::ManagementConfig;
 use management::sampler::SharedRates;
 use management::server::{metrics_router, router, take_sample};
@@ -66,6 +67,7 @@ pub(crate) fn api_state(
         session_key: Arc::new(SessionKey::new(cluster_secret)),
         rates: Arc::default(),
         client_runtime: tokio::runtime::Handle::current(),
+        tenants: Arc::new(Tenants::new(tokio::runtime::Handle::current())),
     }
 }
 
@@ -172,6 +174,20 @@ impl TestApi {
             request = request.header(*name, *value);
         }
         dispatch(self.router.clone(), request.body(body).unwrap()).await
+    }
+
+    /// Sends a request and leaves the body of the response unread.
+    pub(crate) async fn send_unread(
+        &self,
+        method: &str,
+        path: &str,
+        body: Body,
+    ) -> axum::response::Response {
+        let (user, password) = self.credentials.as_ref().unwrap();
+        let authorization = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
+        let request = Request::builder().method(method).uri(format!("/api/{path}"));
+        let request = request.header("authorization", authorization).body(body).unwrap();
+        self.router.clone().oneshot(request).await.unwrap()
     }
 
     /// Sends a GET request to the metrics router.

@@ -1,14 +1,14 @@
 import { parseExact } from "../lib/json";
 import { Store } from "../lib/store";
 import { accessToken, dropTokens, storedToken } from "./sso";
-import type { User } from "./types";
+import type { CurrentUser } from "./types";
 
 const TOKEN_REJECTED =
   "The broker rejected your access token, which has expired or is not valid for this broker. " +
   "Log in again. If that fails, ask an administrator to check the broker's log.";
 
 /** The current user: `null` if logged out, `undefined` until that is known. */
-export const session = new Store<User | null | undefined>(undefined);
+export const session = new Store<CurrentUser | null | undefined>(undefined);
 
 /** Why single sign-on failed or ended. The login page shows it. */
 export const loginError = new Store<string | undefined>(undefined);

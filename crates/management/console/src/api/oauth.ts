@@ -1,19 +1,14 @@
 // The OAuth 2 authorization code flow with PKCE, for a public client. This module is loaded on
 // demand, so other modules must import only its types statically.
 import * as oauth from "oauth4webapi";
+import type { AuthSettings as Settings } from "./types";
 
 const TIMEOUT_MS = 10_000;
 /** A token is renewed this long before it expires, or after half its lifetime if that is later. */
 const RENEWAL_MARGIN_SECONDS = 60;
 
-/** The response of `GET /api/auth`. The other fields are set if `oauth_enabled` is. */
-export interface AuthSettings {
-  oauth_enabled: boolean;
-  oauth_client_id: string;
-  oauth_provider_url: string;
-  oauth_scopes?: string;
-  oauth_resource_id?: string;
-}
+/** All fields are set if `oauth_enabled` is. */
+export type AuthSettings = Required<Settings>;
 
 interface Provider {
   server: oauth.AuthorizationServer;

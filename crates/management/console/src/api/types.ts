@@ -1,213 +1,1402 @@
-// Responses that several pages use. Statistics are optional, because the broker omits those of
-// nodes that do not respond.
+// Generated from the bodies of the HTTP API by `make fix`. Do not edit.
 
-export type Table = Record<string, unknown>;
-
-/** `samples` are newest first, and present only if the request asked for history. */
-export interface Details {
-  rate: number;
-  samples?: { timestamp: number; sample: number }[];
-}
-
-/** Numeric fields, each with its `_details`. */
-export type Measured<K extends string> = { [P in K]?: number } & {
-  [P in K as `${P}_details`]?: Details;
-};
-
-export type MessageStats = Measured<
-  | "publish"
-  | "publish_in"
-  | "publish_out"
-  | "confirm"
-  | "deliver_get"
-  | "ack"
-  | "redeliver"
-  | "drop_unroutable"
-  | "return_unroutable"
->;
-export type Depths = Measured<"messages" | "messages_ready" | "messages_unacknowledged">;
-export type Traffic = Measured<"recv_oct" | "send_oct">;
-
-export interface Paged<T> {
-  items: T[];
-  page: number;
-  page_count: number;
-  filtered_count: number;
-}
-
-export interface Scoped {
-  vhost: string;
+export interface AbandonedJournal {
   name: string;
+  node: string;
+  queues?: number | null;
+  reason?: string | null;
+  sequence?: number | null;
+  state_file_summary: string;
+  uid: string;
 }
 
-export interface Overview {
-  cluster_name: string;
-  product_version: string;
-  message_stats?: MessageStats;
-  queue_totals?: Depths;
-  object_totals: Partial<
-    Record<"connections" | "channels" | "consumers" | "exchanges" | "queues", number>
-  >;
-  exchange_types: { name: string }[];
-  listeners?: { node: string; protocol: string; ip_address: string; port: number; tls: boolean }[];
+export interface Activation {
+  adopted?: AdoptedCopy | null;
+  claim_open: boolean;
+  coordinated_sequence?: number | null;
+  copies: Array<ActivationCopy>;
+  health: JournalHealth;
+  incarnation?: string | null;
+  journal: string;
+  lock?: JournalLock | null;
+  paired: boolean;
+  summary: string;
+  uid: string;
 }
 
-export interface ClusterNode extends Measured<
-  "mem_used" | "disk_free" | "fd_used" | "io_read_bytes" | "io_write_bytes"
-> {
-  name: string;
+export interface ActivationCopy {
+  class?: string | null;
+  details?: JournalCopy | null;
+  incarnation?: string | null;
+  local_sequence?: number | null;
+  may_activate: boolean;
+  node: string;
   running: boolean;
-  being_drained?: boolean;
-  mem_alarm?: boolean;
-  mem_limit?: number;
-  disk_free_alarm?: boolean;
-  disk_free_limit?: number;
-  fd_total?: number;
-  uptime?: number;
-  processors?: number;
-  product_version?: string;
-  os_pid?: string;
-  db_dir?: string;
-  config_files?: string[];
-  cluster_links?: {
-    name: string;
-    peer_addr: string | null;
-    peer_port: number | null;
-    stats: Measured<"recv_bytes" | "send_bytes">;
-  }[];
+  serves: boolean;
+  state?: JournalState | null;
+  state_file_summary?: string | null;
+  wait_reason?: string | null;
 }
 
-export interface Queue extends Scoped, Depths {
-  type: "classic" | "quorum" | "stream";
-  state?: string;
-  node?: string;
-  members?: string[];
-  online?: string[];
-  durable: boolean;
-  auto_delete: boolean;
-  exclusive: boolean;
-  arguments?: Table;
-  policy?: string | null;
-  operator_policy?: string | null;
-  effective_policy_definition?: Table;
-  consumers?: number;
-  consumer_capacity?: number;
-  consumer_details?: Consumer[];
-  delivery_limit?: number | "unlimited";
-  delayed_retry?: string;
-  /** The exchange that owns this queue, if it is a delay queue. */
-  delayed_exchange?: string | null;
-  /** In a delay queue, the messages that are pending. */
-  messages_delayed?: number;
-  /** In a delay queue, the messages that are due. */
-  messages_dlx?: number;
-  messages_by_priority?: Record<string, number>;
-  /** Present, like `deduplication_keys`, only while deduplication is in effect. */
-  messages_deduplicated?: number;
-  deduplication_keys?: number;
-  memory?: number;
-  message_bytes?: number;
-  message_stats?: MessageStats;
-  oldest_ready_at?: number | null;
-  oldest_unacknowledged_at?: number | null;
-  /** Only streams have this field and those below. */
-  first_offset?: number;
-  next_offset?: number;
-  /** Arrival of the oldest retained message, in milliseconds since the Unix epoch. */
-  first_timestamp?: number | null;
-  segments?: number;
-  /** The highest lag of a tracked offset, in messages. */
-  max_lag?: number;
+export interface AddMemberRequest {
+  membership?: string | null;
+  node: string;
 }
 
-export interface Exchange extends Scoped {
+export interface AdoptedCopy {
+  incarnation: string;
+  sequence: number;
+}
+
+export interface AffectedJournal {
+  active?: string | null;
+  may_activate: Array<string>;
+  name: string;
+  summary: string;
+  waiting: Array<WaitingCopy>;
+}
+
+export interface AffectedQueue {
+  name: string;
+  readable_name: string;
   type: string;
-  durable: boolean;
-  auto_delete: boolean;
-  internal: boolean;
-  arguments: Table;
-  policy?: string | null;
-  message_stats?: MessageStats;
-  /** Only delayed exchanges have this field and the counts below. */
-  delay_queue?: string;
-  messages_delayed?: number;
-  messages_due?: number;
+  virtual_host: string;
 }
+
+export interface Alarm {
+  node: string;
+  resource: string;
+}
+
+export interface AuthAttempts {
+  auth_attempts: number;
+  auth_attempts_failed: number;
+  auth_attempts_succeeded: number;
+  protocol: string;
+}
+
+export interface AuthSettings {
+  oauth_client_id?: string;
+  oauth_enabled: boolean;
+  oauth_provider_url?: string;
+  oauth_resource_id?: string;
+  oauth_scopes?: string;
+}
+
+export type BackupData = string;
 
 export interface Binding {
-  vhost: string;
-  source: string;
+  arguments: Record<string, unknown>;
   destination: string;
-  destination_type: "queue" | "exchange";
-  routing_key: string;
-  arguments: Table;
+  destination_type: string;
   properties_key: string;
+  routing_key: string;
+  source: string;
+  vhost: string;
 }
 
-export interface Connection extends Scoped, Traffic {
-  /** Set by the client, to a value of any type. */
-  user_provided_name?: unknown;
-  user: string;
-  node: string;
-  state?: string;
-  channels?: number;
-  channel_max: number;
-  frame_max: number;
-  timeout: number;
-  auth_mechanism: string;
-  ssl: boolean;
-  ssl_protocol: string | null;
-  peer_cert_subject: string | null;
-  connected_at: number;
-  client_properties: Table;
+export interface BindingDefinition {
+  arguments?: Record<string, unknown>;
+  destination: string;
+  destination_type?: string | null;
+  encoded_arguments?: string;
+  routing_key?: string;
+  source: string;
+  vhost?: string;
 }
 
-export interface Channel extends Scoped {
-  user: string;
-  node: string;
-  state?: string;
+export interface BindingRequest {
+  arguments?: Record<string, unknown>;
+  routing_key?: string;
+}
+
+export interface Capability {
+  description: string;
+  enabled: boolean;
+  name: string;
+}
+
+export interface Channel {
+  acks_uncommitted: number;
   confirm: boolean;
-  transactional: boolean;
-  prefetch_count: number;
+  connection_details: ConnectionReference;
   consumer_count: number;
+  consumer_details?: Array<Consumer>;
+  global_prefetch_count: number;
+  message_stats: MessageStats;
   messages_unacknowledged: number;
+  messages_uncommitted: number;
   messages_unconfirmed: number;
-  connection_details: { name: string };
-  consumer_details?: Consumer[];
-  message_stats?: MessageStats;
+  name: string;
+  node: string;
+  number: number;
+  prefetch_count: number;
+  state: string;
+  transactional: boolean;
+  user: string;
+  user_who_performed_action: string;
+  vhost: string;
+}
+
+export interface ChannelReference {
+  connection_name: string;
+  name: string;
+  node: string;
+  number: number;
+  peer_host: string;
+  peer_port: number;
+  user: string;
+}
+
+export interface Churn {
+  channel_closed: number;
+  channel_closed_details: Rate;
+  channel_created: number;
+  channel_created_details: Rate;
+  connection_closed: number;
+  connection_closed_details: Rate;
+  connection_created: number;
+  connection_created_details: Rate;
+  queue_created: number;
+  queue_created_details: Rate;
+  queue_declared: number;
+  queue_declared_details: Rate;
+  queue_deleted: number;
+  queue_deleted_details: Rate;
+}
+
+export interface ClassChange {
+  after?: string | null;
+  before?: string | null;
+  node: string;
+}
+
+export interface ClusterLink {
+  name: string;
+  peer_addr?: string | null;
+  peer_port?: number | null;
+  recv_bytes: number;
+  send_bytes: number;
+  sock_addr?: string | null;
+  sock_port?: number | null;
+  stats: LinkTraffic;
+}
+
+export interface ConfigSetting {
+  key: string;
+  origin: string;
+  reloadable: boolean;
+  value: string;
+}
+
+export interface ConfigValue {
+  value: string;
+}
+
+export interface Connection {
+  auth_mechanism: string;
+  channel_max: number;
+  channels: number;
+  client_properties: Record<string, unknown>;
+  connected_at: number;
+  frame_max: number;
+  host: string;
+  name: string;
+  node: string;
+  peer_cert_issuer?: string | null;
+  peer_cert_subject?: string | null;
+  peer_cert_validity?: string | null;
+  peer_host: string;
+  peer_port: number;
+  port: number;
+  protocol: string;
+  recv_cnt: number;
+  recv_oct: number;
+  recv_oct_details: Rate;
+  send_cnt: number;
+  send_oct: number;
+  send_oct_details: Rate;
+  send_pend: number;
+  ssl: boolean;
+  ssl_cipher?: string | null;
+  ssl_hash?: string | null;
+  ssl_key_exchange?: string | null;
+  ssl_protocol?: string | null;
+  state: string;
+  timeout: number;
+  type: string;
+  user: string;
+  user_provided_name?: unknown;
+  user_who_performed_action: string;
+  vhost: string;
+}
+
+export interface ConnectionReference {
+  name: string;
+  peer_host: string;
+  peer_port: number;
 }
 
 export interface Consumer {
-  consumer_tag: string;
-  queue: Scoped;
-  channel_details: { name: string };
   ack_required: boolean;
-  exclusive: boolean;
   active: boolean;
+  activity_status: string;
+  arguments: Record<string, unknown>;
+  channel_details: ChannelReference;
+  consumer_tag: string;
+  consumer_timeout: number;
+  exclusive: boolean;
   prefetch_count: number;
-  arguments: Table;
+  queue: QueueReference;
 }
 
-export interface Message {
+export interface ConsumerOffset {
+  lag: number;
+  name: string;
+  offset: number;
+}
+
+export interface CopyChange {
+  bindings?: number;
+  copy?: string;
+  done: boolean;
+  from?: string;
+  node: string;
+  queues?: number;
+  risks: Array<string>;
+  sequence?: number;
+  to?: NumberOrText;
+  uid?: string;
+}
+
+export interface CopyCounters {
+  activations: number;
+  backups_lost: number;
+  failbacks: number;
+  initial_syncs: number;
+  leases_lost: number;
+  own_claim_repairs: number;
+  peer_claim_repairs: number;
+  switchovers: number;
+  takeovers: number;
+}
+
+export interface CopyRequest {
+  confirm?: string;
+  dry_run?: boolean;
+  force?: boolean;
+  node?: string;
+  sequence?: number | null;
+  to?: number | null;
+  uid?: string | null;
+}
+
+export interface CurrentUser {
+  is_internal_user: boolean;
+  name: string;
+  tags: Array<string>;
+}
+
+export interface Definitions {
+  bindings?: Array<BindingDefinition>;
+  exchanges?: Array<ExchangeDefinition>;
+  global_parameters?: Array<GlobalParameter>;
+  parameters?: Array<Parameter>;
+  permissions?: Array<Permission>;
+  policies?: Array<PolicyDefinition>;
+  queues?: Array<QueueDefinition>;
+  topic_permissions?: Array<TopicPermission>;
+  users?: Array<User>;
+  vhosts?: Array<VhostDefinition>;
+}
+
+export interface DefinitionsForm {
+  file: string;
+}
+
+export interface DrainFailure {
+  name: string;
+  reason: string;
+  vhost?: string | null;
+}
+
+export interface DrainReport {
+  connections: number;
+  journals_moved: number;
+  journals_stayed: Array<DrainFailure>;
+  leaders_moved: number;
+  leaders_stayed: Array<DrainFailure>;
+}
+
+export type Encoding = "auto" | "base64";
+
+export interface ErrorBody {
+  detail?: string | null;
+  error?: string | null;
+  reason: string;
+}
+
+export interface Exchange {
+  arguments: Record<string, unknown>;
+  auto_delete: boolean;
+  delay_queue?: string;
+  durable: boolean;
+  internal: boolean;
+  message_stats?: ExchangeStats;
+  messages_delayed?: number;
+  messages_due?: number;
+  name: string;
+  policy?: string | null;
+  type: string;
+  user_who_performed_action: string;
+  vhost: string;
+}
+
+export interface ExchangeDeclaration {
+  arguments?: Record<string, unknown>;
+  auto_delete?: boolean;
+  durable?: boolean;
+  internal?: boolean;
+  type?: string | null;
+}
+
+export interface ExchangeDefinition {
+  arguments?: Record<string, unknown>;
+  auto_delete?: boolean;
+  durable?: boolean | null;
+  encoded_arguments?: string;
+  internal?: boolean;
+  name: string;
+  type?: string | null;
+  vhost?: string;
+}
+
+export interface ExchangeStats {
+  confirm: number;
+  confirm_details: Rate;
+  drop_unroutable: number;
+  drop_unroutable_details: Rate;
+  publish_in: number;
+  publish_in_details: Rate;
+  publish_out: number;
+  publish_out_details: Rate;
+  return_unroutable: number;
+  return_unroutable_details: Rate;
+}
+
+export interface ExpiringListener {
+  cacertfile?: string | null;
+  cacertfile_expires_on: Array<string>;
+  certfile?: string | null;
+  certfile_expires_on: Array<string>;
+  interface: string;
+  node: string;
+  port: number;
+  protocol: string;
+}
+
+export interface Feature {
+  deprecation_phase?: string;
+  desc: string;
+  doc_url: string;
+  name: string;
+  provided_by: string;
+  stability?: string;
+  state: string;
+}
+
+export interface FetchRequest {
+  ackmode: GetMode;
+  count: number;
+  encoding: Encoding;
+  truncate?: number | null;
+}
+
+export interface FetchedMessage {
   exchange: string;
-  routing_key: string;
-  redelivered?: boolean;
-  properties: Table & { headers?: Table };
+  message_count?: number | null;
   payload: string;
   payload_bytes: number;
-  payload_encoding: "string" | "base64";
+  payload_encoding: PayloadEncoding;
+  position?: number | null;
+  properties: MessageProperties;
+  redelivered: boolean;
+  routing_key: string;
+}
+
+export interface ForceShrinkRequest {
+  force?: boolean;
+  queue_pattern?: string | null;
+  vhost_pattern?: string | null;
+}
+
+export interface ForgetRequest {
+  force?: boolean;
+  keep_members?: boolean;
+}
+
+export interface ForgetResult {
+  queues: Array<QueueResult>;
+}
+
+export type GetMode = "ack_requeue_true" | "ack_requeue_false" | "reject_requeue_true" | "reject_requeue_false";
+
+export interface GlobalParameter {
+  name: string;
+  value: unknown;
+}
+
+export interface GrowRequest {
+  count?: number | null;
+  membership?: string | null;
+  queue_pattern?: string | null;
+  strategy?: string | null;
+  vhost_pattern?: string | null;
+}
+
+export interface HealthCheck {
+  alarms?: Array<Alarm>;
+  booting?: boolean;
+  connections?: number;
+  expired?: Array<ExpiringListener>;
+  journals?: Array<AffectedJournal>;
+  missing?: unknown;
+  nodes?: Array<string>;
+  online?: number;
+  port?: number;
+  ports?: Array<number>;
+  protocols?: Array<string>;
+  queues?: Array<AffectedQueue>;
+  reason?: string;
+  running?: boolean;
+  status: HealthStatus;
+  target?: number;
+}
+
+export type HealthStatus = "ok" | "failed";
+
+export interface ImportDryRun {
+  objects: Array<ImportDryRunObject>;
+  would_succeed: boolean;
+}
+
+export interface ImportDryRunObject {
+  changed_fields: Array<string>;
+  object: string;
+  reason?: string | null;
+  result: ImportDryRunResult;
+  vhost?: string | null;
+}
+
+export type ImportDryRunResult = "created" | "changed" | "unchanged" | "skipped" | "refused";
+
+export interface ImportResult {
+  skipped: Array<SkippedDefinition>;
+}
+
+export interface Journal {
+  active?: string | null;
+  backup?: string | null;
+  coordinated_sequence?: number | null;
+  here?: JournalCopy | null;
+  name: string;
+  nodes: Array<string>;
+  paired: boolean;
+  queues: number;
+  term: number;
+  uid: string;
+}
+
+export interface JournalCopy {
+  backup_lag_bytes: number;
+  backup_lag_ms: number;
+  counts: CopyCounters;
+  empty: boolean;
+  incarnation?: string | null;
+  initial_member: boolean;
+  lease_ms?: number | null;
+  reason?: string | null;
+  saved: Array<SavedCopy>;
+  sequence?: number | null;
+  state: JournalState;
+  state_file: StateFileStatus;
+  state_file_summary: string;
+  uid: string;
+  unconfirmed_operations: number;
+}
+
+export type JournalHealth = "healthy" | "degraded" | "starting" | "down";
+
+export interface JournalLock {
+  lease: number;
+  node: string;
+  token: number;
+}
+
+export interface JournalRequest {
+  backup?: string | null;
+  node?: string | null;
+}
+
+export type JournalState = "stopped" | "starting" | "waiting" | "loading" | "unpaired" | "pairing" | "activating" | "active_unreplicated" | "active_syncing" | "active_finishing_sync" | "active_replicated" | "incrementing" | "closing" | "awaiting_successor" | "discovering" | "syncing" | "in_sync" | "blocked" | "failed";
+
+export interface LeaderCount {
+  "Node name": string;
+  "Number of quorum queues": number;
+}
+
+export interface LimitValue {
+  value: number;
+}
+
+export interface LinkTraffic {
+  recv_bytes: number;
+  recv_bytes_details: Rate;
+  send_bytes: number;
+  send_bytes_details: Rate;
+}
+
+export interface Listener {
+  ip_address: string;
+  node: string;
+  port: number;
+  protocol: string;
+  socket_opts: Record<string, unknown>;
+  tls: boolean;
+}
+
+export interface LoginForm {
+  password: string;
+  username: string;
+}
+
+export interface MemberLag {
+  lag: number;
+  lagging: boolean;
+  name: string;
+  node: string;
+  vhost: string;
+}
+
+export interface MemberRequest {
+  force?: boolean;
+  node: string;
+}
+
+export interface MessageHolder {
+  channel?: number | null;
+  connection_name?: string | null;
+  consumer_tag?: string | null;
+  kind: MessageHolderKind;
+  node?: string | null;
+  user?: string | null;
+}
+
+export type MessageHolderKind = "consumer" | "cancelled_consumer" | "get" | "move";
+
+export interface MessageProperties {
+  app_id?: string;
+  cluster_id?: string;
+  content_encoding?: string;
+  content_type?: string;
+  correlation_id?: string;
+  delivery_mode?: number;
+  expiration?: string;
+  headers?: Record<string, unknown>;
+  message_id?: string;
+  priority?: number;
+  reply_to?: string;
+  timestamp?: number;
+  type?: string;
+  user_id?: string;
+}
+
+export interface MessageStats {
+  ack?: number;
+  ack_details?: Rate;
+  confirm?: number;
+  confirm_details?: Rate;
+  deliver?: number;
+  deliver_details?: Rate;
+  deliver_get?: number;
+  deliver_get_details?: Rate;
+  deliver_no_ack?: number;
+  deliver_no_ack_details?: Rate;
+  disk_reads?: number;
+  disk_reads_details?: Rate;
+  disk_writes?: number;
+  disk_writes_details?: Rate;
+  drop_unroutable?: number;
+  drop_unroutable_details?: Rate;
+  get?: number;
+  get_details?: Rate;
+  get_empty?: number;
+  get_empty_details?: Rate;
+  get_no_ack?: number;
+  get_no_ack_details?: Rate;
+  publish?: number;
+  publish_details?: Rate;
+  redeliver?: number;
+  redeliver_details?: Rate;
+  return_unroutable?: number;
+  return_unroutable_details?: Rate;
+}
+
+export type MoveState = "running" | "cancelling" | "completed" | "cancelled" | "failed";
+
+export interface MoveStatus {
+  destination?: string | null;
+  error?: string | null;
+  finished_at?: number | null;
+  id: string;
+  moved: number;
+  node: string;
+  possible_duplicates: number;
+  replay: boolean;
+  skip_reasons: SkipReasons;
+  skipped: number;
+  source: string;
+  started_at: number;
+  state: MoveState;
+  total?: number | null;
+  user: string;
+  user_backend?: string | null;
+  vhost: string;
+  waiting?: string | null;
+}
+
+export interface Named {
+  name: string;
+}
+
+export interface NewMessage {
+  payload: string;
+  payload_encoding: PayloadEncoding;
+  properties: MessageProperties;
+  routing_key: string;
+}
+
+export interface NewMove {
+  destination?: string | null;
+  ids?: Array<string> | null;
+  limit?: number | null;
+  replay?: boolean;
+  source: string;
+}
+
+export interface Node {
+  auth_mechanisms?: Array<Capability>;
+  being_drained?: boolean;
+  channel_closed?: number;
+  channel_closed_details?: Rate;
+  channel_created?: number;
+  channel_created_details?: Rate;
+  cluster_links?: Array<ClusterLink>;
+  config_files?: Array<string>;
+  connection_closed?: number;
+  connection_closed_details?: Rate;
+  connection_created?: number;
+  connection_created_details?: Rate;
+  crypto_lib_version?: string;
+  db_dir?: string;
+  disk_free?: number;
+  disk_free_alarm?: boolean;
+  disk_free_details?: Rate;
+  disk_free_limit?: number;
+  enabled_plugins?: Array<string>;
+  erlang_full_version?: string;
+  erlang_version?: string;
+  exchange_types?: Array<Capability>;
+  fd_total?: number;
+  fd_used?: number;
+  fd_used_details?: Rate;
+  io_read_avg_time?: number;
+  io_read_bytes?: number;
+  io_read_bytes_details?: Rate;
+  io_read_count?: number;
+  io_read_count_details?: Rate;
+  io_sync_avg_time?: number;
+  io_sync_count?: number;
+  io_sync_count_details?: Rate;
+  io_write_avg_time?: number;
+  io_write_bytes?: number;
+  io_write_bytes_details?: Rate;
+  io_write_count?: number;
+  io_write_count_details?: Rate;
+  link_error?: string;
+  log_files?: Array<string>;
+  mem_alarm?: boolean;
+  mem_calculation_strategy?: string;
+  mem_limit?: number;
+  mem_used?: number;
+  mem_used_details?: Rate;
+  name: string;
+  os_pid?: string;
+  processors?: number;
+  product_name?: string;
+  product_version?: string;
+  queue_created?: number;
+  queue_created_details?: Rate;
+  queue_declared?: number;
+  queue_declared_details?: Rate;
+  queue_deleted?: number;
+  queue_deleted_details?: Rate;
+  rabbitmq_version?: string;
+  running: boolean;
+  sockets_total?: number;
+  sockets_used?: number;
+  sockets_used_details?: Rate;
+  type: string;
+  uptime?: number;
+}
+
+export interface NodeMemory {
+  memory: unknown;
+}
+
+export interface NodeReplicas {
+  lagging: number;
+  leaders: number;
+  max_lag?: number | null;
+  members: number;
+  node: string;
+  running: boolean;
+}
+
+export type NumberOrText = number | string;
+
+export interface ObjectTotals {
+  channels: number;
+  connections: number;
+  consumers?: number | null;
+  exchanges: number;
+  queues: number;
+}
+
+export interface OffsetRequest {
+  offset: number;
+}
+
+export interface Overview {
+  churn_rates: Churn;
+  cluster_name: string;
+  cluster_tags: Record<string, unknown>;
+  crypto_lib_version: string;
+  default_queue_type: string;
+  erlang_full_version: string;
+  erlang_version: string;
+  exchange_types: Array<Capability>;
+  listeners?: Array<Listener> | null;
+  message_stats: MessageStats;
+  node?: string | null;
+  object_totals: ObjectTotals;
+  product_name: string;
+  product_version: string;
+  queue_totals: QueueTotals;
+  rabbitmq_version: string;
+}
+
+export interface PageCounts {
+  filtered_count: number;
+  item_count: number;
+  page: number;
+  page_count: number;
+  page_size: number;
+  total_count: number;
+}
+
+export interface Parameter {
+  component: string;
+  name: string;
+  owner?: unknown;
+  value: unknown;
+  vhost?: string | null;
+}
+
+export interface ParameterValue {
+  value: unknown;
+}
+
+export interface PasswordHash {
+  ok: string;
+}
+
+export type PayloadEncoding = "string" | "base64";
+
+export interface PendingMessage {
+  delay_id?: string | null;
+  due: number;
+  id: string;
+  message_id?: string | null;
+  payload_bytes: number;
+  routing_key: string;
+}
+
+export interface PendingMessagePage {
+  items: Array<PendingMessage>;
+  next?: string | null;
+}
+
+export interface Permission {
+  configure: string;
+  read: string;
+  user: string;
+  vhost: string;
+  write: string;
+}
+
+export interface PermissionSettings {
+  configure: string;
+  read: string;
+  write: string;
+}
+
+export interface PlanBlocker {
+  kind: string;
+  reason: string;
+}
+
+export interface PlanReport {
+  afterwards: Array<PlanBlocker>;
+  blockers: Array<PlanBlocker>;
+  last_failure?: string | null;
+  leader: string;
+  members: Array<PlannedMember>;
+  size_afterwards: number;
+  steps: Array<PlannedStep>;
+  target: number;
+}
+
+export interface PlannedMember {
+  behind?: number | null;
+  node: string;
+  running: boolean;
+  state: string;
+}
+
+export interface PlannedStep {
+  kind: string;
+  reason: string;
+  step: string;
+}
+
+export interface Policy {
+  "apply-to"?: string;
+  definition: Record<string, unknown>;
+  name: string;
+  pattern: string;
+  priority?: number;
+  vhost: string;
+}
+
+export interface PolicyDefinition {
+  "apply-to"?: string;
+  definition: Record<string, unknown>;
+  name: string;
+  pattern: string;
+  priority?: number;
+  vhost?: string;
+}
+
+export interface PolicySettings {
+  "apply-to"?: string;
+  definition: Record<string, unknown>;
+  pattern: string;
+  priority?: number;
+}
+
+export interface Problem {
+  cause: string;
+  command?: string | null;
+  count: number;
+  examples: Array<ProblemExample>;
+  kind: string;
+  object: ProblemObject;
+  remedy: string;
+  severity: ProblemSeverity;
+  summary: string;
+}
+
+export interface ProblemExample {
+  detail?: string | null;
+  name: string;
+  vhost?: string | null;
+}
+
+export interface ProblemList {
+  collected_at: number;
+  omitted: number;
+  problems: Array<Problem>;
+}
+
+export interface ProblemObject {
+  name?: string | null;
+  type: ProblemObjectType;
+  vhost?: string | null;
+}
+
+export type ProblemObjectType = "cluster" | "node" | "journal" | "queue" | "connection" | "shovel";
+
+export type ProblemSeverity = "critical" | "warning";
+
+export interface PublishResult {
+  routed: boolean;
+}
+
+export interface Queue {
+  arguments: Record<string, unknown>;
+  auto_delete: boolean;
+  consumer_capacity?: number;
+  consumer_details?: Array<Consumer>;
+  consumer_utilisation?: number;
+  consumers?: number;
+  counters_id?: string;
+  deduplication_keys?: number;
+  delayed_exchange?: string;
+  delayed_retry?: string;
+  delivery_limit?: NumberOrText;
+  durable: boolean;
+  effective_policy_definition: Record<string, unknown>;
+  exclusive: boolean;
+  exclusive_consumer_tag?: string | null;
+  first_offset?: number;
+  first_timestamp?: number | null;
+  head_message_timestamp?: number | null;
+  idle_since?: string;
+  leader?: string | null;
+  max_lag?: number;
+  members: Array<string>;
+  memory?: number;
+  message_bytes?: number;
+  message_bytes_dlx?: number;
+  message_bytes_paged_out?: number;
+  message_bytes_persistent?: number;
+  message_bytes_ram?: number;
+  message_bytes_ready?: number;
+  message_bytes_unacknowledged?: number;
+  message_stats?: MessageStats;
+  messages?: number;
+  messages_by_priority?: Record<string, number>;
+  messages_deduplicated?: number;
+  messages_delayed?: number;
+  messages_details?: Rate;
+  messages_dlx?: number;
+  messages_evicted?: number;
+  messages_paged_out?: number;
+  messages_persistent?: number;
+  messages_ram?: number;
+  messages_ready?: number;
+  messages_ready_details?: Rate;
+  messages_unacknowledged?: number;
+  messages_unacknowledged_details?: Rate;
+  name: string;
+  next_offset?: number;
+  node: string;
+  oldest_ready_at?: number | null;
+  oldest_unacknowledged_at?: number | null;
+  online: Array<string>;
+  operator_policy?: string | null;
+  owner_pid_details?: ConnectionReference;
+  policy?: string | null;
+  readers?: Record<string, number>;
+  segments?: number;
+  single_active_consumer_tag?: string | null;
+  state?: string;
+  storage_version: number;
+  tracked_offsets?: number;
+  type: string;
+  user_who_performed_action: string;
+  vhost: string;
+}
+
+export interface QueueAction {
+  action: string;
+}
+
+export interface QueueDeclaration {
+  arguments?: Record<string, unknown>;
+  auto_delete?: boolean;
+  durable?: boolean;
+  queue_type?: string | null;
+}
+
+export interface QueueDefinition {
+  arguments?: Record<string, unknown>;
+  auto_delete?: boolean;
+  durable?: boolean | null;
+  encoded_arguments?: string;
+  name: string;
+  precedes_policies?: boolean;
+  type?: string | null;
+  vhost?: string;
+}
+
+export interface QueueReference {
+  name: string;
+  vhost: string;
+}
+
+export interface QueueResult {
+  name: string;
+  result: string;
+  size?: NumberOrText;
+  vhost: string;
+}
+
+export interface QueueSelection {
+  queue_pattern?: string | null;
+  vhost_pattern?: string | null;
+}
+
+export interface QueueToReconcile {
+  has_lost_member: boolean;
+  members: number;
+  name: string;
+  target: number;
+  vhost: string;
+}
+
+export interface QueueTotals {
+  messages: number;
+  messages_details: Rate;
+  messages_ready: number;
+  messages_ready_details: Rate;
+  messages_unacknowledged: number;
+  messages_unacknowledged_details: Rate;
+}
+
+export interface QueuedMessage {
+  dead_letter_reason?: string | null;
+  delivery_count: number;
+  exchange: string;
+  expires_in_ms?: number | null;
+  headers_omitted: boolean;
+  id: string;
+  payload: string;
+  payload_bytes: number;
+  payload_encoding: PayloadEncoding;
+  payload_truncated: boolean;
+  properties: MessageProperties;
+  redelivered: boolean;
+  routing_key: string;
+  state: QueuedState;
+}
+
+export interface QueuedMessagePage {
+  items: Array<QueuedMessage>;
+  next?: string | null;
+  scanned: number;
+}
+
+export type QueuedState = "ready" | "unacknowledged" | "delayed" | "dead_letter";
+
+export interface QuorumMember {
+  "Commit Index": NumberOrText;
+  Hibernated: unknown;
+  "Last Applied": NumberOrText;
+  "Last Log Index": NumberOrText;
+  "Last Log Term": NumberOrText;
+  "Last Written": NumberOrText;
+  "Machine Version": unknown;
+  Membership: string;
+  "Node Name": string;
+  "Raft State": string;
+  "Snapshot Index": NumberOrText;
+  Term: NumberOrText;
+  Warning?: string;
+}
+
+export interface Rate {
+  avg?: number;
+  avg_rate?: number;
+  rate: number;
+  samples?: Array<Sample>;
+}
+
+export interface RebalanceResult {
+  failed: number;
+  nodes: Array<LeaderCount>;
+}
+
+export interface ReconciliationReport {
+  auto_remove: boolean;
+  below_target: number;
+  blocked: Record<string, number>;
+  checked: number;
+  done: Record<string, number>;
+  enabled: boolean;
+  failed: Record<string, number>;
+  last_duration?: number | null;
+  last_pass?: number | null;
+  next_pass?: number | null;
+  node: string;
+  now: number;
+  passes: number;
+  queues: number;
+  running: number;
+  target_group_size: number;
+  waiting: number;
+}
+
+export interface ReconciliationResult {
+  node: string;
+  reason?: string;
+  result: string;
+}
+
+export interface ReloadReport {
+  applied: Array<string>;
+  restart_required: Array<string>;
+}
+
+export interface ReplicaOverview {
+  collected_at: number;
+  most_lagging: Array<MemberLag>;
+  nodes: Array<NodeReplicas>;
+  to_reconcile: Array<QueueToReconcile>;
+  to_reconcile_count: number;
+}
+
+export interface RouteTestBinding {
+  arguments: Record<string, unknown>;
+  destination: string;
+  destination_type: string;
+  matched_key?: string | null;
+  properties_key: string;
+  routing_key: string;
+}
+
+export interface RouteTestKey {
+  key: string;
+  source: string;
+}
+
+export interface RouteTestRequest {
+  correlation_id?: string | null;
+  headers?: Record<string, unknown>;
+  message_id?: string | null;
+  routing_key?: string;
+  timestamp?: number | null;
+}
+
+export interface RouteTestResult {
+  queues: Array<string>;
+  random: boolean;
+  refusal?: string | null;
+  routing_keys: Array<RouteTestKey>;
+  steps: Array<RouteTestStep>;
+  truncated: boolean;
+}
+
+export type RouteTestSelection = "match" | "hash" | "random" | "delay";
+
+export interface RouteTestStep {
+  alternate_exchange?: string | null;
+  bindings: Array<RouteTestBinding>;
+  exchange: string;
+  exchange_type: string;
+  selection: RouteTestSelection;
+}
+
+export interface Sample {
+  sample: number;
+  timestamp: number;
+}
+
+export interface SavedCopy {
+  bytes: number;
+  incarnation?: string | null;
+  name: string;
+  sequence?: number | null;
+  state_file_summary: string;
+}
+
+export interface SequenceChange {
+  copies: Array<ClassChange>;
+  done: boolean;
+  from?: number | null;
+  risks: Array<string>;
+  to: number;
+}
+
+export interface Shovel {
+  blocked_status: string;
+  dest_exchange?: string;
+  dest_exchange_key?: string;
+  dest_protocol?: string;
+  dest_queue?: string;
+  dest_uri?: string;
+  forwarded: number;
+  forwarded_again: number;
+  is_halted: boolean;
+  name: string;
+  node: string;
+  pending: number;
+  possible_duplicates: number;
+  reason?: string;
+  remaining: NumberOrText;
+  remaining_unacked: NumberOrText;
+  skipped: number;
+  src_exchange?: string;
+  src_exchange_key?: string;
+  src_offset?: number;
+  src_protocol?: string;
+  src_queue?: string;
+  src_uri?: string;
+  started_at: number;
+  state: ShovelState;
+  timestamp: string;
+  type: string;
+  unforwardable: Array<UnforwardableMessage>;
+  unforwardable_count: number;
+  vhost: string;
+}
+
+export type ShovelState = "starting" | "running" | "terminated";
+
+export interface ShrinkRequest {
+  force?: boolean;
+}
+
+export interface SkipReasons {
+  not_dead_lettered: number;
+  not_found: number;
+  not_ready: number;
+  queue_deleted: number;
+  same_queue: number;
+}
+
+export interface SkippedDefinition {
+  object: string;
+  reason: string;
+  vhost: string;
+}
+
+export type StateFileStatus = "none" | "valid" | "syncing" | "damaged" | "quarantined" | "unreadable";
+
+export interface StopCheck {
+  node: string;
+  reasons: Array<Problem>;
+  safe: boolean;
+}
+
+export interface TargetNode {
+  node: string;
+}
+
+export interface TopicPermission {
+  exchange: string;
+  read: string;
+  user: string;
+  vhost: string;
+  write: string;
+}
+
+export interface TopicPermissionSettings {
+  exchange: string;
+  read: string;
+  write: string;
+}
+
+export interface UnacknowledgedList {
+  items: Array<UnacknowledgedMessage>;
+  next?: string | null;
+}
+
+export interface UnacknowledgedMessage {
+  age_ms?: number | null;
+  delivered_at?: number | null;
+  delivery_count: number;
+  holder: MessageHolder;
+  id: string;
+  payload_bytes: number;
+  redelivered: boolean;
+}
+
+export interface UnforwardableMessage {
+  message: string;
+  reason: string;
 }
 
 export interface User {
+  hashing_algorithm?: string | null;
+  limits?: Record<string, number> | null;
   name: string;
-  tags: string[];
+  password?: string | null;
+  password_hash?: string | null;
+  tags: Array<string>;
 }
 
-export interface Vhost extends Depths, Traffic {
+export interface UserLimits {
+  user: string;
+  value: Record<string, number>;
+}
+
+export interface UserNames {
+  users: Array<string>;
+}
+
+export interface UserSettings {
+  hashing_algorithm?: string | null;
+  limits?: Record<string, number> | null;
+  password?: string | null;
+  password_hash?: string | null;
+  tags: Array<string>;
+}
+
+export interface Vhost {
+  cluster_state: Record<string, string>;
+  default_queue_type: string;
+  description: string;
+  message_stats: MessageStats;
+  messages: number;
+  messages_details: Rate;
+  messages_ready: number;
+  messages_ready_details: Rate;
+  messages_unacknowledged: number;
+  messages_unacknowledged_details: Rate;
+  metadata: VhostMetadata;
   name: string;
-  description?: string;
-  tags?: string[];
-  default_queue_type?: string;
-  protected_from_deletion?: boolean;
-  message_stats?: MessageStats;
+  protected_from_deletion: boolean;
+  recv_oct: number;
+  recv_oct_details: Rate;
+  send_oct: number;
+  send_oct_details: Rate;
+  tags: Array<string>;
+  tracing: boolean;
+}
+
+export interface VhostDefinition {
+  default_queue_type?: string | null;
+  description?: string | null;
+  metadata?: Record<string, unknown> | null;
+  name: string;
+  protected_from_deletion?: boolean | null;
+  tags?: Array<string> | null;
+  tracing?: boolean | null;
+}
+
+export interface VhostLimits {
+  value: Record<string, number>;
+  vhost: string;
+}
+
+export interface VhostMetadata {
+  default_queue_type: string;
+  description: string;
+  tags: Array<string>;
+}
+
+export interface VhostSettings {
+  default_queue_type?: string | null;
+  description?: string | null;
+  metadata?: Record<string, unknown> | null;
+  protected_from_deletion?: boolean | null;
+  tags?: Array<string> | null;
+  tracing?: boolean | null;
+}
+
+export interface WaitingCopy {
+  node: string;
+  reason: string;
 }

@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 import { download, send } from "../api/client";
+import type { ImportDryRun } from "../api/types";
 import { path, useParam } from "../lib/router";
-import { ImportPreview, type DryRun } from "../parts/ImportPreview";
+import { ImportPreview } from "../parts/ImportPreview";
 import { useNames } from "../parts/selects";
 import { Action, FormDialog } from "../ui/dialog";
 import { Input, Select } from "../ui/fields";
@@ -23,13 +24,13 @@ interface Preview {
   vhost: string;
   /** A copy, so that the import sends what was previewed even if the file changes. */
   body: Blob;
-  dryRun: DryRun;
+  dryRun: ImportDryRun;
 }
 
 async function previewFile(values: Values): Promise<Preview> {
   const [url, file] = [definitionsPath(values), values.get("file") as File];
   const body = new Blob([await file.arrayBuffer()]);
-  const dryRun = await send<DryRun>("POST", `dry-run/${url}`, body);
+  const dryRun = await send<ImportDryRun>("POST", `dry-run/${url}`, body);
   return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun };
 }
 

@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
-import type { Binding, Exchange, Overview, Paged, Scoped } from "../api/types";
+import type { Paged, Scoped } from "../api/shapes";
+import type { Binding, Exchange, Overview, RouteTestResult } from "../api/types";
 import { count, rate } from "../lib/format";
 import { navigate } from "../lib/router";
 import { BindingDiagram } from "../parts/BindingDiagram";
@@ -17,7 +18,7 @@ import {
   VhostLink,
 } from "../parts/links";
 import { Publish } from "../parts/Publish";
-import { RouteForm, RouteResult, type Trace } from "../parts/RouteTester";
+import { RouteForm, RouteResult } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
 import { DELAYED_EXCHANGE_ARGUMENTS, EXCHANGE_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
@@ -153,7 +154,7 @@ export function ExchangePage({ vhost, name }: Scoped) {
 }
 
 function Tester({ exchange }: { exchange: Exchange }) {
-  const [trace, setTrace] = useState<Trace>();
+  const [trace, setTrace] = useState<RouteTestResult>();
   return (
     <>
       <div class="columns">
@@ -173,7 +174,7 @@ function Routing({
   outgoingOnly,
 }: {
   exchange: Exchange;
-  trace?: Trace;
+  trace?: RouteTestResult;
   outgoingOnly?: boolean;
 }) {
   const url = (end: string) =>

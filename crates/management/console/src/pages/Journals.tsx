@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
+import type { Activation, ActivationCopy, Journal } from "../api/types";
 import { bytes, count, duration, plural, visible, yesNo } from "../lib/format";
 import { path } from "../lib/router";
 import { NodeLink } from "../parts/links";
@@ -13,42 +14,6 @@ import type { Values } from "../ui/Form";
 import { Empty, Facts, Notice, Page, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Name, Status } from "../ui/text";
-
-interface Journal {
-  name: string;
-  nodes: string[];
-  backup: string | null;
-  queues: number;
-  coordinated_sequence: number | null;
-}
-
-interface Copy {
-  node: string;
-  running: boolean;
-  serves: boolean;
-  may_activate: boolean;
-  local_sequence: number | null;
-  class: string | null;
-  state: string | null;
-  wait_reason: string | null;
-  details: {
-    state_file_summary: string;
-    unconfirmed_operations: number;
-    backup_lag_bytes: number;
-    backup_lag_ms: number;
-    counts: { activations: number; takeovers: number };
-    saved: { name: string; bytes: number }[];
-  } | null;
-}
-
-interface Activation {
-  journal: string;
-  health: keyof typeof HEALTH;
-  summary: string;
-  claim_open: boolean;
-  lock: { node: string } | null;
-  copies: Copy[];
-}
 
 const HEALTH = {
   healthy: ["good", "Healthy"],
@@ -121,7 +86,7 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
         )}
       </div>
       {activation && (
-        <DataTable<Copy>
+        <DataTable<ActivationCopy>
           label="copies"
           rows={activation.copies}
           detail={(copy) => copy.node === open && copy.details && <Details {...copy.details} />}
@@ -153,7 +118,7 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
   );
 }
 
-function Details(details: NonNullable<Copy["details"]>) {
+function Details(details: NonNullable<ActivationCopy["details"]>) {
   return (
     <Facts
       of={{
@@ -170,7 +135,7 @@ function Details(details: NonNullable<Copy["details"]>) {
   );
 }
 
-function Role({ copy }: { copy: Copy }) {
+function Role({ copy }: { copy: ActivationCopy }) {
   if (!copy.running) return <Status tone="bad">Unreachable</Status>;
   if (copy.serves) return <Status tone="good">Active</Status>;
   return copy.may_activate ? (

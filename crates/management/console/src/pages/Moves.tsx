@@ -1,4 +1,5 @@
 import { useResource } from "../api/resource";
+import type { MoveStatus } from "../api/types";
 import { dateTime } from "../lib/format";
 import { NodeLink, QueueLink, useScope } from "../parts/links";
 import {
@@ -8,7 +9,6 @@ import {
   MoveState,
   MoveTarget,
   StartedMoves,
-  type Move,
 } from "../parts/moves";
 import { DataTable, rowActions } from "../ui/DataTable";
 import { Page } from "../ui/layout";
@@ -23,9 +23,9 @@ export function Moves() {
       subtitle="Running and recent moves and replays. A move ends, and is no longer listed, when its node stops."
     >
       <StartedMoves />
-      <Loaded from={useResource<Move[]>(url)}>
+      <Loaded from={useResource<MoveStatus[]>(url)}>
         {(moves) => (
-          <DataTable<Move>
+          <DataTable<MoveStatus>
             label="moves"
             rows={moves}
             hint="Move messages or replay dead letters on the Messages tab of a queue."

@@ -1,7 +1,7 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
-import type { ClusterNode, Overview } from "../api/types";
+import type { Node as ClusterNode, DrainReport, Overview, RebalanceResult } from "../api/types";
 import { byteRate, bytes, count, duration, plural, visible, yesNo } from "../lib/format";
 import { path } from "../lib/router";
 import { Activity, counter, gauge, History, useHistory } from "../parts/charts";
@@ -179,10 +179,10 @@ function Memory({ name }: { name: string }) {
 function Listeners({ name }: { name: string }) {
   return (
     <Loaded from={useResource<Overview>("overview?columns=listeners", { poll: false })}>
-      {({ listeners = [] }) => (
+      {({ listeners }) => (
         <DataTable
           label="listeners"
-          rows={listeners.filter(({ node }) => node === name)}
+          rows={(listeners ?? []).filter(({ node }) => node === name)}
           columns={[
             { title: "Protocol", cell: (row) => row.protocol },
             { title: "Address", cell: (row) => row.ip_address },
@@ -193,14 +193,6 @@ function Listeners({ name }: { name: string }) {
       )}
     </Loaded>
   );
-}
-
-interface DrainReport {
-  connections: number;
-  leaders_moved: number;
-  journals_moved: number;
-  leaders_stayed: { name: string; reason: string }[];
-  journals_stayed: { name: string; reason: string }[];
 }
 
 function Drain({ name }: { name: string }) {
@@ -262,18 +254,13 @@ function Revive({ name }: { name: string }) {
   );
 }
 
-interface RebalanceReport {
-  failed: number;
-  nodes: { "Node name": string; "Number of quorum queues": number }[];
-}
-
 function Rebalance() {
   const rebalance = async () => {
-    const { nodes, failed } = await send<RebalanceReport>("POST", "rebalance/queues?report=true");
+    const { nodes, failed } = await send<RebalanceResult>("POST", "rebalance/queues?report=true");
     return (
       <>
         {failed > 0 && <Notice tone="warn">{plural(failed, "transfer")} failed.</Notice>}
-        <DataTable<RebalanceReport["nodes"][number]>
+        <DataTable<RebalanceResult["nodes"][number]>
           label="nodes"
           rows={nodes}
           columns={[

@@ -1,6 +1,6 @@
 import { send } from "../api/client";
 import { can } from "../api/session";
-import type { Scoped, Table } from "../api/types";
+import type { Policy } from "../api/types";
 import { path, useParam } from "../lib/router";
 import { useScope } from "../parts/links";
 import { VhostSelect } from "../parts/selects";
@@ -13,13 +13,6 @@ import { Page, Tabs } from "../ui/layout";
 import { Listing } from "../ui/Listing";
 import { readTable, TableEditor } from "../ui/TableEditor";
 import { Badges, Name, Pairs } from "../ui/text";
-
-interface Policy extends Scoped {
-  pattern: string;
-  priority: number;
-  "apply-to": string;
-  definition: Table;
-}
 
 const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues", "streams"];
 

@@ -1,5 +1,6 @@
 import { send } from "../api/client";
-import type { Binding, Queue, Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
+import type { Binding, Queue } from "../api/types";
 import { age, amount, bytes, count, percent } from "../lib/format";
 import { navigate, withQuery } from "../lib/router";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";

@@ -1,6 +1,7 @@
 import { send } from "../api/client";
 import { refreshAll, useResource } from "../api/resource";
 import { can } from "../api/session";
+import type { ReconciliationReport } from "../api/types";
 import { count, duration, MISSING } from "../lib/format";
 import { NodeLink } from "../parts/links";
 import { QueuesToReconcile } from "../parts/Replicas";
@@ -9,18 +10,6 @@ import { Page, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Pairs, Status } from "../ui/text";
 import { toast, toastError } from "../ui/toast";
-
-interface Report extends Record<"blocked" | "done" | "failed", Record<string, number>> {
-  node: string;
-  now: number;
-  enabled: boolean;
-  queues: number;
-  below_target: number;
-  running: number;
-  waiting: number;
-  last_pass: number | null;
-  next_pass: number | null;
-}
 
 async function reconcile() {
   const results = await send<{ node: string; reason?: string }[]>("POST", "reconciliation/now");
@@ -31,8 +20,8 @@ async function reconcile() {
 }
 
 export function Reconciliation() {
-  const reports = useResource<Report[]>("reconciliation?sort=node");
-  const node = { title: "Node", cell: (row: Report) => <NodeLink name={row.node} /> };
+  const reports = useResource<ReconciliationReport[]>("reconciliation?sort=node");
+  const node = { title: "Node", cell: (row: ReconciliationReport) => <NodeLink name={row.node} /> };
   return (
     <Page
       title="Reconciliation"
@@ -46,7 +35,7 @@ export function Reconciliation() {
       <Loaded from={reports}>
         {(rows) => (
           <>
-            <DataTable<Report>
+            <DataTable<ReconciliationReport>
               label="reconcilers"
               rows={rows}
               hint="Reconciliation runs only in a cluster."

@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
 import { exists, send } from "../api/client";
 import { can } from "../api/session";
-import type { Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
+import type { Shovel } from "../api/types";
 import { count, visible } from "../lib/format";
 import { path } from "../lib/router";
 import { NodeLink, State, useScope } from "../parts/links";
@@ -16,18 +17,6 @@ import { Name } from "../ui/text";
 
 /** The prefix of an endpoint's keys, in both the definition and the status. */
 type Side = "src" | "dest";
-
-type EndpointField = `${Side}_${"uri" | "queue" | "exchange" | "exchange_key"}`;
-
-interface Shovel extends Scoped, Partial<Record<EndpointField, string>> {
-  state: string;
-  blocked_status?: string;
-  reason?: string;
-  node?: string;
-  pending?: number;
-  forwarded?: number;
-  remaining?: number | "unlimited";
-}
 
 const shovelPath = ({ vhost, name }: Scoped) => path`shovels/vhost/${vhost}/${name}`;
 
@@ -57,7 +46,7 @@ export function Shovels() {
           numeric("Forwarded", (row) => count(row.forwarded), "forwarded"),
           numeric("Pending", (row) => count(row.pending), "pending"),
           numeric("Remaining", (row) =>
-            row.remaining === "unlimited" ? "Unlimited" : count(row.remaining),
+            typeof row.remaining === "string" ? "Unlimited" : count(row.remaining),
           ),
           can("policymaker") &&
             rowActions((row) => (

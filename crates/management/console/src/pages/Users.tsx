@@ -13,15 +13,10 @@ import { Listing } from "../ui/Listing";
 import { Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
 
-interface Account extends User {
-  password_hash: string;
-  hashing_algorithm: string;
-}
-
 export function Users() {
   return (
     <Page title="Users" actions={<Action label="Add user" kind="primary" dialog={<Edit />} />}>
-      <Listing<Account>
+      <Listing<User>
         url="users"
         label="users"
         columns={[
@@ -35,7 +30,7 @@ export function Users() {
 }
 
 export function UserPage({ name }: { name: string }) {
-  const resource = useResource<Account>(path`users/${name}`);
+  const resource = useResource<User>(path`users/${name}`);
   const user = resource.data;
   return (
     <Page
@@ -56,7 +51,7 @@ export function UserPage({ name }: { name: string }) {
   );
 }
 
-function Edit({ user }: { user?: Account }) {
+function Edit({ user }: { user?: User }) {
   const save = async (values: Values) => {
     const url = path`users/${user?.name ?? values.text("name")}`;
     // PUT would silently replace the password and tags of an existing user.
@@ -64,7 +59,7 @@ function Edit({ user }: { user?: Account }) {
     const password = values.text("password");
     if (password !== values.text("repeated")) throw new Error("The passwords differ.");
     // The hash is read again, because the password may have changed since the page was loaded.
-    const kept: Account | undefined =
+    const kept: User | undefined =
       user && !password ? await (await request(url)).json() : undefined;
     const credentials = kept
       ? { password_hash: kept.password_hash, hashing_algorithm: kept.hashing_algorithm }

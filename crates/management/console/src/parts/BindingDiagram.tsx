@@ -1,8 +1,7 @@
-import type { Binding, Exchange } from "../api/types";
+import type { Binding, Exchange, RouteTestStep } from "../api/types";
 import { visible } from "../lib/format";
 import { href } from "../lib/router";
 import { exchangePath, queuePath } from "./links";
-import type { Step } from "./RouteTester";
 
 const BOX = { width: 160, height: 30 };
 const ROW_HEIGHT = 42;
@@ -40,7 +39,7 @@ export function BindingDiagram({
   incoming: Binding[];
   outgoing: Binding[];
   /** Highlights where the exchange sends a tested message. */
-  taken?: Step;
+  taken?: RouteTestStep;
 }) {
   const sources = neighbors(incoming, "source");
   const destinations = neighbors(outgoing, "destination");

@@ -1,7 +1,7 @@
 import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { refreshAll } from "../api/resource";
-import type { Message, Queue } from "../api/types";
+import type { FetchedMessage, Queue } from "../api/types";
 import { Input, Row, Select } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
 import { Empty, Notice, Section } from "../ui/layout";
@@ -32,12 +32,12 @@ const MODES = [
 /** Fetches messages as a consumer would. */
 export function GetMessages({ queue }: { queue: Queue }) {
   const [modeId, setModeId] = useState<string>();
-  const [messages, setMessages] = useState<Message[]>();
+  const [messages, setMessages] = useState<FetchedMessage[]>();
   const mode = MODES.find(({ id }) => id === modeId) ?? MODES[0];
   const removes = mode !== MODES[0];
   const get = async (values: Values) => {
     setMessages(
-      await send<Message[]>("POST", `${queuePath(queue)}/get`, {
+      await send<FetchedMessage[]>("POST", `${queuePath(queue)}/get`, {
         count: Number(values.text("count")),
         ackmode: mode.id,
         encoding: values.text("encoding"),

@@ -1,3 +1,4 @@
+import type { ImportDryRun } from "../api/types";
 import { count, plural, visible } from "../lib/format";
 import { DataTable } from "../ui/DataTable";
 import { Notice, Stats } from "../ui/layout";
@@ -13,18 +14,7 @@ const RESULTS = [
 ] as const;
 const MAX_ROWS = 500;
 
-export interface DryRun {
-  would_succeed: boolean;
-  objects: {
-    object: string;
-    vhost: string | null;
-    result: string;
-    changed_fields: string[];
-    reason: string | null;
-  }[];
-}
-
-export function ImportPreview({ dryRun: { objects, would_succeed } }: { dryRun: DryRun }) {
+export function ImportPreview({ dryRun: { objects, would_succeed } }: { dryRun: ImportDryRun }) {
   const groups = RESULTS.map(([result, label, tone]) => ({
     label,
     rows: objects.filter((row) => row.result === result).map((row) => ({ ...row, label, tone })),

@@ -1,7 +1,8 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
-import type { Queue, Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
+import type { PlanReport, Queue, QuorumMember } from "../api/types";
 import { count, plural } from "../lib/format";
 import { path } from "../lib/router";
 import { DataTable, numeric, rowActions } from "../ui/DataTable";
@@ -20,31 +21,14 @@ const INDEXES = [
   "Snapshot Index",
 ] as const;
 
-interface Member extends Partial<Record<(typeof INDEXES)[number], unknown>> {
-  "Node Name": string;
-  "Raft State": string;
-  Membership?: string;
-  Warning?: string;
-  Hibernated?: boolean;
-}
-
-interface Plan {
-  target: number;
-  size_afterwards: number;
-  steps: { step: string; reason: string }[];
-  blockers: { reason: string }[];
-  last_failure: string | null;
-  members: { node: string; behind: number | null }[];
-}
-
 const quorumPath = ({ vhost, name }: Scoped) => path`queues/quorum/${vhost}/${name}`;
 
 /** The Raft members of a quorum queue or stream, and what the reconciler will do about them. */
 export function Members({ queue }: { queue: Queue }) {
   const url = quorumPath(queue);
-  const status = useResource<Member[]>(`${url}/status`);
-  const plan = useResource<Plan>(`${url}/plan`);
-  const lag = (member: Member) =>
+  const status = useResource<QuorumMember[]>(`${url}/status`);
+  const plan = useResource<PlanReport>(`${url}/plan`);
+  const lag = (member: QuorumMember) =>
     plan.data?.members.find(({ node }) => node === member["Node Name"].split("@").pop())?.behind;
   const add = (
     <FormDialog
@@ -66,7 +50,7 @@ export function Members({ queue }: { queue: Queue }) {
       >
         <Loaded from={status}>
           {(members) => (
-            <DataTable<Member>
+            <DataTable<QuorumMember>
               label="members"
               rows={members}
               columns={[
@@ -75,12 +59,12 @@ export function Members({ queue }: { queue: Queue }) {
                 {
                   title: "Membership",
                   cell: (member) => (
-                    <Badges of={[member.Membership, member.Hibernated && "hibernating"]} />
+                    <Badges of={[member.Membership, member.Hibernated === true && "hibernating"]} />
                   ),
                 },
                 numeric("Lag", (member) => count(lag(member))),
                 ...INDEXES.map((title) =>
-                  numeric<Member>(
+                  numeric<QuorumMember>(
                     title.charAt(0) + title.slice(1).toLowerCase(),
                     ({ [title]: value }) => count(typeof value === "number" ? value : undefined),
                   ),
@@ -99,12 +83,12 @@ export function Members({ queue }: { queue: Queue }) {
   );
 }
 
-function MemberState({ member: { "Raft State": state, Warning } }: { member: Member }) {
+function MemberState({ member: { "Raft State": state, Warning } }: { member: QuorumMember }) {
   const tone = state !== "leader" && state !== "follower" ? "bad" : Warning ? "warn" : "good";
   return <Status tone={tone}>{[state, Warning].filter(Boolean).join(", ")}</Status>;
 }
 
-function MemberActions({ url, member }: { url: string; member: Member }) {
+function MemberActions({ url, member }: { url: string; member: QuorumMember }) {
   const node = member["Node Name"];
   const transfer = (
     <FormDialog
@@ -140,7 +124,7 @@ function MemberActions({ url, member }: { url: string; member: Member }) {
 }
 
 export function QueuePlan({ queue }: { queue: Scoped }) {
-  const plan = useResource<Plan>(`${quorumPath(queue)}/plan`);
+  const plan = useResource<PlanReport>(`${quorumPath(queue)}/plan`);
   return (
     <div class="section">
       <Loaded from={plan}>{(plan) => <PlanView plan={plan} />}</Loaded>
@@ -148,7 +132,7 @@ export function QueuePlan({ queue }: { queue: Scoped }) {
   );
 }
 
-function PlanView({ plan }: { plan: Plan }) {
+function PlanView({ plan }: { plan: PlanReport }) {
   return (
     <>
       {plan.last_failure && <Notice tone="bad">The last step failed: {plan.last_failure}</Notice>}

@@ -1,6 +1,7 @@
 import type { ComponentChildren } from "preact";
 import { useMemo, useState } from "preact/hooks";
-import type { Message, Table } from "../api/types";
+import type { Table } from "../api/shapes";
+import type { FetchedMessage } from "../api/types";
 import { bytes, dateTime, valueText } from "../lib/format";
 import { prettyJson } from "../lib/json";
 import { DataTable, numeric } from "../ui/DataTable";
@@ -11,7 +12,7 @@ import { ExchangeLink, QueueLink } from "./links";
 interface Props {
   vhost: string;
   title: string;
-  message: Message;
+  message: FetchedMessage;
   actions?: ComponentChildren;
 }
 

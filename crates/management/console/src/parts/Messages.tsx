@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 import { useResource } from "../api/resource";
-import type { Message, Queue } from "../api/types";
+import type { Queue, QueuedMessage, QueuedMessagePage } from "../api/types";
 import { bytes, count, duration, plural } from "../lib/format";
 import { route, setParams, withQuery } from "../lib/router";
 import { CursorPager, useCursor } from "../ui/cursor";
@@ -27,22 +27,6 @@ const STATES = new Map([
   ["dead_letter", "Being dead-lettered"],
 ]);
 
-interface Queued extends Message {
-  id: string;
-  state: string;
-  dead_letter_reason: string | null;
-  delivery_count: number;
-  expires_in_ms: number | null;
-  headers_omitted: boolean;
-  payload_truncated: boolean;
-}
-
-interface Scan {
-  items: Queued[];
-  scanned: number;
-  next: string | null;
-}
-
 /** Browses a queue. It is not polled, because browsing wakes a hibernating queue. */
 export function Messages({ queue }: { queue: Queue }) {
   const { params } = route.use();
@@ -53,7 +37,7 @@ export function Messages({ queue }: { queue: Queue }) {
   const isSearch = Object.values(conditions).some(Boolean);
   const paging = useCursor();
   const url = `${queuePath(queue)}/messages`;
-  const scan = useResource<Scan>(
+  const scan = useResource<QueuedMessagePage>(
     withQuery(url, { ...conditions, cursor: paging.cursor || offset }),
     {
       poll: false,
@@ -66,7 +50,7 @@ export function Messages({ queue }: { queue: Queue }) {
     setSelected([...selected.filter((id) => !ids.includes(id)), ...(checked ? ids : [])]);
   const clear = () => setSelected([]);
 
-  const page = ({ items, scanned, next }: Scan) => {
+  const page = ({ items, scanned, next }: QueuedMessagePage) => {
     const ready = items.filter(({ state }) => state === "ready").map(({ id }) => id);
     return (
       <div class="listing">
@@ -94,7 +78,7 @@ export function Messages({ queue }: { queue: Queue }) {
             </div>
           </div>
         )}
-        <DataTable<Queued>
+        <DataTable<QueuedMessage>
           label={isSearch ? "matching messages" : "messages"}
           rows={items}
           hint={next ? "Continue the search to scan the rest of the queue." : undefined}
@@ -224,7 +208,7 @@ function Search({
   );
 }
 
-function MessageState({ message }: { message: Queued }) {
+function MessageState({ message }: { message: QueuedMessage }) {
   return (
     <>
       {STATES.get(message.state) ?? message.state}{" "}
@@ -240,9 +224,9 @@ function MessageState({ message }: { message: Queued }) {
   );
 }
 
-function Expanded({ url, vhost, listed }: { url: string; vhost: string; listed: Queued }) {
+function Expanded({ url, vhost, listed }: { url: string; vhost: string; listed: QueuedMessage }) {
   const [wantsBody, setWantsBody] = useState(false);
-  const { data, error } = useResource<Queued>(
+  const { data, error } = useResource<QueuedMessage>(
     wantsBody ? `${url}/${listed.id}?truncate=${MAX_BODY_BYTES}` : undefined,
     { poll: false, exact: true },
   );

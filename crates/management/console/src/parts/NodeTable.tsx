@@ -1,5 +1,5 @@
 import { useResource } from "../api/resource";
-import type { ClusterNode } from "../api/types";
+import type { Node as ClusterNode } from "../api/types";
 import { bytes, count, duration } from "../lib/format";
 import { DataTable, numeric } from "../ui/DataTable";
 import { Loaded } from "../ui/Loaded";

@@ -2,6 +2,7 @@ import { createContext, type ComponentChildren } from "preact";
 import { useContext, useRef } from "preact/hooks";
 import { refreshAll, useResource, type Resource } from "../api/resource";
 import { can } from "../api/session";
+import type { Problem, ProblemExample, ProblemList } from "../api/types";
 import { count, dateTime, plural, visible } from "../lib/format";
 import { href, path } from "../lib/router";
 import { Notice, Section } from "../ui/layout";
@@ -10,34 +11,13 @@ import { Name, Status } from "../ui/text";
 import { toast } from "../ui/toast";
 import { NodeLink, queuePath } from "./links";
 
-interface Example {
-  vhost: string | null;
-  name: string;
-  detail: string | null;
-}
-
-interface Problem {
-  kind: string;
-  severity: "critical" | "warning";
-  object: { type: string };
-  count: number;
-  examples: Example[];
-  summary: string;
-  cause: string;
-  remedy: string;
-  command: string | null;
-}
-
-interface Report {
-  problems: Problem[];
-  omitted: number;
-}
-
-const Current = createContext<Resource<Report>>({});
+const Current = createContext<Resource<ProblemList>>({});
 
 /** Polls the problems once for all components below it. */
 export function ProblemsProvider({ children }: { children: ComponentChildren }) {
-  return <Current.Provider value={useResource<Report>("problems")}>{children}</Current.Provider>;
+  return (
+    <Current.Provider value={useResource<ProblemList>("problems")}>{children}</Current.Provider>
+  );
 }
 
 const toneOf = (problem: Problem) => (problem.severity === "critical" ? "bad" : "warn");
@@ -165,9 +145,15 @@ function ProblemList({ problems }: { problems: Problem[] }) {
   );
 }
 
-function ExampleLink({ type, example: { vhost, name } }: { type: string; example: Example }) {
+function ExampleLink({
+  type,
+  example: { vhost, name },
+}: {
+  type: string;
+  example: ProblemExample;
+}) {
   if (type === "shovel") return <Name of={name} to="shovels" />;
-  if (vhost !== null) return <Name of={name} to={queuePath({ vhost, name })} />;
+  if (vhost != null) return <Name of={name} to={queuePath({ vhost, name })} />;
   if (type === "node") return <NodeLink name={name} />;
   if (type === "connection") return <Name of={name} to={path`connections/${name}`} />;
   return <Name of={name} to={type === "journal" ? "journals" : undefined} />;

@@ -1,5 +1,5 @@
 import { send } from "../api/client";
-import type { Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
 import { Action, FormDialog } from "../ui/dialog";
 import { Check, Input, Row, Select, TextArea } from "../ui/fields";
 import type { Values } from "../ui/Form";

@@ -1,6 +1,7 @@
 import { useState } from "preact/hooks";
 import { useResource } from "../api/resource";
-import type { Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
+import type { ReplicaOverview } from "../api/types";
 import { count, yesNo } from "../lib/format";
 import { DataTable, Disclosure, numeric } from "../ui/DataTable";
 import { Section } from "../ui/layout";
@@ -8,20 +9,6 @@ import { Loaded } from "../ui/Loaded";
 import { Meter, Name, Status } from "../ui/text";
 import { NodeLink, queuePath } from "./links";
 import { QueuePlan } from "./Members";
-
-interface Report {
-  nodes: {
-    node: string;
-    running: boolean;
-    leaders: number;
-    members: number;
-    lagging: number;
-    max_lag: number | null;
-  }[];
-  most_lagging: (Scoped & { node: string; lag: number; lagging: boolean })[];
-  to_reconcile: (Scoped & { members: number; target: number; has_lost_member: boolean })[];
-  to_reconcile_count: number;
-}
 
 const QUEUE_COLUMNS = [
   {
@@ -34,11 +21,11 @@ const QUEUE_COLUMNS = [
 /** The distribution and replication lag of quorum queue members. */
 export function Replicas() {
   return (
-    <Loaded from={useResource<Report>("replicas")}>
+    <Loaded from={useResource<ReplicaOverview>("replicas")}>
       {({ nodes, most_lagging }) => (
         <>
           <Section title="Quorum queue replicas">
-            <DataTable<Report["nodes"][number]>
+            <DataTable<ReplicaOverview["nodes"][number]>
               label="replicas"
               rows={nodes}
               columns={[
@@ -65,7 +52,7 @@ export function Replicas() {
           </Section>
           {most_lagging.length > 0 && (
             <Section title="Members with the largest lag">
-              <DataTable<Report["most_lagging"][number]>
+              <DataTable<ReplicaOverview["most_lagging"][number]>
                 label="lagging members"
                 rows={most_lagging}
                 columns={[
@@ -95,10 +82,10 @@ export function QueuesToReconcile() {
   const [open, setOpen] = useState<string>();
   return (
     <Section title="Queues to reconcile">
-      <Loaded from={useResource<Report>("replicas")}>
+      <Loaded from={useResource<ReplicaOverview>("replicas")}>
         {({ to_reconcile, to_reconcile_count }) => (
           <>
-            <DataTable<Report["to_reconcile"][number]>
+            <DataTable<ReplicaOverview["to_reconcile"][number]>
               label="queues to reconcile"
               rows={to_reconcile}
               hint="Quorum queues appear here while they are below their target size or have a lost member."

@@ -1,5 +1,5 @@
 import { send } from "../api/client";
-import type { Binding, Exchange } from "../api/types";
+import type { Exchange, RouteTestResult } from "../api/types";
 import { plural, visible } from "../lib/format";
 import { DataTable } from "../ui/DataTable";
 import { Input, Row } from "../ui/fields";
@@ -9,36 +9,19 @@ import { readTable, TableEditor } from "../ui/TableEditor";
 import { Badges, Name, Pairs } from "../ui/text";
 import { ExchangeLink, exchangePath, QueueLink } from "./links";
 
-export interface Step {
-  exchange: string;
-  exchange_type: string;
-  selection: "match" | "hash" | "random" | "delay";
-  bindings: Pick<Binding, "destination" | "destination_type" | "routing_key" | "arguments">[];
-  alternate_exchange: string | null;
-}
-
-export interface Trace {
-  queues: string[];
-  routing_keys: { key: string }[];
-  steps: Step[];
-  random: boolean;
-  truncated: boolean;
-  refusal: string | null;
-}
-
 export function RouteForm({
   exchange,
   onResult,
 }: {
   exchange: Exchange;
-  onResult: (trace?: Trace) => void;
+  onResult: (trace?: RouteTestResult) => void;
 }) {
   const property = exchange.arguments["hash-property"];
   const test = async (values: Values) => {
     onResult(undefined);
     const hashed = values.text("property");
     onResult(
-      await send<Trace>("POST", `${exchangePath(exchange)}/route`, {
+      await send<RouteTestResult>("POST", `${exchangePath(exchange)}/route`, {
         routing_key: values.text("routing_key"),
         headers: readTable(values, "headers"),
         ...(hashed && { [String(property)]: property === "timestamp" ? Number(hashed) : hashed }),
@@ -62,7 +45,7 @@ export function RouteForm({
   );
 }
 
-export function RouteResult({ vhost, trace }: { vhost: string; trace: Trace }) {
+export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestResult }) {
   const { queues, steps, refusal } = trace;
   const hops = steps.flatMap((step) =>
     (step.bindings.length > 0 ? step.bindings : [undefined]).map((binding) => ({ step, binding })),
@@ -71,7 +54,7 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: Trace }) {
     if (binding?.destination_type === "queue")
       return <QueueLink vhost={vhost} name={binding.destination} />;
     const name = binding?.destination ?? step.alternate_exchange;
-    if (name === null) return <Name of={undefined} />;
+    if (name == null) return <Name of={undefined} />;
     return (
       <>
         <ExchangeLink vhost={vhost} name={name} />{" "}

@@ -9,8 +9,6 @@ export interface Schema {
   properties?: Record<string, Schema>;
   additionalProperties?: Schema | boolean;
   required?: string[];
-  /** The fields that are present unless the request selects `columns`. */
-  "x-required-without-columns"?: string[];
   allOf?: Schema[];
   oneOf?: Schema[];
   anyOf?: Schema[];
@@ -60,7 +58,6 @@ export function SchemaFields({ document, schema, open = [] }: Props) {
   const {
     properties = {},
     required,
-    "x-required-without-columns": present,
     items,
     additionalProperties,
     allOf,
@@ -89,7 +86,6 @@ export function SchemaFields({ document, schema, open = [] }: Props) {
               <span class="muted">
                 {typeName(field)}
                 {required?.includes(name) && ", required"}
-                {present?.includes(name) && ", required unless columns omits it"}
               </span>{" "}
               <Prose text={field.description} />
               {nested(field)}

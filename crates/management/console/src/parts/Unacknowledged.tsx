@@ -1,5 +1,5 @@
 import { useResource } from "../api/resource";
-import type { Queue } from "../api/types";
+import type { Queue, UnacknowledgedList, UnacknowledgedMessage } from "../api/types";
 import { bytes, count, duration, plural, yesNo } from "../lib/format";
 import { path, withQuery } from "../lib/router";
 import { CursorPager, useCursor } from "../ui/cursor";
@@ -7,21 +7,6 @@ import { DataTable, numeric } from "../ui/DataTable";
 import { Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 import { queuePath } from "./links";
-
-interface Delivery {
-  id: string;
-  payload_bytes: number;
-  redelivered: boolean;
-  delivery_count: number;
-  age_ms: number | null;
-  holder: {
-    kind: string;
-    consumer_tag: string | null;
-    channel: number | null;
-    connection_name: string | null;
-    user: string | null;
-  };
-}
 
 const HOLDERS = new Map([
   ["consumer", "A consumer"],
@@ -32,7 +17,7 @@ const HOLDERS = new Map([
 
 export function Unacknowledged({ queue }: { queue: Queue }) {
   const paging = useCursor();
-  const page = useResource<{ items: Delivery[]; next: string | null }>(
+  const page = useResource<UnacknowledgedList>(
     withQuery(`${queuePath(queue)}/unacknowledged`, { cursor: paging.cursor }),
     // Polling an idle queue would keep it from hibernating.
     { poll: !!queue.messages_unacknowledged },
@@ -41,7 +26,7 @@ export function Unacknowledged({ queue }: { queue: Queue }) {
     <Loaded from={page}>
       {({ items, next }) => (
         <div class="listing">
-          <DataTable<Delivery>
+          <DataTable<UnacknowledgedMessage>
             label="unacknowledged messages"
             rows={items}
             hint="Messages appear here from their delivery until the client acknowledges or rejects them."

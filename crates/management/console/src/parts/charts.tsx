@@ -1,6 +1,6 @@
 import type { ComponentChildren } from "preact";
 import { useResource } from "../api/resource";
-import type { Depths, Details, MessageStats, Traffic } from "../api/types";
+import type { Connection, ExchangeStats, MessageStats, QueueTotals, Rate } from "../api/types";
 import * as format from "../lib/format";
 import { setParams, useParam, withQuery } from "../lib/router";
 import { Chart, type Series } from "../ui/Chart";
@@ -33,7 +33,7 @@ export function useHistory<T>(
   return useResource<T>(withQuery(url, Object.fromEntries(query)));
 }
 
-export function gauge(label: string, current: number | undefined, details?: Details): Series {
+export function gauge(label: string, current: number | undefined, details?: Rate): Series {
   return {
     label,
     current,
@@ -42,7 +42,7 @@ export function gauge(label: string, current: number | undefined, details?: Deta
 }
 
 /** The rate of a counter. A decrease means that the counter was reset, and leaves a gap. */
-export function counter(label: string, details?: Details): Series {
+export function counter(label: string, details?: Rate): Series {
   const points = new Map<number, number>();
   details?.samples?.forEach((newer, index, samples) => {
     const older = samples[index + 1];
@@ -92,7 +92,13 @@ export function Activity({ children }: { children: ComponentChildren }) {
   );
 }
 
-export function DepthChart({ of = {}, isStream }: { of?: Depths; isStream?: boolean }) {
+export function DepthChart({
+  of = {},
+  isStream,
+}: {
+  of?: Partial<QueueTotals>;
+  isStream?: boolean;
+}) {
   return (
     <History
       title={isStream ? "Retained messages" : "Queued messages"}
@@ -113,7 +119,7 @@ export function DepthChart({ of = {}, isStream }: { of?: Depths; isStream?: bool
   );
 }
 
-export function RateChart({ of = {} }: { of?: MessageStats }) {
+export function RateChart({ of = {} }: { of?: MessageStats & Partial<ExchangeStats> }) {
   return (
     <History
       title="Message rates"
@@ -128,7 +134,7 @@ export function RateChart({ of = {} }: { of?: MessageStats }) {
   );
 }
 
-export function TrafficChart({ of }: { of: Traffic }) {
+export function TrafficChart({ of }: { of: Pick<Connection, `${"recv" | "send"}_oct_details`> }) {
   return (
     <History
       title="Network traffic"

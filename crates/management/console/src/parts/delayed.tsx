@@ -1,6 +1,6 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
-import type { Exchange } from "../api/types";
+import type { Exchange, PendingMessage, PendingMessagePage } from "../api/types";
 import { amount, bytes, count, dateTime, duration, plural } from "../lib/format";
 import { withQuery } from "../lib/router";
 import { CursorPager, useCursor } from "../ui/cursor";
@@ -13,16 +13,6 @@ import { exchangePath } from "./links";
 
 export const DELAYED_TYPE = "x-delayed-message";
 
-interface PendingMessage {
-  id: string;
-  /** Milliseconds since the Unix epoch. */
-  due: number;
-  routing_key: string;
-  message_id: string | null;
-  delay_id: string | null;
-  payload_bytes: number;
-}
-
 const delayedPath = (exchange: Exchange) => `${exchangePath(exchange)}/delayed`;
 
 export function DelayedCounts({ pending, due }: { pending?: number; due?: number }) {
@@ -32,7 +22,7 @@ export function DelayedCounts({ pending, due }: { pending?: number; due?: number
 /** Lists pending messages. It is not polled, because listing reads them from the queue's log. */
 export function PendingMessages({ exchange }: { exchange: Exchange }) {
   const paging = useCursor();
-  const page = useResource<{ items: PendingMessage[]; next: string | null }>(
+  const page = useResource<PendingMessagePage>(
     withQuery(delayedPath(exchange), { cursor: paging.cursor }),
     { poll: false },
   );

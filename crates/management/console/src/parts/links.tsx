@@ -1,6 +1,6 @@
 // The page of an object has the same path as its API resource.
 import { can } from "../api/session";
-import type { Scoped } from "../api/types";
+import type { Scoped } from "../api/shapes";
 import { path, useParam } from "../lib/router";
 import type { Column } from "../ui/DataTable";
 import { Name, Status } from "../ui/text";

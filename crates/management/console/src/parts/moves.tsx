@@ -2,7 +2,8 @@ import { useEffect, useState } from "preact/hooks";
 import { send, session } from "../api/client";
 import { refreshAll, useResource } from "../api/resource";
 import { can } from "../api/session";
-import type { Paged, Queue, Scoped } from "../api/types";
+import type { Paged, Scoped } from "../api/shapes";
+import type { MoveStatus, NewMove, Queue } from "../api/types";
 import { count, plural, visible } from "../lib/format";
 import { path, withQuery } from "../lib/router";
 import { Store } from "../lib/store";
@@ -14,33 +15,6 @@ import { Notice } from "../ui/layout";
 import { Meter, Name, Status } from "../ui/text";
 import { toastError } from "../ui/toast";
 import { QueueLink } from "./links";
-
-export interface Move {
-  id: string;
-  vhost: string;
-  source: string;
-  destination: string | null;
-  state: keyof typeof STATES;
-  total: number | null;
-  moved: number;
-  possible_duplicates: number;
-  skipped: number;
-  skip_reasons: Record<string, number>;
-  waiting: string | null;
-  error: string | null;
-  user: string;
-  node: string;
-  started_at: number;
-  finished_at: number | null;
-}
-
-interface MoveRequest {
-  source: string;
-  destination?: string;
-  replay: boolean;
-  ids?: string[];
-  limit?: number;
-}
 
 const STATES = {
   running: ["good", "Running"],
@@ -60,18 +34,18 @@ const SKIP_REASONS = new Map([
 
 /** A move of this browser tab. The broker forgets a move with its node, so the request is kept. */
 interface Started {
-  request: MoveRequest;
-  latest: Move;
+  request: NewMove;
+  latest: MoveStatus;
 }
 
 const started = new Store<Started[]>([]);
 session.subscribe(() => started.set([]));
 
-const movePath = ({ vhost, id }: Move) => path`moves/${vhost}/${id}`;
+const movePath = ({ vhost, id }: MoveStatus) => path`moves/${vhost}/${id}`;
 const dismiss = (entry: Started) => started.set(started.value.filter((other) => other !== entry));
 
-async function start(vhost: string, request: MoveRequest) {
-  const latest = await send<Move>("POST", path`moves/${vhost}`, request);
+async function start(vhost: string, request: NewMove) {
+  const latest = await send<MoveStatus>("POST", path`moves/${vhost}`, request);
   const unfinished = started.value.filter((entry) => entry.latest.finished_at === null);
   started.set([{ request, latest }, ...unfinished]);
 }
@@ -179,7 +153,7 @@ export function StartedMoves({ source }: { source?: Scoped }) {
 
 function StartedMove({ entry }: { entry: Started }) {
   const url = entry.latest.finished_at === null ? movePath(entry.latest) : undefined;
-  const { data, error } = useResource<Move>(url, { seconds: 1 });
+  const { data, error } = useResource<MoveStatus>(url, { seconds: 1 });
   const move = (entry.latest = data ?? entry.latest);
   const isFinished = move.finished_at !== null;
   const isLost = !isFinished && (error?.status === 404 || error?.status === 503);
@@ -244,25 +218,25 @@ function StartedMove({ entry }: { entry: Started }) {
   );
 }
 
-export const MoveTarget = ({ move: { vhost, destination } }: { move: Move }) =>
-  destination === null ? <>the original queues</> : <QueueLink vhost={vhost} name={destination} />;
+export const MoveTarget = ({ move: { vhost, destination } }: { move: MoveStatus }) =>
+  destination == null ? <>the original queues</> : <QueueLink vhost={vhost} name={destination} />;
 
-export function MoveState({ move }: { move: Move }) {
+export function MoveState({ move }: { move: MoveStatus }) {
   if (move.state === "running" && move.waiting) return <Status tone="warn">Waiting</Status>;
   const [tone, label] = STATES[move.state];
   return <Status tone={tone}>{label}</Status>;
 }
 
-export function MoveProgress({ move: { moved, skipped, total } }: { move: Move }) {
+export function MoveProgress({ move: { moved, skipped, total } }: { move: MoveStatus }) {
   return (
     <Meter value={moved + skipped} max={total ?? undefined}>
-      {count(moved)} {total !== null && `of ${count(Math.max(total, moved))} `}moved
+      {count(moved)} {total != null && `of ${count(Math.max(total, moved))} `}moved
     </Meter>
   );
 }
 
 /** Why a move waits, failed or skipped messages, and whether it may have duplicated any. */
-export function MoveNotes({ move }: { move: Move }) {
+export function MoveNotes({ move }: { move: MoveStatus }) {
   const skips = Object.entries(move.skip_reasons)
     .filter(([, amount]) => amount > 0)
     .map(([reason, amount]) => `${count(amount)} skipped: ${SKIP_REASONS.get(reason) ?? reason}`);
@@ -273,7 +247,7 @@ export function MoveNotes({ move }: { move: Move }) {
   return <>{notes.map((note) => note && <p>{visible(note)}</p>)}</>;
 }
 
-export function CancelMove({ move }: { move: Move }) {
+export function CancelMove({ move }: { move: MoveStatus }) {
   const isAllowed = move.user === session.value?.name || can("administrator");
   if (move.state !== "running" || !isAllowed) return null;
   return (

@@ -1,6 +1,6 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
-import type { Queue } from "../api/types";
+import type { ConsumerOffset, Queue } from "../api/types";
 import { age, bytes, count, dateTime, valueText } from "../lib/format";
 import { path, withQuery } from "../lib/router";
 import { numeric, rowActions } from "../ui/DataTable";
@@ -12,13 +12,6 @@ import { FilteredTable } from "../ui/Listing";
 import { Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 import { NodeLink, QueueLink, queuePath, State, useScope } from "./links";
-
-interface TrackedOffset {
-  /** The consumer tag. */
-  name: string;
-  offset: number;
-  lag: number;
-}
 
 const FIELDS = [
   "name",
@@ -103,7 +96,7 @@ export function Retention({ stream }: { stream: Queue }) {
 
 /** Lists tracked offsets. It is not polled, because listing can wake a hibernating stream. */
 export function TrackedOffsets({ stream }: { stream: Queue }) {
-  const offsets = useResource<TrackedOffset[]>(`${queuePath(stream)}/offsets`, { poll: false });
+  const offsets = useResource<ConsumerOffset[]>(`${queuePath(stream)}/offsets`, { poll: false });
   return (
     <Section
       title="Tracked offsets"
@@ -111,7 +104,7 @@ export function TrackedOffsets({ stream }: { stream: Queue }) {
     >
       <Loaded from={offsets}>
         {(rows) => (
-          <FilteredTable<TrackedOffset>
+          <FilteredTable<ConsumerOffset>
             label="tracked offsets"
             rows={rows}
             hint="Consumers with the argument x-stream-automatic-offset-tracking appear here."
@@ -138,7 +131,7 @@ export function TrackedOffsets({ stream }: { stream: Queue }) {
   );
 }
 
-function SetOffset({ stream, tracked }: { stream: Queue; tracked?: TrackedOffset }) {
+function SetOffset({ stream, tracked }: { stream: Queue; tracked?: ConsumerOffset }) {
   const save = (values: Values) =>
     send("PUT", offsetPath(stream, tracked?.name ?? values.text("name")), {
       offset: Number(values.text("offset")),
@@ -173,7 +166,7 @@ function SetOffset({ stream, tracked }: { stream: Queue; tracked?: TrackedOffset
   );
 }
 
-function DeleteOffset({ stream, tracked }: { stream: Queue; tracked: TrackedOffset }) {
+function DeleteOffset({ stream, tracked }: { stream: Queue; tracked: ConsumerOffset }) {
   return (
     <Confirm
       inRow

@@ -1,6 +1,6 @@
 import { useEffect, useRef, useState } from "preact/hooks";
 import { useResource } from "../api/resource";
-import type { Paged } from "../api/types";
+import type { Paged } from "../api/shapes";
 import { count } from "../lib/format";
 import { setParams, useParam, withQuery } from "../lib/router";
 import { DataTable, type Column, type Columns } from "./DataTable";

@@ -1,5 +1,5 @@
 import { useId, useLayoutEffect, useRef, useState } from "preact/hooks";
-import type { Table } from "../api/types";
+import type { Table } from "../api/shapes";
 import { valueText } from "../lib/format";
 import { parseExact } from "../lib/json";
 import { Options } from "./fields";

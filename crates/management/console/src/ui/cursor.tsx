@@ -21,7 +21,7 @@ export function useCursor() {
 
 interface Props {
   paging: ReturnType<typeof useCursor>;
-  next: string | null;
+  next?: string | null;
   nextLabel?: string;
   /** Whether `next` still belongs to the previous page. */
   pending?: boolean;

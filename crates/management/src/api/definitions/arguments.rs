@@ -10,31 +10,33 @@ use base64::engine::general_purpose::STANDARD;
 use metadata::arguments::as_integer;
 use serde_json::{Map, Value};
 
-use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::table::{self, RESERVED_KEY_PREFIX};
 
-const ENCODED: &str = "encoded_arguments";
-
-/// Sets the arguments of an exported object.
-pub(super) fn export(mut item: Value, arguments: &FieldTable) -> Value {
-    item["arguments"] = table::to_json(arguments);
-    replace_nulls(&mut item["arguments"]);
-    let mut inexact = arguments.inner().clone();
-    inexact.retain(|key, value| !is_exact_entry(key.as_str(), value));
-    if !inexact.is_empty() {
-        let encoded = amqp_codec::table::encode(&inexact.into());
-        item[ENCODED] = STANDARD.encode(&encoded[size_of::<u32>()..]).into();
-    }
-    item
+/// Returns `arguments` of an exported object.
+pub(super) fn approximate(arguments: &FieldTable) -> Map<String, Value> {
+    let mut fields = table::to_json(arguments);
+    fields.values_mut().for_each(replace_nulls);
+    fields
 }
 
-/// Returns the arguments of `entry`, whose `arguments` object is `fields`.
-pub(super) fn import(entry: &JsonBody, mut fields: Map<String, Value>) -> ApiResult<FieldTable> {
-    let bytes = STANDARD.decode(entry.string_or(ENCODED, "")?).ok();
+/// Returns `encoded_arguments` of an exported object.
+pub(super) fn encode_inexact(arguments: &FieldTable) -> Option<String> {
+    let mut inexact = arguments.inner().clone();
+    inexact.retain(|key, value| !is_exact_entry(key.as_str(), value));
+    let encoded = (!inexact.is_empty()).then(|| amqp_codec::table::encode(&inexact.into()))?;
+    Some(STANDARD.encode(&encoded[size_of::<u32>()..]))
+}
+
+/// Combines `arguments` and `encoded_arguments` of an imported object.
+pub(super) fn import(
+    mut fields: Map<String, Value>,
+    encoded: Option<String>,
+) -> ApiResult<FieldTable> {
+    let bytes = STANDARD.decode(encoded.unwrap_or_default()).ok();
     let mut arguments = bytes
         .and_then(|bytes| amqp_codec::table::parse(&bytes).ok())
-        .ok_or_else(|| ApiError::bad_request(format!("{ENCODED} is not a table in base64")))?;
+        .ok_or_else(|| ApiError::bad_request("encoded_arguments is not a table in base64"))?;
     for (key, _) in &arguments {
         fields.remove(&table::escape_key(key.as_str()));
     }

@@ -4,20 +4,22 @@
 //! would ignore it and import the definitions.
 
 use admin_api::AdminApi;
+use admin_api::body::definitions::{
+    ImportDryRun, ImportDryRunObject, ImportDryRunResult, SkippedDefinition,
+};
 use metadata::command::Command;
 use metadata::object_name::ObjectName;
 use metadata::state::State;
-use serde::Serialize;
 use serde_json::{Value, json};
-use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use super::{ImportPlan, SkippedDefinition, plan_request, skipped_refusals};
+use super::file::{Definitions, DefinitionsForm};
+use super::{ImportPlan, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
 use crate::http::error::ApiResult;
-use crate::http::reserved;
+use crate::http::response::ApiResponse;
 
 pub(super) fn route<N: AdminApi>() -> Route<N> {
     Route::new(Access::Administrator, routes!(dry_run))
@@ -25,47 +27,18 @@ pub(super) fn route<N: AdminApi>() -> Route<N> {
         .alias("/dry-run/definitions/{vhost}")
 }
 
-/// The predicted result of a definitions import.
-#[derive(Debug, Serialize, ToSchema)]
-struct ImportDryRun {
-    /// False if an object is `refused`. The import would then apply the objects before the first
-    /// refused one, and fail with 400.
-    would_succeed: bool,
-    /// In the order of the import, after the objects that are unsupported or have reserved names.
-    objects: Vec<ImportDryRunObject>,
-}
-
-/// The predicted result of importing one object.
-#[derive(Debug, Serialize, ToSchema)]
-struct ImportDryRunObject {
-    /// The type and name, such as `queue 'orders'`.
-    object: String,
-    /// Null for cluster-wide objects.
-    vhost: Option<String>,
-    result: ImportDryRunResult,
-    /// The names of the fields that would change. A `password` always changes `password_hash`,
-    /// because it gets a new salt.
-    changed_fields: Vec<String>,
-    /// Why the object is `skipped` or `refused`.
-    reason: Option<String>,
-}
-
-/// An import continues after a `skipped` object, and stops at a `refused` one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-enum ImportDryRunResult {
-    Created,
-    Changed,
-    Unchanged,
-    Skipped,
-    Refused,
-}
-
 /// Reports what an import of these definitions would do, without changing anything.
 ///
 /// Accepts the same bodies as the import, and fails like the import if they are malformed.
-#[utoipa::path(post, path = "/dry-run/definitions", params(("skip_invalid" = Option<bool>, Query)),
-    responses((status = 200, body = ImportDryRun)))]
+#[utoipa::path(post, path = "/dry-run/definitions",
+    params(
+        ("skip_invalid" = Option<bool>, Query,
+            description = "Skips and reports malformed and refused objects instead of failing."),
+    ),
+    request_body(
+        content((Definitions<'_> = "application/json"), (DefinitionsForm = "multipart/form-data")),
+    ),
+    responses((status = 200, body = ImportDryRun), (status = 415)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let ImportPlan { commands, skipped, reserved: reserved_names, skips_invalid, .. } =
         plan_request(&cx)?.hash_passwords(&*cx.node).await?;
@@ -87,8 +60,7 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let would_succeed = objects.iter().all(|entry| entry.result != ImportDryRunResult::Refused);
     // Waiting for memory could deadlock with the reservation for the request body.
-    let memory = cx.node.memory().http.charge(0);
-    Ok(reserved::json(&ImportDryRun { would_succeed, objects }, memory))
+    Ok(ApiResponse::json(&ImportDryRun { would_succeed, objects }))
 }
 
 fn apply<N: AdminApi>(

@@ -1,367 +1,287 @@
-//! JSON serialization of the rows of a queue listing.
+//! The rows of a queue listing.
 //!
-//! Tools poll listings of ten thousand queues every few seconds, so rows are written directly as
-//! text instead of allocating a `Value` for each of about a hundred fields.
+//! Tools poll listings of ten thousand queues every few seconds. Most of those have equal settings
+//! and statistics, so a row has parts whose text can be copied from the previous row.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use admin_api::cluster_stats::{ClusterStats, QueuePlacement};
-use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
-use admin_api::view::counters::MessageCounters;
-use admin_api::view::queue::QueueStats;
-use amq_protocol_types::FieldTable;
+use admin_api::body::NumberOrText;
+use admin_api::body::statistics::{MessageStats, QueueTotals, SamplePair, Statistics as _};
+use admin_api::cluster_stats::{ClusterStats, QueueInfo, QueuePlacement};
+use admin_api::response;
+use admin_api::view::consumer::ConsumerActivity;
+use admin_api::view::queue::{QueueDepth, QueueStats};
 use metadata::effective::QueueSettings;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::Name;
+use metadata::objects::queue::{self, QueueKind};
 use metadata::state::State;
+use model::counters::MessageCounters;
 use model::settings::DelayedRetry;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
+use utoipa::ToSchema;
 
-use crate::api::{overview, stats};
-use crate::http::object::{CachedFields, ListItem, ObjectWriter};
+use crate::api::connections::{ConnectionReference, Consumer};
+use crate::api::erlang::{PROCESS_STATS, ProcessStats};
+use crate::api::overview::format_timestamp;
+use crate::http::body::JsonObject;
+use crate::http::object::{CachedFields, append_fields};
 use crate::http::streaming::{CHUNK_BYTES, JsonArrayStream};
 use crate::http::table;
-use crate::sampler::{QueueDepth, Rates, SamplePair};
+use crate::sampler::Rates;
+
+/// A queue or stream. With `disable_stats` it has no `state` and no statistics. The statistics are
+/// also absent while no replica reports them.
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Queue<'a> {
+    #[serde(flatten)]
+    name: QueueName<'a>,
+    #[serde(flatten)]
+    settings: Settings<'a>,
+    #[serde(flatten)]
+    activity: Option<Activity<'a>>,
+    #[serde(flatten)]
+    statistics: Option<QueueStatistics>,
+    #[serde(flatten)]
+    pub(super) details: Option<Details<'a>>,
+}
+
+response! {
+    struct QueueName<'a>(queue: &'a queue::Queue) {
+        name: &'a str = &queue.name,
+    } optional {
+        /// The `x-delayed-message` exchange that owns this queue. Present only for a delay queue.
+        delayed_exchange: &'a str = queue.delayed_exchange.as_deref(),
+    }
+}
+
+response! {
+    #[derive(PartialEq)]
+    struct Settings<'a>(
+        queue: &'a queue::Queue,
+        settings: QueueSettings,
+        placement: &'a QueuePlacement,
+    ) {
+        vhost: &'a str = &queue.vhost,
+        /// `classic`, `quorum` or `stream`.
+        r#type: &'a str = queue.kind.as_str(),
+        durable: bool = queue.durable,
+        auto_delete: bool = queue.auto_delete,
+        exclusive: bool = queue.exclusive_owner.is_some(),
+        #[schema(value_type = Object)]
+        arguments: JsonObject = table::to_json(&queue.arguments),
+        #[schema(value_type = Option<String>)]
+        policy: Option<Name> = settings.policy,
+        #[schema(value_type = Option<String>)]
+        operator_policy: Option<Name> = settings.operator_policy,
+        /// The policy merged with the operator policy.
+        #[schema(value_type = Object)]
+        effective_policy_definition: JsonObject = settings.effective_policy_definition,
+        /// The home node or leader, or the first member if no leader is known.
+        node: &'a str = &placement.node,
+        leader: Option<&'a str> = placement.leader.as_deref(),
+        /// The nodes that have a replica.
+        members: &'a [String] = &placement.members,
+        /// The members that responded.
+        online: &'a [String] = &placement.online,
+        /// Always 2.
+        storage_version: u8 = 2,
+        user_who_performed_action: &'a str = &queue.user_who_performed_action,
+    } optional {
+        /// The effective limit of a quorum queue, or `unlimited`.
+        delivery_limit: NumberOrText = queue.kind.capabilities().default_delivery_limit
+            .then(|| NumberOrText::new(settings.delivery_limit, "unlimited")),
+        /// The redelivery delay settings of a quorum queue, as text.
+        delayed_retry: String =
+            queue.kind.capabilities().delayed_retry.then(|| describe_retry(settings.delayed_retry)),
+    }
+}
+
+fn describe_retry(retry: Option<DelayedRetry>) -> String {
+    let Some(DelayedRetry { retry_type, min, max }) = retry else { return "disabled".to_owned() };
+    format!("{} (min: {}ms, max: {}ms)", retry_type.as_str(), min.0, max.0)
+}
+
+response! {
+    struct Activity<'a>(info: &'a QueueInfo, owner: Option<ConnectionReference<'a>>) {
+        /// `running`, `minority` or `down`.
+        state: &'a str = info.stats.state.as_str(),
+        exclusive_consumer_tag: Option<&'a str> =
+            info.consumers.iter().find(|consumer| consumer.exclusive).map(|found| &*found.tag),
+        single_active_consumer_tag: Option<&'a str> = info.consumers.iter()
+            .find(|consumer| consumer.activity == ConsumerActivity::SingleActive)
+            .map(|found| &*found.tag),
+    } optional {
+        /// An RFC 3339 time. Absent while the queue is active.
+        idle_since: String = info.stats.idle_since_ms.map(format_timestamp),
+        /// The owner of an exclusive queue.
+        owner_pid_details: ConnectionReference<'a> = owner,
+    }
+}
+
+response! {
+    #[derive(PartialEq)]
+    struct QueueStatistics(
+        kind: QueueKind,
+        stats: &QueueStats,
+        samples: &SamplePair<(MessageCounters, QueueDepth)>,
+    ) {
+        consumers: u64 = stats.consumers,
+        /// The fraction of time, from 0 to 1, in which the queue could deliver immediately.
+        consumer_capacity: f64 = consumer_capacity(stats),
+        /// The same as `consumer_capacity`.
+        consumer_utilisation: f64 = consumer_capacity(stats),
+        #[serde(flatten)]
+        totals: QueueTotals =
+            QueueTotals::new(&QueueDepth::from_stats(stats), &samples.map(|sample| Some(sample.1))),
+        /// Messages whose body is in memory.
+        messages_ram: u64 = stats.in_memory,
+        messages_paged_out: u64 = stats.messages().saturating_sub(stats.in_memory),
+        /// Messages that survive a restart.
+        messages_persistent: u64 = stats.persistent,
+        /// Requeued messages that wait for their redelivery delay. In a delay queue, the pending
+        /// messages.
+        messages_delayed: u64 = stats.delayed,
+        /// Dead letters that their target queues have not confirmed yet. In a delay queue, the
+        /// messages that are due.
+        messages_dlx: u64 = stats.dead_letters,
+        /// Body bytes of all messages.
+        message_bytes: u64 = stats.message_bytes(),
+        message_bytes_ready: u64 = stats.ready_bytes,
+        message_bytes_unacknowledged: u64 = stats.unsettled_bytes,
+        message_bytes_ram: u64 = stats.in_memory_bytes,
+        message_bytes_paged_out: u64 = stats.message_bytes().saturating_sub(stats.in_memory_bytes),
+        message_bytes_persistent: u64 = stats.persistent_bytes,
+        message_bytes_dlx: u64 = stats.dead_letter_bytes,
+        /// Bytes in use, without message bodies.
+        memory: u64 = stats.memory,
+        /// The `timestamp` property of a classic queue's oldest message, in seconds.
+        head_message_timestamp: Option<u64> = stats.head_message_timestamp,
+        /// When the oldest ready message arrived, in milliseconds since the Unix epoch.
+        oldest_ready_at: Option<u64> = stats.oldest_ready_ms,
+        /// When the oldest unacknowledged message was delivered, in milliseconds since the Unix
+        /// epoch.
+        oldest_unacknowledged_at: Option<u64> = stats.oldest_unsettled_ms,
+        message_stats: MessageStats =
+            MessageStats::for_queue(&stats.counters, &samples.map(|sample| Some(sample.0))),
+        #[serde(flatten)]
+        stream: Option<StreamStatistics> = stats.stream.as_ref().map(StreamStatistics::new),
+        #[serde(flatten)]
+        #[schema(ignore)]
+        erlang: ProcessStats = PROCESS_STATS,
+    } optional {
+        /// Messages that a TTL, a length limit or a purge has removed, including dead-lettered
+        /// ones. Absent for a stream.
+        messages_evicted: u64 = kind.capabilities().destructive_reads.then_some(stats.evicted),
+        /// Changes when `message_stats` and `messages_evicted` start again from zero: when the
+        /// queue is declared again, or when a node begins to serve a classic queue.
+        counters_id: String = (stats.counters_id > 0).then(|| stats.counters_id.to_string()),
+        /// Messages dropped as duplicates since the queue was created. Present only while
+        /// deduplication is in effect.
+        messages_deduplicated: u64 = stats.messages_deduplicated(),
+        /// Keys that make a publish a duplicate. Present only while deduplication is in effect.
+        deduplication_keys: u64 = stats.deduplication_keys,
+        /// Ready messages of a quorum queue by priority, without requeued ones.
+        #[schema(value_type = Option<BTreeMap<String, u64>>)]
+        messages_by_priority: BTreeMap<u8, u64> = match kind {
+            QueueKind::Quorum => Some(stats.ready_by_priority.iter().copied().collect()),
+            QueueKind::Classic | QueueKind::Stream => None,
+        },
+    }
+}
+
+fn consumer_capacity(stats: &QueueStats) -> f64 {
+    if stats.consumers == 0 { 0.0 } else { stats.consumer_capacity }
+}
+
+response! {
+    #[derive(PartialEq)]
+    struct StreamStatistics(stream: &model::stream::StreamStats) {
+        /// The segments of a stream. Retention removes whole segments.
+        segments: u64 = stream.segments,
+        /// When the oldest message of a stream arrived, in milliseconds since the Unix epoch.
+        first_timestamp: Option<u64> = stream.first_timestamp_ms,
+        /// The offset of the oldest message that a stream retains, or `next_offset` if it is empty.
+        first_offset: u64 = stream.first_offset,
+        /// The offset that the next message of a stream will get.
+        next_offset: u64 = stream.next_offset,
+        /// The consumer names for which a stream tracks an offset.
+        tracked_offsets: u64 = stream.tracked_offsets,
+        /// The highest `lag` among the tracked offsets of a stream.
+        max_lag: u64 = stream.max_lag,
+    }
+}
+
+response! {
+    pub(super) struct Details<'a>(info: &'a QueueInfo) {
+        /// Not in listings.
+        consumer_details: Vec<Consumer<'a>> = info.consumers.iter().map(Consumer::new).collect(),
+    } optional {
+        /// The consumers of a stream by the node that they are connected to. Not in listings.
+        readers: BTreeMap<String, u64> = info.stats.stream.is_some().then(|| count_readers(info)),
+    }
+}
+
+/// The number of consumers of a stream on each node that has a member or a consumer.
+fn count_readers(info: &QueueInfo) -> BTreeMap<String, u64> {
+    let mut readers: BTreeMap<String, u64> =
+        info.placement.members.iter().map(|node| (node.clone(), 0)).collect();
+    for consumer in &info.consumers {
+        *readers.entry(consumer.node.clone()).or_default() += 1;
+    }
+    readers
+}
 
 /// Builds rows from snapshots of the metadata, statistics and rates.
 pub(super) struct RowBuilder {
     pub(super) cluster_stats: ClusterStats,
     pub(super) state: Arc<State>,
     pub(super) rates: Arc<Rates>,
-}
-
-/// A row without statistics: the metadata and placement of a queue.
-pub(super) struct DefinitionRow<'a> {
-    name: &'a str,
-    delayed_exchange: Option<&'a str>,
-    common: CommonFields<'a>,
-}
-
-/// The definition fields other than the name, which are often identical across queues.
-#[derive(PartialEq)]
-struct CommonFields<'a> {
-    vhost: &'a str,
-    kind: QueueKind,
-    durable: bool,
-    auto_delete: bool,
-    exclusive: bool,
-    arguments: &'a FieldTable,
-    user: &'a str,
-    settings: QueueSettings,
-    placement: Arc<QueuePlacement>,
-}
-
-/// A full row: definition and statistics.
-pub(super) struct Row<'a> {
-    definition: DefinitionRow<'a>,
-    stats: StatsFields,
-    idle_since_ms: Option<u64>,
-    exclusive_consumer_tag: Option<&'a str>,
-    single_active_consumer_tag: Option<&'a str>,
-    owner: Option<ExclusiveOwner<'a>>,
-}
-
-/// The statistics of a queue. Excludes the idle time, so that idle queues compare equal.
-#[derive(PartialEq)]
-struct StatsFields {
-    kind: QueueKind,
-    stats: QueueStats,
-    has_stats: bool,
-    sampled: SamplePair<QueueSample>,
-}
-
-/// The connection that owns an exclusive queue.
-#[derive(Serialize)]
-struct ExclusiveOwner<'a> {
-    name: &'a str,
-    peer_host: &'a str,
-    peer_port: u16,
-}
-
-/// The values sampled for one queue.
-type QueueSample = (MessageCounters, QueueDepth);
-
-/// The fields of the previous row, whose text is reused if the next row has the same values.
-#[derive(Default)]
-struct RowCache<'a> {
-    definition: CachedFields<CommonFields<'a>>,
-    stats: CachedFields<StatsFields>,
+    pub(super) with_stats: bool,
 }
 
 impl RowBuilder {
-    /// Builds the row for `queue`, or returns `None` if it was declared after the statistics were
-    /// collected.
-    pub(super) fn row<'r>(&'r self, queue: &'r Queue) -> Option<Row<'r>> {
+    /// Returns `None` if `queue` was declared after the statistics were collected.
+    pub(super) fn row<'a>(&'a self, queue: &'a queue::Queue) -> Option<Queue<'a>> {
         let info = self.cluster_stats.queues.get(&queue.id)?;
-        let tag = |predicate: fn(&ConsumerInfo) -> bool| {
-            let found = info.consumers.iter().find(|consumer| predicate(consumer));
-            found.map(|consumer| &*consumer.tag)
-        };
         let owner = queue.exclusive_owner.and_then(|owner| self.cluster_stats.clients.get(&owner));
-        let sampled = self.rates.map(|sample| sample.queues.get(&queue.id).copied());
-        Some(Row {
-            definition: DefinitionRow::new(&self.state, queue, Arc::clone(&info.placement)),
-            stats: StatsFields {
-                kind: queue.kind,
-                stats: QueueStats { idle_since_ms: None, ..info.stats.clone() },
-                has_stats: info.has_stats,
-                sampled: sampled.both_or_default(),
-            },
-            idle_since_ms: info.stats.idle_since_ms,
-            exclusive_consumer_tag: tag(|consumer| consumer.exclusive),
-            single_active_consumer_tag: tag(|consumer| {
-                consumer.activity == ConsumerActivity::SingleActive
-            }),
-            owner: owner.map(|owner| ExclusiveOwner {
-                name: &owner.name,
-                peer_host: &owner.peer_host,
-                peer_port: owner.peer_port,
-            }),
+        let owner =
+            owner.map(|own| ConnectionReference::new(&own.name, &own.peer_host, own.peer_port));
+        let statistics = (self.with_stats && info.has_stats).then(|| {
+            let samples = self.rates.map(|sample| sample.queues.get(&queue.id).copied());
+            QueueStatistics::new(queue.kind, &info.stats, &samples)
+        });
+        Some(Queue {
+            name: QueueName::new(queue),
+            settings: Settings::new(queue, self.state.effective_queue(queue), &info.placement),
+            activity: self.with_stats.then(|| Activity::new(info, owner)),
+            statistics,
+            details: None,
         })
     }
 
-    pub(super) fn stream_rows(self, queues: Vec<Arc<Queue>>) -> JsonArrayStream {
+    pub(super) fn stream_rows(self, queues: Vec<Arc<queue::Queue>>) -> JsonArrayStream {
         let mut next = 0;
         JsonArrayStream::new(move |out| {
-            let mut cache = RowCache::default();
+            let mut caches = (CachedFields::default(), CachedFields::default());
             let chunk_end = out.len() + CHUNK_BYTES;
             while out.len() < chunk_end {
                 let Some(queue) = queues.get(next) else { return false };
                 next += 1;
-                if let Some(row) = self.row(queue) {
-                    row.write_cached(&mut cache, out);
-                    out.push(b',');
-                }
+                let Some(Queue { name, settings, activity, statistics, details: None }) =
+                    self.row(queue)
+                else {
+                    continue;
+                };
+                let start = out.len();
+                append_fields(out, &name);
+                caches.0.append(out, settings);
+                append_fields(out, &activity);
+                caches.1.append(out, statistics);
+                out[start] = b'{';
+                out.extend_from_slice(b"},");
             }
             true
         })
-    }
-}
-
-impl<'a> DefinitionRow<'a> {
-    pub(super) fn new(state: &State, queue: &'a Queue, placement: Arc<QueuePlacement>) -> Self {
-        let common = CommonFields {
-            vhost: &queue.vhost,
-            kind: queue.kind,
-            durable: queue.durable,
-            auto_delete: queue.auto_delete,
-            exclusive: queue.exclusive_owner.is_some(),
-            arguments: &queue.arguments,
-            user: &queue.user_who_performed_action,
-            settings: state.effective_queue(queue),
-            placement,
-        };
-        Self { name: &queue.name, delayed_exchange: queue.delayed_exchange.as_deref(), common }
-    }
-
-    fn write_fields(
-        self,
-        cache: &mut CachedFields<CommonFields<'a>>,
-        writer: &mut ObjectWriter<'_>,
-    ) {
-        writer.field("name", self.name);
-        writer.optional_field("delayed_exchange", self.delayed_exchange);
-        writer.cached_fields(cache, self.common, CommonFields::write_fields);
-    }
-}
-
-impl CommonFields<'_> {
-    fn write_fields(&self, writer: &mut ObjectWriter<'_>) {
-        let Self { settings, placement, .. } = self;
-        writer.field("vhost", self.vhost);
-        writer.field("type", self.kind.as_str());
-        writer.field("durable", &self.durable);
-        writer.field("auto_delete", &self.auto_delete);
-        writer.field("exclusive", &self.exclusive);
-        writer.field("arguments", &Arguments(self.arguments));
-        writer.field("policy", &settings.policy);
-        writer.field("operator_policy", &settings.operator_policy);
-        writer.field("effective_policy_definition", &settings.effective_policy_definition);
-        let capabilities = self.kind.capabilities();
-        match settings.delivery_limit {
-            _ if !capabilities.default_delivery_limit => {}
-            Some(limit) => writer.field("delivery_limit", &limit),
-            None => writer.field("delivery_limit", "unlimited"),
-        }
-        match settings.delayed_retry {
-            _ if !capabilities.delayed_retry => {}
-            Some(DelayedRetry { retry_type, min, max }) => {
-                let text = format!("{} (min: {}ms, max: {}ms)", retry_type.as_str(), min.0, max.0);
-                writer.field("delayed_retry", &text);
-            }
-            None => writer.field("delayed_retry", "disabled"),
-        }
-        writer.field("node", &placement.node);
-        writer.field("leader", &placement.leader);
-        writer.field("members", &placement.members);
-        writer.field("online", &placement.online);
-        writer.field("storage_version", &2);
-        writer.field("user_who_performed_action", self.user);
-    }
-}
-
-impl StatsFields {
-    fn write_fields(&self, writer: &mut ObjectWriter<'_>) {
-        let stats = &self.stats;
-        let rate =
-            |value: fn(&QueueDepth) -> u64| self.sampled.signed_rate(|(_, depth)| value(depth));
-        let capacity = if stats.consumers == 0 { 0.0 } else { stats.consumer_capacity };
-        let (messages, bytes) = (stats.messages(), stats.message_bytes());
-        writer.field("state", stats.state.as_str());
-        if !self.has_stats {
-            return;
-        }
-        writer.field("consumers", &stats.consumers);
-        writer.field("consumer_capacity", &capacity);
-        writer.field("consumer_utilisation", &capacity);
-        writer.field("messages", &messages);
-        writer.rate("messages_details", rate(|depth| depth.total));
-        writer.field("messages_ready", &stats.ready);
-        writer.rate("messages_ready_details", rate(|depth| depth.ready));
-        writer.field("messages_unacknowledged", &stats.unsettled);
-        writer.rate("messages_unacknowledged_details", rate(|depth| depth.unsettled));
-        writer.field("messages_ram", &stats.in_memory);
-        writer.field("messages_persistent", &stats.persistent);
-        writer.field("messages_delayed", &stats.delayed);
-        writer.field("messages_dlx", &stats.dead_letters);
-        let can_evict = self.kind.capabilities().destructive_reads;
-        writer.optional_field("messages_evicted", can_evict.then_some(&stats.evicted));
-        let counters_id = (stats.counters_id > 0).then(|| stats.counters_id.to_string());
-        writer.optional_field("counters_id", counters_id.as_deref());
-        writer.optional_field("messages_deduplicated", stats.messages_deduplicated().as_ref());
-        writer.optional_field("deduplication_keys", stats.deduplication_keys.as_ref());
-        match self.kind {
-            QueueKind::Classic | QueueKind::Stream => {}
-            QueueKind::Quorum => {
-                let counts: BTreeMap<u8, u64> = stats.ready_by_priority.iter().copied().collect();
-                writer.field("messages_by_priority", &counts);
-            }
-        }
-        if let Some(stream) = &stats.stream {
-            writer.field("segments", &stream.segments);
-            writer.field("first_timestamp", &stream.first_timestamp_ms);
-            writer.field("first_offset", &stream.first_offset);
-            writer.field("next_offset", &stream.next_offset);
-            writer.field("tracked_offsets", &stream.tracked_offsets);
-            writer.field("max_lag", &stream.max_lag);
-        }
-        writer.field("messages_paged_out", &messages.saturating_sub(stats.in_memory));
-        writer.field("message_bytes", &bytes);
-        writer.field("message_bytes_ready", &stats.ready_bytes);
-        writer.field("message_bytes_unacknowledged", &stats.unsettled_bytes);
-        writer.field("message_bytes_ram", &stats.in_memory_bytes);
-        writer.field("message_bytes_persistent", &stats.persistent_bytes);
-        writer.field("message_bytes_dlx", &stats.dead_letter_bytes);
-        writer.field("message_bytes_paged_out", &bytes.saturating_sub(stats.in_memory_bytes));
-        writer.field("memory", &stats.memory);
-        writer.field("reductions", &0);
-        writer.rate("reductions_details", 0.0);
-        writer.field("head_message_timestamp", &stats.head_message_timestamp);
-        writer.field("oldest_ready_at", &stats.oldest_ready_ms);
-        writer.field("oldest_unacknowledged_at", &stats.oldest_unsettled_ms);
-        writer.field("garbage_collection", &stats::PLACEHOLDER_GC_STATS);
-        write_message_stats(writer, &stats.counters, &self.sampled);
-    }
-}
-
-/// Writes the counters and their rates, omitting groups that are all zero.
-fn write_message_stats(
-    writer: &mut ObjectWriter<'_>,
-    counters: &MessageCounters,
-    sampled: &SamplePair<QueueSample>,
-) {
-    let mut message_stats = writer.begin_nested("message_stats");
-    for group in stats::QUEUE_FIELD_GROUPS {
-        if group.iter().all(|(_, _, value)| value(counters) == 0) {
-            continue;
-        }
-        for (name, details, value) in group {
-            message_stats.field(name, &value(counters));
-            message_stats
-                .rate(details, sampled.signed_rate(|(counters, _)| value(counters)).max(0.0));
-        }
-    }
-    message_stats.end();
-}
-
-impl<'a> Row<'a> {
-    fn write_cached(self, cache: &mut RowCache<'a>, out: &mut Vec<u8>) {
-        let mut object = ObjectWriter::begin(out);
-        self.definition.write_fields(&mut cache.definition, &mut object);
-        object.cached_fields(&mut cache.stats, self.stats, StatsFields::write_fields);
-        let idle_since = self.idle_since_ms.map(overview::format_timestamp);
-        object.optional_field("idle_since", idle_since.as_ref());
-        object.field("exclusive_consumer_tag", &self.exclusive_consumer_tag);
-        object.field("single_active_consumer_tag", &self.single_active_consumer_tag);
-        object.optional_field("owner_pid_details", self.owner.as_ref());
-        object.end();
-    }
-}
-
-impl ListItem for DefinitionRow<'_> {
-    fn write_json(self, out: &mut Vec<u8>) {
-        let mut object = ObjectWriter::begin(out);
-        self.write_fields(&mut None, &mut object);
-        object.end();
-    }
-}
-
-impl ListItem for Row<'_> {
-    fn write_json(self, out: &mut Vec<u8>) {
-        self.write_cached(&mut RowCache::default(), out);
-    }
-}
-
-/// Serializes queue arguments as a plain JSON object.
-struct Arguments<'a>(&'a FieldTable);
-
-impl Serialize for Arguments<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(
-            self.0
-                .into_iter()
-                .map(|(key, value)| (table::escape_key(key.as_str()), table::value_to_json(value))),
-        )
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::Value;
-
-    use super::*;
-
-    /// The keys written to `message_stats`, without the `*_details` keys.
-    fn counter_names(counters: MessageCounters) -> Vec<String> {
-        let mut text = Vec::new();
-        let mut object = ObjectWriter::begin(&mut text);
-        write_message_stats(&mut object, &counters, &SamplePair::default());
-        object.end();
-        let message_stats: Value = serde_json::from_slice(&text).unwrap();
-        let message_stats = message_stats["message_stats"].as_object().unwrap();
-        let (rates, names): (Vec<_>, Vec<_>) =
-            message_stats.keys().cloned().partition(|name| name.ends_with("_details"));
-        assert_eq!(rates.len(), names.len());
-        names
-    }
-
-    #[test]
-    fn counter_groups_are_omitted_while_zero() {
-        let zero = MessageCounters::default();
-        assert!(counter_names(zero).is_empty());
-        let published = MessageCounters { publish: 1, disk_writes: 1, ..zero };
-        assert_eq!(counter_names(published), ["disk_reads", "disk_writes", "publish"]);
-        let names = [
-            "ack",
-            "deliver",
-            "deliver_get",
-            "deliver_no_ack",
-            "get",
-            "get_empty",
-            "get_no_ack",
-            "redeliver",
-        ];
-        assert_eq!(counter_names(MessageCounters { get_empty: 1, ..zero }), names);
-        assert_eq!(counter_names(MessageCounters { deliver: 1, ..zero }), names);
     }
 }

@@ -1,11 +1,10 @@
 //! Reading the messages of the fake node.
 
-use admin_api::browse::{
-    BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
-};
-use admin_api::unacknowledged::{HeldMessage, Holder, UnacknowledgedPage};
+use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
+use model::cursor::{Cursor, SeqRange};
 use model::id::Seq;
 use model::message::Message;
+use model::unacknowledged::{HeldMessage, Holder, UnacknowledgedPage};
 
 use super::FakeNode;
 

@@ -1,9 +1,9 @@
 //! Sample connections, channels and consumers.
 
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState};
-use admin_api::view::counters::MessageCounters;
 use admin_api::view::report::ConsumerReport;
 use amq_protocol_types::{AMQPValue, FieldTable};
+use model::counters::MessageCounters;
 use model::id::ConnectionId;
 
 /// Returns the only channel of `connection`.

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
-use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedPosition, DelayedQuery};
+use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedQuery};
 use metadata::refusal::Refusal;
+use model::cursor::DelayedPosition;
 use model::id::QueueId;
 
 use super::FakeNode;

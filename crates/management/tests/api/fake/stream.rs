@@ -1,9 +1,9 @@
 //! The tracked offsets of the fake node's streams.
 
-use admin_api::stream::{OffsetCommand, OffsetReply, TrackedOffset};
 use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::id::QueueId;
+use model::stream::{OffsetCommand, OffsetReply, TrackedOffset};
 
 use super::FakeNode;
 
