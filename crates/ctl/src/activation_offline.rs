@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use admin_api::body::journals::CopyRequest;
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
 use journal::{atomic_file, audit, data_dir};
@@ -16,7 +17,8 @@ use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
 
-use crate::cli::{ActivationCommand, Command};
+use crate::activation_online;
+use crate::cli::ActivationCommand;
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
 use crate::run::CommandContext;
@@ -39,16 +41,45 @@ struct JournalCopy {
     is_empty: bool,
 }
 
-/// Executes an `activation` command with a data directory. Returns `false` for any other command.
+/// Executes an `activation` command, on a data directory if it names one.
 ///
 /// # Errors
-/// Returns [`Exit::Unavailable`] if the directory to change is in use, and [`Exit::Data`] if the
-/// change was not confirmed, the directory has another format version or a file cannot be accessed.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Activation(command) = &cx.arguments.command else { return Ok(false) };
+/// The exit status is `Unavailable` if the directory is in use or no majority is reachable, `Busy`
+/// if the lock is held, and `Data` if the change is refused or a file cannot be accessed.
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ActivationCommand) -> Result<()> {
     match command {
-        ActivationCommand::List { directory: None, .. }
-        | ActivationCommand::Set { directory: None, .. } => return Ok(false),
+        ActivationCommand::List { directory: None, journal, .. } => {
+            activation_online::list(cx, journal.as_deref())?;
+        }
+        ActivationCommand::Set {
+            directory: None,
+            journal,
+            to,
+            local,
+            coordinated,
+            node,
+            force,
+            confirm,
+            dry_run,
+        } => {
+            validate_sequence(*to)?;
+            let request = CopyRequest {
+                to: Some(*to),
+                node: node.clone().unwrap_or_default(),
+                force: *force,
+                confirm: confirm.clone().unwrap_or_default(),
+                dry_run: *dry_run,
+                ..CopyRequest::default()
+            };
+            // With neither flag, set both. The local sequence goes first because setting the
+            // coordinated sequence looks for a matching copy.
+            if *local || !*coordinated {
+                activation_online::set_local(cx, journal, &request)?;
+            }
+            if *coordinated || !*local {
+                activation_online::set_coordinated(cx, journal, &request)?;
+            }
+        }
         ActivationCommand::List {
             directory: Some(directory),
             journal,
@@ -87,7 +118,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             writeln!(cx.out, "journal '{journal}' local sequence from {from} to {to}")?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Refuses a data directory whose format version is unsupported or unreadable. As at broker

@@ -16,31 +16,36 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
 
-use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER, SeqRange};
+use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER};
 use metadata::object_name::ObjectName;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use metadata::store::dump;
-use serde_json::json;
+use model::cursor::SeqRange;
+use serde_json::{Value, json};
 use ureq::http::Method;
 
 use self::file::{Kind, Writer};
-use crate::cli::{BackupCommand, BackupOptions, Command};
+use crate::cli::{BackupCommand, BackupOptions};
 use crate::client::{Response, error_for_status};
 use crate::exit::{CommandError, Exit, Result};
 use crate::run::CommandContext;
+use crate::{definitions, migrate};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs the command and returns `true` if it belongs to this module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    match &cx.arguments.command {
-        Command::Backup(BackupCommand::Backup(options)) => back_up(cx, options)?,
-        Command::Backup(BackupCommand::Restore(options)) => restore::run(cx, options)?,
-        _ => return Ok(false),
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &BackupCommand) -> Result<()> {
+    match command {
+        BackupCommand::ExportDefinitions { file } => definitions::export(cx, file),
+        BackupCommand::ImportDefinitions { file, dry_run, skip_invalid } => {
+            definitions::import(cx, file, *dry_run, *skip_invalid)
+        }
+        BackupCommand::Backup(options) => back_up(cx, options),
+        BackupCommand::Restore(options) => restore::run(cx, options),
+        BackupCommand::Migrate(options) if options.abort => migrate::abort(cx),
+        BackupCommand::Migrate(options) => migrate::migrate(cx, options),
     }
-    Ok(true)
 }
 
 fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
@@ -87,7 +92,10 @@ fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
             };
             let is_unavailable = matches!(error.exit, Exit::Unavailable | Exit::Timeout);
             // If the node that answers has failed, every remaining queue would be skipped.
-            if !(options.skip_unavailable && is_unavailable && cx.client.get("whoami").is_ok()) {
+            if !(options.skip_unavailable
+                && is_unavailable
+                && cx.client.get::<Value>("whoami").is_ok())
+            {
                 let (queue, reason) = (&names[0], error.reason);
                 let reason = format!(
                     "failed to back up {queue}: {reason}. No backup was written; to leave the \
@@ -190,8 +198,8 @@ fn request(
             result => result.map(|(status, bytes)| Response::parse(status, &bytes)),
         };
         let may_retry = match &response {
-            Ok(response) if response.reason() == "queue_not_found" => return Ok(None),
-            Ok(response) => response.body["error"] == "service_unavailable",
+            Ok(response) if response.is_error("queue_not_found") => return Ok(None),
+            Ok(response) => response.is_error("service_unavailable"),
             Err(_) => method.is_safe(),
         };
         if !may_retry || started_at.elapsed() >= cx.arguments.request_timeout() || !before_retry()?

@@ -1,14 +1,14 @@
 //! Commands that inspect messages and routing without changing anything.
 
+use admin_api::body::messages::RouteTestResult;
+use admin_api::body::with_fields;
+use serde::Deserialize;
 use serde_json::{Value, json};
-use ureq::http::Method;
 
-use crate::cli::{Command, Formatter, MessageSearch, Paging, QueueCommand};
-use crate::client::{Client, elements, encode_segment, error_for_status};
-use crate::exit::{CommandError, Exit, Result};
+use crate::cli::{Formatter, MessageSearch, Paging};
+use crate::client::encode_segment;
+use crate::exit::Result;
 use crate::list::select_columns;
-use crate::manage::parse_object;
-use crate::output::Table;
 use crate::run::CommandContext;
 
 const HOLDER_ALIASES: &[(&str, &str)] = &[
@@ -20,48 +20,7 @@ const HOLDER_ALIASES: &[(&str, &str)] = &[
     ("node", "holder.node"),
 ];
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let vhost = encode_segment(&cx.arguments.vhost);
-    match &cx.arguments.command {
-        Command::Queue(QueueCommand::BrowseMessages { queue, paging, search, truncate }) => {
-            let path = format!("queues/{vhost}/{}/messages", encode_segment(queue));
-            let mut query = search_query(search);
-            query.push(format!("truncate={truncate}"));
-            let columns = "id state exchange routing_key properties payload_bytes \
-                           payload_encoding payload";
-            list_pages(cx, &path, &query, paging, columns)?;
-        }
-        Command::Queue(QueueCommand::ListUnacknowledged { queue, paging }) => {
-            let path = format!("queues/{vhost}/{}/unacknowledged", encode_segment(queue));
-            let columns = "id age_ms redelivered holder consumer_tag channel connection user node";
-            list_pages(cx, &path, &[], paging, columns)?;
-        }
-        Command::Queue(QueueCommand::TestRoute {
-            exchange,
-            routing_key,
-            headers,
-            message_id,
-            correlation_id,
-            timestamp,
-        }) => {
-            let path = format!("exchanges/{vhost}/{}/route", encode_segment(exchange));
-            let request = json!({
-                "routing_key": routing_key,
-                "headers": parse_object(headers)?,
-                "message_id": message_id,
-                "correlation_id": correlation_id,
-                "timestamp": timestamp,
-            });
-            let response = cx.client.send(Method::POST, &path, Some(&request), &[])?;
-            print_route(cx, &error_for_status(response)?.body)?;
-        }
-        _ => return Ok(false),
-    }
-    Ok(true)
-}
-
-fn search_query(search: &MessageSearch) -> Vec<String> {
+pub(crate) fn search_query(search: &MessageSearch) -> Vec<String> {
     let filters = [
         ("state", &search.state),
         ("header", &search.header),
@@ -88,9 +47,9 @@ pub(crate) fn list_pages(
         let mut query = query.to_vec();
         query.push(format!("count={}", paging.limit - items.len()));
         query.extend(cursor.iter().map(|cursor| format!("cursor={}", encode_segment(cursor))));
-        let page = fetch_page(&cx.client, &format!("{path}?{}", query.join("&")))?;
-        items.extend_from_slice(elements(&page["items"]));
-        cursor = page["next"].as_str().map(str::to_owned);
+        let page: Page = cx.client.get(&format!("{path}?{}", query.join("&")))?;
+        items.extend(page.items);
+        cursor = page.next;
         if cursor.is_none() {
             break;
         }
@@ -106,53 +65,40 @@ pub(crate) fn list_pages(
     }
 }
 
-fn fetch_page(client: &Client, path: &str) -> Result<Value> {
-    let page = error_for_status(client.get_response(path)?)?.body;
-    if !page["items"].is_array() {
-        let reason = "unexpected response from the node: expected a page of messages";
-        return Err(CommandError::new(Exit::Software, reason));
-    }
-    Ok(page)
+/// What the pages of all kinds of messages have in common.
+#[derive(Deserialize)]
+struct Page {
+    items: Vec<Value>,
+    next: Option<String>,
 }
 
 /// Prints one row per binding that the message follows, then the resulting queues.
-fn print_route(cx: &mut CommandContext<'_>, route: &Value) -> Result<()> {
-    if cx.arguments.formatter == Formatter::Json {
-        return cx.print_json(route);
-    }
-    let fields = ["destination_type", "destination", "routing_key", "arguments", "matched_key"];
-    let mut rows: Vec<Vec<Value>> = Vec::new();
-    for step in elements(&route["steps"]) {
-        let mut add_row = |via: Value, binding: &Value| {
-            let mut row = vec![step["exchange"].clone(), via];
-            row.extend(fields.iter().map(|field| binding[*field].clone()));
-            rows.push(row);
-        };
-        let (bindings, alternate) = (elements(&step["bindings"]), &step["alternate_exchange"]);
-        for binding in bindings {
-            add_row(step["selection"].clone(), binding);
-        }
-        if !alternate.is_null() {
-            let hop = json!({"destination_type": "exchange", "destination": alternate});
-            add_row(json!("alternate"), &hop);
-        } else if bindings.is_empty() && route["truncated"] != true {
-            add_row(json!("no match"), &Value::Null);
+pub(crate) fn print_route(cx: &mut CommandContext<'_>, route: RouteTestResult) -> Result<()> {
+    let mut rows = Vec::new();
+    for step in route.steps {
+        let hop = json!({"exchange": step.exchange, "via": step.selection});
+        rows.extend(step.bindings.iter().map(|binding| with_fields(binding, &hop)));
+        if let Some(alternate) = step.alternate_exchange {
+            rows.push(json!({
+                "exchange": step.exchange, "via": "alternate",
+                "destination_type": "exchange", "destination": alternate,
+            }));
+        } else if step.bindings.is_empty() && !route.truncated {
+            rows.push(json!({"exchange": step.exchange, "via": "no match"}));
         }
     }
-    let columns = [&["exchange", "via"][..], &fields[..]].concat();
-    cx.print(&Table::new(&columns, rows))?;
+    let columns = "exchange via destination_type destination routing_key arguments matched_key";
+    cx.print_columns(&rows, &columns.split(' ').collect::<Vec<_>>())?;
     if cx.arguments.formatter == Formatter::Csv {
         return Ok(());
     }
-    let mut summary = vec![("queues", route["queues"].clone())];
-    if route["random"] == true {
+    let mut summary = vec![("queues", route.queues.into())];
+    if route.random {
         summary.push(("note", json!("an exchange chooses at random; the result can vary")));
     }
-    if route["truncated"] == true {
+    if route.truncated {
         summary.push(("note", json!("some matching bindings are not listed")));
     }
-    if !route["refusal"].is_null() {
-        summary.push(("refused", route["refusal"].clone()));
-    }
+    summary.extend(route.refusal.map(|refusal| ("refused", refusal.into())));
     cx.print_pairs(&summary)
 }

@@ -15,9 +15,11 @@ mod status;
 mod users;
 mod vhosts;
 
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::error::ContextKind;
 use clap::{Arg, Args, Parser, Subcommand, ValueEnum};
 
 pub use self::backup::{BackupCommand, BackupOptions, RestoreOptions};
@@ -27,7 +29,7 @@ pub use self::connections::ConnectionCommand;
 pub use self::journals::{ActivationCommand, Confirmation, JournalCommand};
 pub use self::migrate::MigrateOptions;
 pub use self::nodes::NodeCommand;
-pub use self::policies::PolicyCommand;
+pub use self::policies::{PolicyCommand, PolicyDefinition};
 pub use self::queues::{MessageSearch, MoveOptions, Paging, QueueCommand};
 pub use self::quorum::{GrowOptions, QuorumCommand, ReconcileCommand};
 pub use self::status::StatusCommand;
@@ -35,6 +37,8 @@ pub use self::users::UserCommand;
 pub use self::vhosts::{VhostCommand, VhostMetadata};
 
 const DEFAULT_TIMEOUT_SECS: u32 = 30;
+/// Begins the names of RabbitMQ's programs.
+const RABBITMQ_PREFIX: &str = "rabbitmq";
 
 /// Manages Leveret nodes and clusters.
 #[derive(Debug, Parser)]
@@ -62,6 +66,9 @@ pub struct Arguments {
     /// Timeout in seconds, or `infinity`. The default is 30 for most commands.
     #[arg(long, short = 't', global = true, value_parser = parse_timeout)]
     pub timeout: Option<u32>,
+    /// Ignored, for scripts that were written for RabbitMQ.
+    #[arg(long = "erlang-cookie", global = true, hide = true)]
+    pub erlang_cookie: Option<String>,
     /// The file name by which the program was started.
     #[arg(skip)]
     pub program: String,
@@ -70,7 +77,60 @@ pub struct Arguments {
     pub command: Command,
 }
 
+/// The commands of RabbitMQ that cannot work, and what to do instead.
+const PROCEDURES: &[(&[&str], &str)] = &[
+    (
+        &["stop_app", "suspend_listeners"],
+        "run `drain` to stop serving clients, or `shutdown` to stop the node",
+    ),
+    (&["resume_listeners"], "run `revive`"),
+    (
+        &["join_cluster", "update_cluster_nodes"],
+        "list the nodes in cluster.peers, or run `join` on a new node before its first start",
+    ),
+    (
+        &["force_boot"],
+        "start a majority of the nodes; if they are lost for good, run `leveret recover-metadata`",
+    ),
+    (&["force_reset"], "stop the node and run `reset DIRECTORY --force`"),
+    (
+        &["change_cluster_node_type"],
+        "all nodes store the metadata on disk; see node.role for witnesses",
+    ),
+    (&["rename_cluster_node"], "add a node with the new name, then run `forget_cluster_node`"),
+    (&["rotate_logs"], "nodes log to standard error; rotate the logs where they are collected"),
+    (&["eval", "eval_file"], "there is no Erlang runtime; use the other commands or the HTTP API"),
+];
+
 impl Arguments {
+    /// Parses a command line that begins with the name of the program.
+    pub fn from_words(mut words: Vec<OsString>) -> Result<Self, clap::Error> {
+        let program = words.first().and_then(|path| Path::new(path).file_name());
+        let program = program.unwrap_or_default().to_string_lossy().into_owned();
+        // There, `--user` names the user whose limits are listed, and not the login.
+        if program.starts_with(RABBITMQ_PREFIX)
+            && let Some(index) = words.iter().position(|word| word == "list_user_limits")
+        {
+            let options = words.split_off(index).into_iter().filter(|word| word != "--user");
+            let value = |word: &OsString| Some(word.to_str()?.strip_prefix("--user=")?.into());
+            words.extend(options.map(|word| value(&word).unwrap_or(word)));
+        }
+        let explain = |error: clap::Error| {
+            let name = error
+                .get(ContextKind::InvalidSubcommand)
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            match PROCEDURES.iter().find(|(names, _)| names.contains(&name.as_str())) {
+                Some((_, procedure)) => clap::Error::raw(
+                    error.kind(),
+                    format!("{name} is not supported: {procedure}\n"),
+                ),
+                None => error,
+            }
+        };
+        Ok(Self { program, ..Self::try_parse_from(words).map_err(explain)? })
+    }
+
     /// The timeout of a command that has no default of its own.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.timeout_or(DEFAULT_TIMEOUT_SECS)
@@ -82,7 +142,7 @@ impl Arguments {
 
     /// Whether the program was started through a link such as `rabbitmq-diagnostics`.
     pub(crate) fn is_rabbitmq_alias(&self) -> bool {
-        self.program.starts_with("rabbitmq")
+        self.program.starts_with(RABBITMQ_PREFIX)
     }
 }
 
@@ -217,6 +277,24 @@ mod tests {
     }
 
     #[test]
+    fn command_lines_of_rabbitmq_are_understood() {
+        let parse = |line: &str| Arguments::from_words(line.split(' ').map(Into::into).collect());
+        for (line, login, listed) in [
+            ("/bin/rabbitmqctl list_user_limits --user app", None, Some("app")),
+            ("rabbitmqctl --user admin list_user_limits --user=app", Some("admin"), Some("app")),
+            ("leveretctl list_user_limits --user admin", Some("admin"), None),
+        ] {
+            let Arguments { command, connection, .. } = parse(line).unwrap();
+            let Command::User(UserCommand::ListUserLimits { username, .. }) = command else {
+                panic!("{line}")
+            };
+            assert_eq!((connection.user.as_deref(), username.as_deref()), (login, listed));
+        }
+        let error = parse("rabbitmqctl -q stop_app").unwrap_err().to_string();
+        assert!(error.contains("stop_app is not supported: run `drain`"), "{error}");
+    }
+
+    #[test]
     fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
     }
@@ -236,7 +314,7 @@ mod tests {
         .unwrap();
         assert_eq!(arguments.vhost, "v");
         assert_eq!(arguments.formatter, Formatter::Json);
-        let Command::Queue(QueueCommand::ListQueues { columns }) = arguments.command else {
+        let Command::Queue(QueueCommand::ListQueues { columns, .. }) = arguments.command else {
             panic!("expected list_queues")
         };
         assert_eq!(columns, ["name", "messages"]);

@@ -7,16 +7,28 @@ mod tls;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use admin_api::body::ErrorBody;
+use admin_api::body::cluster::{Node, Overview};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::address::short_node_name;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use ureq::http::{Method, Request};
 
 use self::endpoint::{Endpoint, is_same_host};
 use crate::cli::ConnectionOptions;
 use crate::exit::{CommandError, Exit, Result};
+
+/// Formats an API path, with each argument percent-encoded as one segment.
+macro_rules! encoded_path {
+    ($format:literal, $($segment:expr),+) => {
+        &format!($format, $($crate::client::encode_segment(&$segment)),+)
+    };
+}
+pub(crate) use encoded_path as path;
 
 /// The default user name and password.
 const GUEST: &str = "guest";
@@ -52,12 +64,21 @@ impl Response {
         Self { status, body: serde_json::from_slice(body).unwrap_or_default() }
     }
 
-    /// The `reason` field of an error response, falling back to the status code.
+    /// The body, if it is that of an error.
+    pub(crate) fn error(&self) -> ErrorBody {
+        let reason = format!("HTTP status {}", self.status);
+        decode(&self.body).unwrap_or(ErrorBody { reason, ..ErrorBody::default() })
+    }
+
+    /// Whether the body has the error code `code`.
+    pub(crate) fn is_error(&self, code: &str) -> bool {
+        self.error().error.is_some_and(|error| error == code)
+    }
+
+    /// The explanation in an error response, falling back to the status code.
     pub fn reason(&self) -> String {
-        match self.body.get("reason").and_then(Value::as_str) {
-            Some(reason) => reason.to_owned(),
-            None => format!("HTTP status {}", self.status),
-        }
+        let ErrorBody { reason, detail, .. } = self.error();
+        detail.unwrap_or(reason)
     }
 }
 
@@ -75,8 +96,8 @@ impl Client {
     /// The full name of the node that `--node` names, or else of the node that answers.
     pub(crate) fn target_node(&self) -> Result<String> {
         if let Some(target) = &self.options.target_node {
-            let nodes = self.get("nodes")?;
-            let names = elements(&nodes).iter().filter_map(|node| node["name"].as_str());
+            let nodes: Vec<Node> = self.get("nodes")?;
+            let names = nodes.iter().map(|node| node.name.as_str());
             let host = short_node_name(target);
             if let Some(name) = names.clone().find(|name| short_node_name(name) == host) {
                 return Ok(name.to_owned());
@@ -177,7 +198,7 @@ impl Client {
     fn check_target_node(&self, connection: &Connection) -> Result<()> {
         let Some(host) = endpoint::target_host(&self.options) else { return Ok(()) };
         let (status, body) = self.exchange(connection, Method::GET, "overview", &[], &[])?;
-        let name = node_name(&error_for_status(Response::parse(status, &body))?.body)?;
+        let name = node_name(&decode(&error_for_status(Response::parse(status, &body))?.body)?)?;
         if is_same_host(host, short_node_name(&name)) {
             return Ok(());
         }
@@ -227,12 +248,31 @@ impl Client {
     }
 
     /// Sends a `GET` request and returns the body of a 2xx response.
-    pub fn get(&self, path: &str) -> Result<Value> {
-        Ok(error_for_status(self.get_response(path)?)?.body)
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decode(&error_for_status(self.get_response(path)?)?.body)
     }
 
-    pub fn put(&self, path: &str, body: &Value) -> Result<()> {
-        error_for_status(self.send(Method::PUT, path, Some(body), &[])?).map(drop)
+    /// Sends a request with a body, and returns the body of a 2xx response.
+    pub(crate) fn request(
+        &self,
+        method: Method,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<Value> {
+        Ok(error_for_status(self.send(method, path, Some(&json!(body)), &[])?)?.body)
+    }
+
+    pub fn put(&self, path: &str, body: &impl Serialize) -> Result<()> {
+        self.request(Method::PUT, path, body).map(drop)
+    }
+
+    pub(crate) fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
+        self.request(Method::POST, path, body)
+    }
+
+    pub(crate) fn delete_if_exists(&self, path: &str) -> Result<()> {
+        let response = self.send(Method::DELETE, path, None, &[])?;
+        if response.status == 404 { Ok(()) } else { error_for_status(response).map(drop) }
     }
 
     pub fn delete(&self, path: &str) -> Result<()> {
@@ -240,9 +280,16 @@ impl Client {
     }
 }
 
-/// Reads the name of the answering node from the body of `/api/overview`.
-pub(crate) fn node_name(overview: &Value) -> Result<String> {
-    overview["node"].as_str().map(str::to_owned).ok_or_else(|| {
+/// Converts the body of a response to the type that its endpoint declares.
+pub(crate) fn decode<T: DeserializeOwned>(body: &Value) -> Result<T> {
+    T::deserialize(body).map_err(|error| {
+        CommandError::data(format!("unexpected response from the node: {error}; check --url"))
+    })
+}
+
+/// The name of the node that answered.
+pub(crate) fn node_name(overview: &Overview) -> Result<String> {
+    overview.node.clone().ok_or_else(|| {
         CommandError::new(Exit::NoUser, "the user needs the monitoring or administrator tag")
     })
 }
@@ -252,19 +299,12 @@ pub fn error_for_status(response: Response) -> Result<Response> {
     let exit = match response.status {
         200..=299 => return Ok(response),
         401 => Exit::NoUser,
+        409 => Exit::Busy,
         503 => Exit::Unavailable,
         500 => Exit::Software,
         _ => Exit::Data,
     };
     Err(CommandError::new(exit, response.reason()))
-}
-
-/// Like [`error_for_status`], but maps 409 to [`Exit::Busy`].
-pub(crate) fn error_for_status_or_busy(response: Response) -> Result<Response> {
-    if response.status == 409 {
-        return Err(CommandError::new(Exit::Busy, response.reason()));
-    }
-    error_for_status(response)
 }
 
 /// The elements of a JSON array; empty for any other value.

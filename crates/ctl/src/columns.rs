@@ -26,7 +26,7 @@ impl Columns {
 
 pub(crate) const QUEUES: Columns = Columns {
     defaults: "name messages",
-    others: "type durable auto_delete exclusive arguments policy operator_policy \
+    others: "vhost type durable auto_delete exclusive arguments policy operator_policy \
              effective_policy_definition state node pid owner_pid leader members online \
              consumers consumer_capacity consumer_utilisation exclusive_consumer_tag \
              single_active_consumer_tag messages_ready messages_unacknowledged messages_ram \

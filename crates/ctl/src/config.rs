@@ -1,17 +1,16 @@
 //! Commands that show and change the configuration of a running node.
 
+use admin_api::body::cluster::ConfigValue;
+use admin_api::view::config::{ConfigSetting, ReloadReport};
 use serde_json::json;
-use ureq::http::Method;
 
-use crate::cli::{Command, ConfigCommand, Formatter};
-use crate::client::{elements, encode_segment, error_for_status};
+use crate::cli::ConfigCommand;
+use crate::client::encode_segment;
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
 use crate::run::CommandContext;
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Config(command) = &cx.arguments.command else { return Ok(false) };
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ConfigCommand) -> Result<()> {
     cx.client.allow_relay();
     match command {
         ConfigCommand::Environment => print_environment(cx)?,
@@ -29,7 +28,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             set(cx, "disk.free_limit", &convert_size(size))?;
         }
     }
-    Ok(true)
+    Ok(())
 }
 
 fn config_path(node: &str) -> String {
@@ -38,34 +37,31 @@ fn config_path(node: &str) -> String {
 
 pub(crate) fn print_environment(cx: &mut CommandContext<'_>) -> Result<()> {
     let node = cx.client.target_node()?;
-    let keys = cx.client.get(&config_path(&node))?;
+    let keys: Vec<ConfigSetting> = cx.client.get(&config_path(&node))?;
     cx.print_info(&format!("Configuration of node {node} ..."))?;
-    cx.print_columns(elements(&keys), &["key", "value", "origin", "reloadable"])
+    cx.print_columns(&keys, &["key", "value", "origin", "reloadable"])
 }
 
 fn reload(cx: &mut CommandContext<'_>) -> Result<()> {
     let node = cx.client.target_node()?;
-    let path = format!("{}/reload", config_path(&node));
-    let report =
-        error_for_status(cx.client.send(Method::POST, &path, Some(&json!({})), &[])?)?.body;
-    if cx.arguments.formatter == Formatter::Json {
-        return cx.print_json(&report);
-    }
-    let mut rows = Vec::new();
-    for (field, result) in [("applied", "applied"), ("restart_required", "restart required")] {
-        rows.extend(elements(&report[field]).iter().map(|key| vec![key.clone(), json!(result)]));
-    }
-    if rows.is_empty() {
-        return cx.print_info(&format!("The configuration of node {node} is unchanged"));
-    }
-    cx.print_info(&format!("Reloaded the configuration of node {node}"))?;
-    cx.print(&Table::new(&["key", "result"], rows))
+    let body = cx.client.post(&format!("{}/reload", config_path(&node)), &json!({}))?;
+    cx.print_body(&body, |cx, ReloadReport { applied, restart_required }| {
+        let mut rows = Vec::new();
+        for (keys, result) in [(applied, "applied"), (restart_required, "restart required")] {
+            rows.extend(keys.into_iter().map(|key| vec![key.into(), result.into()]));
+        }
+        if rows.is_empty() {
+            return cx.print_info(&format!("The configuration of node {node} is unchanged"));
+        }
+        cx.print_info(&format!("Reloaded the configuration of node {node}"))?;
+        cx.print(&Table::new(&["key", "result"], rows))
+    })
 }
 
 fn set(cx: &mut CommandContext<'_>, key: &str, value: &str) -> Result<()> {
     let node = cx.client.target_node()?;
     let path = format!("{}/{}", config_path(&node), encode_segment(key));
-    cx.client.put(&path, &json!({ "value": value }))?;
+    cx.client.put(&path, &ConfigValue { value: value.to_owned() })?;
     cx.print_info(&format!("Changed {key} on node {node} until the next reload or restart"))
 }
 

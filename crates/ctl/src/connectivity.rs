@@ -5,9 +5,10 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
-use crate::client::{elements, node_name};
+use admin_api::body::cluster::{Listener, Overview};
+
+use crate::client::node_name;
 use crate::exit::{CommandError, Result};
-use crate::output::to_text;
 use crate::run::CommandContext;
 
 /// Connects to each listener, at `address` if that is given.
@@ -15,17 +16,14 @@ use crate::run::CommandContext;
 /// # Errors
 /// The exit status is `Unavailable` if a connection fails or the node has no listeners.
 pub(crate) fn check(cx: &mut CommandContext<'_>, address: Option<&str>) -> Result<()> {
-    let overview = cx.client.get("overview")?;
+    let overview: Overview = cx.client.get("overview")?;
     let node = node_name(&overview)?;
     let remote_host = cx.client.remote_host()?;
     let (mut ports, mut failures) = (Vec::new(), Vec::new());
-    for listener in elements(&overview["listeners"]) {
-        let port = listener["port"].as_u64().and_then(|port| u16::try_from(port).ok());
-        let Some(port) = port.filter(|_| listener["node"] == node.as_str()) else { continue };
-        let bound = listener["ip_address"].as_str().unwrap_or_default();
-        let host = address.unwrap_or_else(|| select_host(bound, remote_host.as_deref()));
+    let listeners = overview.listeners.into_iter().flatten();
+    for Listener { protocol, ip_address, port, .. } in listeners.filter(|it| it.node == node) {
+        let host = address.unwrap_or_else(|| select_host(&ip_address, remote_host.as_deref()));
         if let Err(error) = connect(host, port, cx.arguments.request_timeout()) {
-            let protocol = to_text(&listener["protocol"]);
             failures.push(format!("failed to connect to {host} port {port} ({protocol}): {error}"));
         }
         ports.push(port.to_string());

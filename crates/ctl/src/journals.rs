@@ -1,26 +1,27 @@
 //! `journal` subcommands that manage and recover named journals through the HTTP API.
 
-use serde_json::{Value, json};
-use ureq::http::Method;
+use admin_api::body::TargetNode;
+use admin_api::body::journals::{CopyChange, CopyRequest, Journal, JournalRequest};
+use serde_json::Value;
 
-use crate::cli::{Command, Confirmation, Formatter, JournalCommand};
-use crate::client::{elements, encode_segment, error_for_status_or_busy};
+use crate::cli::{Confirmation, JournalCommand};
+use crate::client::encode_segment;
 use crate::exit::Result;
+use crate::offline;
+use crate::output::Table;
 use crate::run::CommandContext;
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Journal(command) = &cx.arguments.command else { return Ok(false) };
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &JournalCommand) -> Result<()> {
     match command {
-        JournalCommand::List => list_journals(cx)?,
+        JournalCommand::List => cx.print_body(&cx.client.get("journals")?, list_journals)?,
         JournalCommand::Create { name, node, backup } => {
             cx.print_info(&format!("Creating journal \"{name}\" ..."))?;
-            let body = json!({ "node": node, "backup": backup });
+            let body = JournalRequest { node: node.clone().into(), backup: backup.clone().into() };
             cx.client.put(&journal_path(name, ""), &body)?;
         }
         JournalCommand::SetBackup { name, node } => {
             cx.print_info(&format!("Setting the backup of journal \"{name}\" to {node} ..."))?;
-            let body = json!({ "node": node });
+            let body = TargetNode { node: node.clone() };
             cx.client.put(&journal_path(name, "/backup"), &body)?;
         }
         JournalCommand::RemoveBackup { name } => {
@@ -31,97 +32,97 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             cx.print_info(&format!("Deleting journal \"{name}\" ..."))?;
             cx.client.delete(&journal_path(name, ""))?;
         }
-        JournalCommand::ListAbandoned => list_abandoned(cx)?,
+        JournalCommand::ListAbandoned => cx
+            .print_body(&cx.client.get("abandoned-journals")?, |cx, rows: Vec<Value>| {
+                list_abandoned(cx, &rows)
+            })?,
         JournalCommand::Adopt { name, node, uid, confirmation } => {
             cx.print_info(&format!("Adopting journal \"{name}\" ..."))?;
-            let body = with_confirmation(confirmation, json!({ "node": node, "uid": uid }));
+            let body = CopyRequest { uid: Some(uid.clone()), ..copy_request(node, confirmation) };
             run_recovery(cx, &journal_path(name, "/adopt"), &body)?;
         }
         JournalCommand::RestoreCopy { name, sequence, node, confirmation } => {
             cx.print_info(&format!("Restoring copy {sequence} of journal \"{name}\" ..."))?;
             let body =
-                with_confirmation(confirmation, json!({ "node": node, "sequence": sequence }));
+                CopyRequest { sequence: Some(*sequence), ..copy_request(node, confirmation) };
             run_recovery(cx, &journal_path(name, "/restore-copy"), &body)?;
         }
         JournalCommand::DiscardCopy { name, node, confirmation } => {
             cx.print_info(&format!(
                 "Discarding a copy of journal \"{name}\" (it is kept as a saved copy) ..."
             ))?;
-            let body = with_confirmation(confirmation, json!({ "node": node }));
+            let body = copy_request(node, confirmation);
             run_recovery(cx, &journal_path(name, "/discard-copy"), &body)?;
         }
-        JournalCommand::Inspect { .. } | JournalCommand::Verify { .. } => return Ok(false),
+        JournalCommand::Inspect { directory, even_if_in_use } => {
+            offline::inspect_journal(cx, directory, *even_if_in_use)?;
+        }
+        JournalCommand::Verify { directory, even_if_in_use } => {
+            offline::verify_journal(cx, directory, *even_if_in_use)?;
+        }
     }
-    Ok(true)
+    Ok(())
 }
 
-fn with_confirmation(confirmation: &Confirmation, mut body: Value) -> Value {
-    body["force"] = json!(confirmation.force);
-    body["confirm"] = json!(confirmation.confirm);
-    body["dry_run"] = json!(confirmation.dry_run);
-    body
+fn copy_request(node: &str, confirmation: &Confirmation) -> CopyRequest {
+    let &Confirmation { force, ref confirm, dry_run } = confirmation;
+    let (node, confirm) = (node.to_owned(), confirm.clone());
+    CopyRequest { node, force, confirm, dry_run, ..CopyRequest::default() }
 }
 
-/// Requests a recovery operation that may lose data, and prints its result and warnings.
-fn run_recovery(cx: &mut CommandContext<'_>, path: &str, body: &Value) -> Result<()> {
-    let result =
-        error_for_status_or_busy(cx.client.send(Method::POST, path, Some(body), &[])?)?.body;
-    if cx.arguments.formatter == Formatter::Json {
-        return cx.print_json(&result);
+/// Requests a recovery operation that may lose data, and prints its result.
+fn run_recovery(cx: &mut CommandContext<'_>, path: &str, request: &CopyRequest) -> Result<()> {
+    let body = cx.client.post(path, request)?;
+    cx.print_body(&body, |cx, change: CopyChange| {
+        let fields = body.as_object().into_iter().flatten();
+        let pairs = fields.map(|(name, value)| (name.as_str(), value.clone()));
+        let pairs = pairs.filter(|(name, _)| !matches!(*name, "done" | "risks"));
+        cx.print_pairs(&pairs.collect::<Vec<_>>())?;
+        print_outcome(cx, &change.risks, change.done)
+    })
+}
+
+pub(crate) fn print_outcome(
+    cx: &mut CommandContext<'_>,
+    risks: &[String],
+    done: bool,
+) -> Result<()> {
+    for risk in risks {
+        writeln!(cx.out, "- {risk}")?;
     }
-    let fields = result.as_object().into_iter().flatten();
-    let visible = fields
-        .filter(|(name, value)| !value.is_null() && !matches!(name.as_str(), "done" | "risks"));
-    let pairs: Vec<(&str, Value)> =
-        visible.map(|(name, value)| (name.as_str(), value.clone())).collect();
-    cx.print_pairs(&pairs)?;
-    for warning in elements(&result["risks"]) {
-        writeln!(cx.out, "- {}", warning.as_str().unwrap_or_default())?;
-    }
-    if result["done"] == false {
+    if !done {
         writeln!(cx.out, "nothing was changed")?;
     }
     Ok(())
 }
 
-fn list_abandoned(cx: &mut CommandContext<'_>) -> Result<()> {
-    let journals = cx.client.get("abandoned-journals")?;
-    if cx.arguments.formatter == Formatter::Json {
-        return cx.print_json(&journals);
-    }
+fn list_abandoned(cx: &mut CommandContext<'_>, journals: &[Value]) -> Result<()> {
     cx.print_info("Listing abandoned journals ...")?;
     let columns = ["name", "uid", "node", "sequence", "state_file_summary", "queues", "reason"];
-    cx.print_columns(elements(&journals), &columns)
+    cx.print_columns(journals, &columns)
 }
 
 fn journal_path(name: &str, suffix: &str) -> String {
     format!("journals/{}{suffix}", encode_segment(name))
 }
 
-fn list_journals(cx: &mut CommandContext<'_>) -> Result<()> {
-    let journals = cx.client.get("journals")?;
-    if cx.arguments.formatter == Formatter::Json {
-        return cx.print_json(&journals);
-    }
+fn list_journals(cx: &mut CommandContext<'_>, journals: Vec<Journal>) -> Result<()> {
     cx.print_info("Listing journals ...")?;
-    let row = |journal: &Value| {
-        let local = &journal["here"];
-        let state = match (local["state"].as_str(), local["reason"].as_str()) {
-            (Some(state), Some(reason)) => format!("{state}: {reason}"),
-            (Some(state), None) => state.to_owned(),
-            (None, _) => String::new(),
-        };
-        json!({
-            "name": journal["name"],
-            "active": journal["active"],
-            "backup": journal["backup"],
-            "coordinated_sequence": journal["coordinated_sequence"],
-            "queues": journal["queues"],
-            "local_sequence": local["sequence"],
-            "state_here": state,
-        })
+    let row = |journal: Journal| {
+        let state = journal.here.as_ref().map(|copy| match &copy.reason {
+            Some(reason) => format!("{}: {reason}", copy.state),
+            None => copy.state.to_string(),
+        });
+        vec![
+            journal.name.into(),
+            journal.active.into(),
+            journal.backup.into(),
+            journal.coordinated_sequence.into(),
+            journal.queues.into(),
+            journal.here.and_then(|copy| copy.sequence).into(),
+            state.into(),
+        ]
     };
-    let items: Vec<Value> = elements(&journals).iter().map(row).collect();
     let columns = [
         "name",
         "active",
@@ -131,5 +132,5 @@ fn list_journals(cx: &mut CommandContext<'_>) -> Result<()> {
         "local_sequence",
         "state_here",
     ];
-    cx.print_columns(&items, &columns)
+    cx.print(&Table::new(&columns, journals.into_iter().map(row).collect()))
 }

@@ -4,65 +4,46 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use admin_api::body::cluster::Node;
 use serde_json::json;
-use ureq::http::Method;
 
-use crate::cli::{Command, NodeCommand};
-use crate::client::{elements, encode_segment, error_for_status};
+use crate::client::{encode_segment, error_for_status};
 use crate::diagnostics::check_running;
 use crate::exit::{CommandError, Exit, Result};
 use crate::run::CommandContext;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Executes the command. Returns `false` if it belongs to another module.
-///
-/// The default timeouts are those of RabbitMQ.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let arguments = cx.arguments;
-    let Command::Node(command) = &arguments.command else { return Ok(false) };
-    match command {
-        NodeCommand::AwaitStartup => {
-            retry(arguments.timeout_or(300), || check_running(cx))?;
+pub(crate) fn wait(
+    cx: &mut CommandContext<'_>,
+    pid_file: Option<&Path>,
+    pid: Option<u32>,
+) -> Result<()> {
+    cx.print_info("Waiting for the node to start ...")?;
+    retry(cx.arguments.timeout_or(10), || match pid.or_else(|| pid_file.and_then(read_pid)) {
+        Some(pid) if process_name(pid).is_none() => {
+            Err(CommandError::data(format!("process {pid} is not running")))
         }
-        NodeCommand::Wait { pid_file, pid } => {
-            cx.print_info("Waiting for the node to start ...")?;
-            retry(arguments.timeout_or(10), || {
-                match pid.or_else(|| pid_file.as_deref().and_then(read_pid)) {
-                    Some(pid) if process_name(pid).is_none() => {
-                        Err(CommandError::data(format!("process {pid} is not running")))
-                    }
-                    _ => check_running(cx),
-                }
-            })?;
+        _ => check_running(cx),
+    })
+}
+
+/// Waits until a health check passes. A pre-stop hook must not wait for a node that is already
+/// down, so that fails at once.
+pub(crate) fn await_check(cx: &CommandContext<'_>, check: &str) -> Result<()> {
+    let mut unreachable = None;
+    retry(cx.arguments.timeout_or(120), || {
+        match cx.client.get_response(&format!("health/checks/{check}")) {
+            Ok(response) => return error_for_status(response).map(drop),
+            Err(error) => unreachable = Some(error),
         }
-        NodeCommand::AwaitOnlineNodes { count } => {
-            cx.print_info(&format!("Will wait for at least {count} nodes to be running ..."))?;
-            retry(arguments.timeout_or(300), || check_running_nodes(cx, *count))?;
-        }
-        NodeCommand::AwaitOnlineQuorumPlusOne => {
-            cx.print_info(
-                "Will wait for a quorum + 1 of nodes to be online for all quorum queues",
-            )?;
-            // A pre-stop hook must not wait for a node that is already down.
-            let mut unreachable = None;
-            retry(arguments.timeout_or(120), || {
-                match cx.client.get_response("health/checks/node-is-quorum-critical") {
-                    Ok(response) => return error_for_status(response).map(drop),
-                    Err(error) => unreachable = Some(error),
-                }
-                Ok(())
-            })?;
-            unreachable.map_or(Ok(()), Err)?;
-        }
-        NodeCommand::Shutdown { no_wait } => shut_down(cx, *no_wait)?,
-        _ => return Ok(false),
-    }
-    Ok(true)
+        Ok(())
+    })?;
+    unreachable.map_or(Ok(()), Err)
 }
 
 /// Repeats `attempt` while it fails as `Unavailable`, which includes an unreachable node.
-fn retry(timeout: Duration, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
+pub(crate) fn retry(timeout: Duration, mut attempt: impl FnMut() -> Result<()>) -> Result<()> {
     let started_at = Instant::now();
     loop {
         let reason = match attempt() {
@@ -76,33 +57,31 @@ fn retry(timeout: Duration, mut attempt: impl FnMut() -> Result<()>) -> Result<(
     }
 }
 
-fn check_running_nodes(cx: &CommandContext<'_>, count: usize) -> Result<()> {
-    let nodes = cx.client.get("nodes")?;
-    let running = elements(&nodes).iter().filter(|node| node["running"] == true).count();
+pub(crate) fn check_running_nodes(cx: &CommandContext<'_>, count: usize) -> Result<()> {
+    let nodes: Vec<Node> = cx.client.get("nodes")?;
+    let running = nodes.iter().filter(|node| node.running).count();
     if running < count {
         return Err(CommandError::unavailable(format!("{running} of {count} nodes are running")));
     }
     Ok(())
 }
 
-fn shut_down(cx: &mut CommandContext<'_>, no_wait: bool) -> Result<()> {
+pub(crate) fn shut_down(cx: &mut CommandContext<'_>, no_wait: bool) -> Result<()> {
     cx.client.allow_relay();
     let node = cx.client.target_node()?;
     let is_relayed = node != cx.node_name()?;
     cx.print_info(&format!("Shutting down node {node} ..."))?;
     let path = format!("nodes/{}", encode_segment(&node));
-    let pid = cx.client.get(&path)?["os_pid"].as_str().and_then(|pid| pid.parse::<u32>().ok());
+    let pid = cx.client.get::<Node>(&path)?.details.and_then(|node| node.os_pid.parse().ok());
     let is_local = cx.client.remote_host()?.is_none();
-    let response =
-        cx.client.send(Method::POST, &format!("{path}/shutdown"), Some(&json!({})), &[])?;
-    error_for_status(response)?;
+    cx.client.post(&format!("{path}/shutdown"), &json!({}))?;
     if no_wait {
         return Ok(());
     }
     retry(cx.arguments.timeout_or(120), || {
         let still_running = || CommandError::unavailable(format!("node {node} is still running"));
         if is_relayed {
-            let is_running = cx.client.get(&path)?["running"] == true;
+            let is_running = cx.client.get::<Node>(&path)?.running;
             return if is_running { Err(still_running()) } else { Ok(()) };
         }
         // The process holds the data directory after it has closed its listeners. The name guards

@@ -1,93 +1,58 @@
 //! Column selection and the `list_*` commands.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::cli::{
-    Command, ConnectionCommand, PolicyCommand, QueueCommand, StatusCommand, UserCommand,
-    VhostCommand,
-};
-use crate::client::{encode_segment, error_for_status};
-use crate::columns::{self, Aliases, Columns};
+use crate::client::path;
+use crate::columns::{Aliases, Columns};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
 use crate::run::CommandContext;
 
-/// Executes a `list_*` command. Fails for any other command.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
-    let vhost = encode_segment(&cx.arguments.vhost);
-    match &cx.arguments.command {
-        Command::Queue(QueueCommand::ListQueues { columns }) => {
-            let items = fetch_in_vhost(cx, "queues", &format!("queues/{vhost}"))?;
-            print(cx, &items, columns, &columns::QUEUES)
-        }
-        Command::Queue(QueueCommand::ListExchanges { columns }) => {
-            let items = fetch_in_vhost(cx, "exchanges", &format!("exchanges/{vhost}"))?;
-            print(cx, &items, columns, &columns::EXCHANGES)
-        }
-        Command::Queue(QueueCommand::ListBindings { columns }) => {
-            let items = fetch_in_vhost(cx, "bindings", &format!("bindings/{vhost}"))?;
-            print(cx, &items, columns, &columns::BINDINGS)
-        }
-        Command::Connection(ConnectionCommand::ListConnections { columns }) => {
-            let items = fetch(cx, "connections", "connections")?;
-            print(cx, &items, columns, &columns::CONNECTIONS)
-        }
-        Command::Connection(ConnectionCommand::ListChannels { columns }) => {
-            let items = fetch(cx, "channels", "channels")?;
-            print(cx, &items, columns, &columns::CHANNELS)
-        }
-        Command::Connection(ConnectionCommand::ListConsumers { columns }) => {
-            let items = fetch_in_vhost(cx, "consumers", &format!("consumers/{vhost}"))?;
-            print(cx, &items, columns, &columns::CONSUMERS)
-        }
-        Command::Vhost(VhostCommand::ListVhosts { columns }) => {
-            let items = fetch(cx, "vhosts", "vhosts")?;
-            print(cx, &items, columns, &columns::VHOSTS)
-        }
-        Command::User(UserCommand::ListUsers) => {
-            let items = fetch(cx, "users", "users")?;
-            print(cx, &items, &[], &columns::USERS)
-        }
-        Command::User(UserCommand::ListPermissions) => {
-            let items = fetch_in_vhost(cx, "permissions", &format!("vhosts/{vhost}/permissions"))?;
-            cx.print_columns(&items, &["user", "configure", "write", "read"])
-        }
-        Command::User(UserCommand::ListUserPermissions { username }) => {
-            let path = format!("users/{}/permissions", encode_segment(username));
-            let items = fetch(cx, "permissions", &path)?;
-            cx.print_columns(&items, &["vhost", "configure", "write", "read"])
-        }
-        Command::User(UserCommand::ListTopicPermissions) => {
-            let path = format!("vhosts/{vhost}/topic-permissions");
-            let items = fetch_in_vhost(cx, "topic permissions", &path)?;
-            cx.print_columns(&items, &["user", "exchange", "write", "read"])
-        }
-        Command::User(UserCommand::ListUserTopicPermissions { username }) => {
-            let path = format!("users/{}/topic-permissions", encode_segment(username));
-            let items = fetch(cx, "topic permissions", &path)?;
-            cx.print_columns(&items, &["vhost", "exchange", "write", "read"])
-        }
-        Command::Policy(PolicyCommand::ListPolicies | PolicyCommand::ListOperatorPolicies) => {
-            let operator = matches!(
-                cx.arguments.command,
-                Command::Policy(PolicyCommand::ListOperatorPolicies)
-            );
-            let endpoint = if operator { "operator-policies" } else { "policies" };
-            let items = fetch_in_vhost(cx, "policies", &format!("{endpoint}/{vhost}"))?;
-            let columns = ["vhost", "name", "pattern", "apply-to", "definition", "priority"];
-            cx.print_columns(&items, &columns)
-        }
-        Command::Status(StatusCommand::ListFeatureFlags { columns }) => {
-            let items = fetch(cx, "feature flags", "feature-flags")?;
-            print(cx, &items, columns, &columns::FEATURE_FLAGS)
-        }
-        other => Err(CommandError::new(Exit::Software, format!("unhandled command: {other:?}"))),
-    }
+/// Prints the listing at `path` with the `requested` columns.
+pub(crate) fn run(
+    cx: &mut CommandContext<'_>,
+    label: &str,
+    path: &str,
+    requested: &[String],
+    columns: &Columns,
+) -> Result<()> {
+    let items = fetch(cx, label, path)?;
+    print(cx, &items, requested, columns)
 }
 
-fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Value>> {
+/// Like [`run`], for the `objects` of the selected virtual host.
+pub(crate) fn run_in_vhost(
+    cx: &mut CommandContext<'_>,
+    objects: &str,
+    requested: &[String],
+    columns: &Columns,
+) -> Result<()> {
+    let items = fetch_in_vhost(cx, objects, path!("{}/{}", objects, cx.arguments.vhost))?;
+    print(cx, &items, requested, columns)
+}
+
+/// Prints the `key_column` field and the value of each item at `path`.
+pub(crate) fn print_values(
+    cx: &mut CommandContext<'_>,
+    path: &str,
+    key_column: &str,
+    value_column: &str,
+) -> Result<()> {
+    let items: Vec<Value> = cx.client.get(path)?;
+    let row = |item: &Value| vec![item[key_column].clone(), item["value"].to_string().into()];
+    let rows = items.iter().map(row).collect();
+    cx.print(&Table::new(&[key_column, value_column], rows))
+}
+
+/// Prints the limits of a single user or virtual host as a JSON object.
+pub(crate) fn print_limits(cx: &mut CommandContext<'_>, path: &str) -> Result<()> {
+    let items: Vec<Value> = cx.client.get(path)?;
+    cx.print_json(items.first().map_or(&json!({}), |item| &item["value"]))
+}
+
+pub(crate) fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Value>> {
     cx.print_info(&format!("Listing {label} ..."))?;
-    into_items(cx.client.get(path)?)
+    cx.client.get(path)
 }
 
 pub(crate) fn fetch_in_vhost(
@@ -95,46 +60,32 @@ pub(crate) fn fetch_in_vhost(
     noun: &str,
     path: &str,
 ) -> Result<Vec<Value>> {
-    let vhost = &cx.arguments.vhost;
-    cx.print_info(&format!("Listing {noun} for vhost {vhost} ..."))?;
-    let response = cx.client.get_response(path)?;
-    if response.status == 404 {
-        let reason = format!("Virtual host '{vhost}' does not exist, or the user cannot access it");
-        return Err(CommandError::data(reason));
-    }
-    into_items(error_for_status(response)?.body)
-}
-
-fn into_items(body: Value) -> Result<Vec<Value>> {
-    let Value::Array(items) = body else {
-        let reason = "unexpected response from the node: expected a JSON array";
-        return Err(CommandError::new(Exit::Software, reason));
-    };
-    Ok(items)
+    fetch(cx, &format!("{noun} for vhost {}", cx.arguments.vhost), path)
 }
 
 /// Prints the `requested` columns or, if there are none, the default ones.
-fn print(
+pub(crate) fn print(
     cx: &mut CommandContext<'_>,
     items: &[Value],
     requested: &[String],
     columns: &Columns,
 ) -> Result<()> {
-    check_columns(items, requested, columns)?;
-    let selected = match requested {
-        [] => columns.defaults.split(' ').map(str::to_owned).collect(),
-        _ => requested.to_vec(),
-    };
+    let names =
+        requested.iter().flat_map(|word| word.split([',', ' '])).filter(|name| !name.is_empty());
+    let mut selected: Vec<String> = names.map(str::to_owned).collect();
+    check_columns(items, &selected, columns)?;
+    if selected.is_empty() {
+        selected = columns.defaults.split(' ').map(str::to_owned).collect();
+    }
     cx.print(&select_columns(items, selected, columns.aliases))
 }
 
 /// Accepts the documented columns, and any other field of the API by its dotted path.
 fn check_columns(items: &[Value], requested: &[String], columns: &Columns) -> Result<()> {
-    // Unavailable queues have no statistics, so they cannot be used to validate columns.
-    let is_unavailable = |item: &Value| item["state"] == "down" || item["state"] == "minority";
     for column in requested {
         let is_known = columns.names().any(|name| name == column.as_str())
-            || items.iter().all(is_unavailable)
+            // Unavailable queues have no statistics, so they cannot be used to validate a path.
+            || column.contains('.') && items.iter().all(is_unavailable)
             || items.iter().any(|item| lookup(item, column).is_some());
         if !is_known {
             let reason = format!("unknown column: {column}\nValid columns: {}", columns.list());
@@ -142,6 +93,10 @@ fn check_columns(items: &[Value], requested: &[String], columns: &Columns) -> Re
         }
     }
     Ok(())
+}
+
+pub(crate) fn is_unavailable(queue: &Value) -> bool {
+    queue["state"] == "down" || queue["state"] == "minority"
 }
 
 /// Projects JSON objects onto `columns`. Missing fields are null.
@@ -168,9 +123,8 @@ fn lookup<'a>(item: &'a Value, path: &str) -> Option<&'a Value> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
+    use crate::columns;
 
     #[test]
     fn columns_use_rabbitmqctl_names() {
@@ -189,5 +143,6 @@ mod tests {
         assert_eq!(error.exit, Exit::Usage);
         assert!(error.reason.starts_with("unknown column: nmae\nValid columns: name, messages, "));
         check("policy").unwrap();
+        check_columns(&[], &["nmae".to_owned()], &columns::QUEUES).unwrap_err();
     }
 }

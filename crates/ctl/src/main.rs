@@ -1,10 +1,8 @@
 //! Entry point of `leveretctl`.
 
 use std::io::{self, IsTerminal as _, Write};
-use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser as _;
 use ctl::cli::{Arguments, Formatter};
 use ctl::exit::Exit;
 use rustix::fs::Mode;
@@ -12,7 +10,7 @@ use rustix::fs::Mode;
 fn main() -> ExitCode {
     // Offline commands write into data directories, and exports contain password hashes.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
-    let mut arguments = match Arguments::try_parse() {
+    let mut arguments = match Arguments::from_words(std::env::args_os().collect()) {
         Ok(arguments) => arguments,
         Err(error) => {
             let code = if error.use_stderr() { Exit::Usage } else { Exit::Success };
@@ -21,8 +19,6 @@ fn main() -> ExitCode {
             return code.into();
         }
     };
-    let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
-    arguments.program = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
     if arguments.formatter == Formatter::Table && io::stdout().is_terminal() {
         arguments.formatter = Formatter::PrettyTable;
     }

@@ -8,31 +8,24 @@ use clap::CommandFactory as _;
 use clap_mangen::Man;
 use rustix::fs::Mode;
 
-use crate::cli::{Arguments, Command, help};
-use crate::exit::{CommandError, Result};
+use crate::cli::{Arguments, help};
+use crate::exit::Result;
 use crate::run::CommandContext;
 
 const PROGRAM: &str = "leveretctl";
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    match &cx.arguments.command {
-        Command::Completions { shell } => {
-            // The generator panics on a write error, such as a closed pipe.
-            let mut script: Vec<u8> = Vec::new();
-            clap_complete::generate(*shell, &mut Arguments::command(), PROGRAM, &mut script);
-            cx.out.write_all(&script)?;
-        }
-        Command::Man { directory } => {
-            write_page(directory).map_err(|error| CommandError::io(directory, &error))?;
-        }
-        _ => return Ok(false),
-    }
-    Ok(true)
+pub(crate) fn print_completions(
+    cx: &mut CommandContext<'_>,
+    shell: clap_complete::Shell,
+) -> Result<()> {
+    // The generator panics on a write error, such as a closed pipe.
+    let mut script: Vec<u8> = Vec::new();
+    clap_complete::generate(shell, &mut Arguments::command(), PROGRAM, &mut script);
+    Ok(cx.out.write_all(&script)?)
 }
 
 /// Writes a single page with a section for each topic.
-fn write_page(directory: &Path) -> io::Result<()> {
+pub(crate) fn write_page(directory: &Path) -> io::Result<()> {
     let root = Arguments::command();
     let man = Man::new(root.clone()).title("LEVERETCTL").manual("Leveret manual");
     let mut page: Vec<u8> = Vec::new();

@@ -29,7 +29,7 @@ use self::drain::Drain;
 use self::plan::Snapshot;
 use self::source::Source;
 use self::state::{Phase, Record, State};
-use crate::cli::{BackupCommand, Command, MigrateOptions};
+use crate::cli::MigrateOptions;
 use crate::client::{Client, elements, encode_segment};
 use crate::exit::{CommandError, Result};
 use crate::output::{Table, format_cell};
@@ -38,24 +38,10 @@ use crate::run::CommandContext;
 /// An import makes one metadata change per object.
 const IMPORT_TIMEOUT_SECS: u32 = 600;
 
-/// Executes the command. Returns `false` if it belongs to another module.
-///
 /// # Errors
 /// The exit status is `Data` if the check fails, or if messages are missing or left behind, and
 /// `Unavailable` or `Timeout` if a broker stays unreachable.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Backup(BackupCommand::Migrate(options)) = &cx.arguments.command else {
-        return Ok(false);
-    };
-    if options.abort {
-        abort(cx)?;
-    } else {
-        migrate(cx, options)?;
-    }
-    Ok(true)
-}
-
-fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> {
+pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> {
     let started_at = Instant::now();
     let source = Source::connect(options, cx.arguments.request_timeout())?;
     let parameters = http::get(&cx.client, "global-parameters")?;
@@ -182,7 +168,7 @@ fn delete_placement_policies(client: &Client) -> Result<()> {
     Ok(())
 }
 
-fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
+pub(crate) fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
     // The state goes first, so that a running command stops instead of replacing the shovels.
     state::delete(&cx.client)?;
     let shovels = plan::parse_shovels(&http::get(&cx.client, "shovels")?);

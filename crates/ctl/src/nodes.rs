@@ -1,8 +1,11 @@
-//! Cluster node commands: rebalance, drain, revive, forget, join and reset.
+//! Commands for nodes and cluster membership.
 
 use std::fs;
 use std::path::Path;
 
+use admin_api::body::Named;
+use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult};
+use admin_api::body::members::QueueSelection;
 use journal::atomic_file;
 use journal::data_dir::{check_version, select_identity_file};
 use journal::disk::real::RealDisk;
@@ -12,48 +15,63 @@ use model::address::Peer;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, NodeCommand, QuorumCommand};
-use crate::client::{Client, elements, encode_segment, error_for_status};
+use crate::cli::NodeCommand;
+use crate::client::{Client, decode, encode_segment, error_for_status};
+use crate::diagnostics::check_running;
 use crate::exit::{CommandError, Exit, Result};
-use crate::members::MEMBER_COLUMNS;
+use crate::lifecycle::{self, retry};
+use crate::members::{MEMBER_COLUMNS, rebalance};
 use crate::run::CommandContext;
 
 /// Default timeout of commands that affect all queues of a node.
 const BULK_TIMEOUT_SECS: u32 = 3600;
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    match &cx.arguments.command {
-        Command::Quorum(QuorumCommand::Rebalance { kind, vhost_pattern, queue_pattern }) => {
-            cx.print_info(&format!("Re-balancing leaders of {kind} queues..."))?;
-            let body = json!({"vhost_pattern": vhost_pattern, "queue_pattern": queue_pattern});
-            if kind != "classic" {
-                rebalance(cx, &body)?;
-            }
-        }
-        Command::Node(NodeCommand::Drain { node }) => {
+/// The default timeouts are those of RabbitMQ.
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &NodeCommand) -> Result<()> {
+    match command {
+        NodeCommand::Drain { node } => {
             let node = resolve_node(cx, node.as_deref())?;
             cx.print_info(&format!("Will put node {node} into maintenance mode..."))?;
             drain(cx, &node)?;
         }
-        Command::Node(NodeCommand::Revive { node }) => {
+        NodeCommand::Revive { node } => {
             let node = resolve_node(cx, node.as_deref())?;
             cx.print_info(&format!("Will revive node {node} from maintenance..."))?;
             post_action(cx, &node, "revive")?;
         }
-        Command::Node(NodeCommand::ForgetClusterNode { node, force, keep_members }) => {
+        NodeCommand::ForgetClusterNode { node, force, keep_members } => {
             cx.print_info(&format!("Removing node {node} from the cluster"))?;
             forget(cx, node, *force, *keep_members)?;
         }
-        Command::Node(NodeCommand::SetClusterName { name }) => {
+        NodeCommand::SetClusterName { name } => {
             cx.print_info(&format!("Setting cluster name to {name} ..."))?;
-            cx.client.put("cluster-name", &json!({ "name": name }))?;
+            cx.client.put("cluster-name", &Named { name: name.clone() })?;
         }
-        Command::Node(NodeCommand::Join { directory, peer }) => join(cx, directory, peer)?,
-        Command::Node(NodeCommand::Reset { directory, force }) => reset(cx, directory, *force)?,
-        _ => return Ok(false),
+        NodeCommand::Join { directory, peer } => join(cx, directory, peer)?,
+        NodeCommand::Reset { directory, force } => reset(cx, directory, *force)?,
+        NodeCommand::AwaitStartup => retry(cx.arguments.timeout_or(300), || check_running(cx))?,
+        NodeCommand::StartApp => check_running(cx).map_err(|error| {
+            let advice = "start_app only checks the node; start it with its service manager";
+            CommandError::new(error.exit, format!("{}\n{advice}", error.reason))
+        })?,
+        NodeCommand::Wait { pid_file, pid } => lifecycle::wait(cx, pid_file.as_deref(), *pid)?,
+        NodeCommand::AwaitOnlineNodes { count } => {
+            cx.print_info(&format!("Will wait for at least {count} nodes to be running ..."))?;
+            retry(cx.arguments.timeout_or(300), || lifecycle::check_running_nodes(cx, *count))?;
+        }
+        NodeCommand::AwaitOnlineQuorumPlusOne => {
+            cx.print_info(
+                "Will wait for a quorum + 1 of nodes to be online for all quorum queues",
+            )?;
+            lifecycle::await_check(cx, "node-is-quorum-critical")?;
+        }
+        NodeCommand::AwaitOnlineSynchronizedMirror => {
+            lifecycle::await_check(cx, "journals-are-in-sync")?;
+        }
+        NodeCommand::PostUpgrade => rebalance(cx, &QueueSelection::default())?,
+        NodeCommand::Shutdown { no_wait } => lifecycle::shut_down(cx, *no_wait)?,
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Creates a client whose default timeout is long enough for operations on all queues.
@@ -63,11 +81,7 @@ pub(crate) fn bulk_client(cx: &CommandContext<'_>) -> Client {
 
 fn post_action(cx: &CommandContext<'_>, node: &str, action: &str) -> Result<Value> {
     let path = format!("nodes/{}/{action}", encode_segment(node));
-    let response = bulk_client(cx).send(Method::POST, &path, Some(&json!({})), &[])?;
-    if response.status == 404 {
-        return Err(CommandError::unknown_node(node));
-    }
-    Ok(error_for_status(response)?.body)
+    bulk_client(cx).post(&path, &json!({}))
 }
 
 fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String> {
@@ -77,28 +91,15 @@ fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String> {
     }
 }
 
-fn rebalance(cx: &mut CommandContext<'_>, body: &Value) -> Result<()> {
-    let response =
-        bulk_client(cx).send(Method::POST, "rebalance/queues?report=true", Some(body), &[])?;
-    let report = error_for_status(response)?.body;
-    cx.print_columns(elements(&report["nodes"]), &["Node name", "Number of quorum queues"])?;
-    match report["failed"].as_u64().unwrap_or(0) {
-        0 => Ok(()),
-        failed => Err(CommandError::unavailable(format!(
-            "failed to transfer leadership of {failed} queues"
-        ))),
-    }
-}
-
 fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
-    let report = post_action(cx, node, "drain")?;
+    let report: DrainReport = decode(&post_action(cx, node, "drain")?)?;
     cx.print_pairs(&[
-        ("connections closed", report["connections"].clone()),
-        ("leaders moved", report["leaders_moved"].clone()),
-        ("journals moved", report["journals_moved"].clone()),
+        ("connections closed", report.connections.into()),
+        ("leaders moved", report.leaders_moved.into()),
+        ("journals moved", report.journals_moved.into()),
     ])?;
-    let leaders = elements(&report["leaders_stayed"]);
-    let journals = elements(&report["journals_stayed"]);
+    let leaders = &report.leaders_stayed;
+    let journals = &report.journals_stayed;
     let mut problems = Vec::new();
     if !leaders.is_empty() {
         cx.print_columns(leaders, &["vhost", "name", "reason"])?;
@@ -120,17 +121,12 @@ fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
 
 fn forget(cx: &mut CommandContext<'_>, node: &str, force: bool, keep_members: bool) -> Result<()> {
     let path = format!("nodes/{}", encode_segment(node));
-    let body = json!({ "force": force, "keep_members": keep_members });
+    let body = json!(ForgetRequest { force, keep_members });
     let response = bulk_client(cx).send(Method::DELETE, &path, Some(&body), &[])?;
-    if response.status == 404 {
-        return Err(CommandError::unknown_node(node));
+    if let Ok(ForgetResult { queues }) = decode(&response.body) {
+        cx.print_columns(&queues, MEMBER_COLUMNS)?;
     }
-    cx.print_columns(elements(&response.body["queues"]), MEMBER_COLUMNS)?;
-    error_for_status(response).map(drop).map_err(|CommandError { exit, reason }| {
-        // The node names the fields of the request, not the options of this command.
-        let reason = reason.replace("; use force ", "; use --force ");
-        CommandError::new(exit, reason.replace("; use keep_members ", "; use --keep-members "))
-    })
+    error_for_status(response).map(drop)
 }
 
 /// Stores the seed address in the data directory. A node that already has data cannot join.

@@ -8,55 +8,57 @@ use journal::error::OpenError;
 use journal::inspect::{Inspection, Verification, inspect, verify};
 use serde_json::Value;
 
-use crate::cli::{Command, Formatter, JournalCommand};
+use crate::cli::Formatter;
 use crate::copy_state;
 use crate::exit::{CommandError, Exit, Result};
 use crate::run::CommandContext;
 
-/// Executes `journal inspect` or `journal verify`. Returns `false` for any other command.
-///
-/// # Errors
-/// Returns an error if the directory is not a journal, or is unreadable, in use or corrupt.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Journal(command) = &cx.arguments.command else { return Ok(false) };
+pub(crate) fn inspect_journal(
+    cx: &mut CommandContext<'_>,
+    directory: &Path,
+    even_if_in_use: bool,
+) -> Result<()> {
     let (formatter, out) = (cx.arguments.formatter, &mut *cx.out);
-    match command {
-        JournalCommand::Inspect { directory, even_if_in_use } => {
-            let result = inspect(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
-                .map_err(|error| open_error(&error))?;
-            let copy_state = copy_state::named_journal_dir(directory)
-                .map(|dir| copy_state::inspect(&dir))
-                .transpose()?;
-            if formatter == Formatter::Json {
-                let value = serde_json::to_value(&result).map(|mut value| {
-                    if let Some(copy_state) = copy_state {
-                        value["activation"] = copy_state;
-                    }
-                    value
-                });
-                print_json(value, out)?;
-            } else {
-                if let Some(copy_state) = copy_state {
-                    copy_state::print(&copy_state, out)?;
-                }
-                print_inspection(&result, out)?;
+    let result = inspect(&RealDisk, &resolve_journal_dir(directory), even_if_in_use)
+        .map_err(|error| open_error(&error))?;
+    let copy_state = copy_state::named_journal_dir(directory)
+        .map(|dir| copy_state::inspect(&dir))
+        .transpose()?;
+    if formatter == Formatter::Json {
+        let value = serde_json::to_value(&result).map(|mut value| {
+            if let Some(copy_state) = copy_state {
+                value["activation"] = copy_state;
             }
+            value
+        });
+        print_json(value, out)?;
+    } else {
+        if let Some(copy_state) = copy_state {
+            copy_state::print(&copy_state, out)?;
         }
-        JournalCommand::Verify { directory, even_if_in_use } => {
-            let result = verify(&RealDisk, &resolve_journal_dir(directory), *even_if_in_use)
-                .map_err(|error| open_error(&error))?;
-            if formatter == Formatter::Json {
-                print_json(serde_json::to_value(&result), out)?;
-            } else {
-                print_verification(&result, out)?;
-            }
-            if !result.is_intact() {
-                return Err(CommandError::data("the journal is damaged"));
-            }
-        }
-        _ => return Ok(false),
+        print_inspection(&result, out)?;
     }
-    Ok(true)
+    Ok(())
+}
+
+/// Fails if the directory is not a journal, or is unreadable, in use or corrupt.
+pub(crate) fn verify_journal(
+    cx: &mut CommandContext<'_>,
+    directory: &Path,
+    even_if_in_use: bool,
+) -> Result<()> {
+    let (formatter, out) = (cx.arguments.formatter, &mut *cx.out);
+    let result = verify(&RealDisk, &resolve_journal_dir(directory), even_if_in_use)
+        .map_err(|error| open_error(&error))?;
+    if formatter == Formatter::Json {
+        print_json(serde_json::to_value(&result), out)?;
+    } else {
+        print_verification(&result, out)?;
+    }
+    if !result.is_intact() {
+        return Err(CommandError::data("the journal is damaged"));
+    }
+    Ok(())
 }
 
 /// Resolves a data directory or a named journal directory to the journal inside it.
@@ -104,7 +106,7 @@ fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<()> {
     }
     writeln!(
         out,
-        "\nsegment\tstate\tgeneration\tbytes\tlive_records\tlive_bytes\tindexed\twaits_for"
+        "\nsegment\tstate\tgeneration\tbytes\tlive_records\tlive_bytes\tsummarized\twaits_for"
     )?;
     for segment in &result.segments {
         writeln!(
@@ -116,7 +118,7 @@ fn print_inspection(result: &Inspection, out: &mut dyn Write) -> Result<()> {
             segment.bytes,
             segment.live_records,
             segment.live_bytes,
-            segment.indexed,
+            segment.summarized,
             segment.waits_for.join(" ")
         )?;
     }
@@ -140,7 +142,7 @@ fn print_verification(result: &Verification, out: &mut dyn Write) -> Result<()> 
         let (file, offset, bytes) = (&damage.file, damage.offset, damage.bytes);
         writeln!(out, "damage\t{file} at byte {offset}, {bytes} bytes{keyspace}")?;
     }
-    for file in &result.indexes_damaged {
+    for file in &result.summaries_damaged {
         writeln!(out, "index damaged\t{file}")?;
     }
     Ok(())

@@ -1,11 +1,13 @@
-//! Table, CSV and JSON output.
+//! Table, CSV and JSON output, and JSON arguments.
 
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::cli::Formatter;
+use crate::exit::{CommandError, Result};
 
 /// Tabular command output.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,16 +70,20 @@ impl Table {
 pub(crate) fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
-        Value::String(text) => text
-            .chars()
-            .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
-            .collect(),
+        Value::String(text) => escape_controls(text),
         Value::Array(items) if items.iter().all(Value::is_string) => {
             let items: Vec<String> = items.iter().map(format_cell).collect();
             format!("[{}]", items.join(", "))
         }
         other => to_json_text(other),
     }
+}
+
+/// Makes text that a client has chosen safe for a terminal.
+pub(crate) fn escape_controls(text: &str) -> String {
+    let escape =
+        |c: char| if c.is_control() { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().map(escape).collect()
 }
 
 /// Formats JSON on one line. Also escapes the control characters that JSON allows in strings, such
@@ -101,6 +107,12 @@ pub(crate) fn to_text(value: &Value) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
+}
+
+/// Parses JSON, ignoring a leading byte order mark.
+pub(crate) fn parse_json<T: DeserializeOwned>(text: &str) -> Result<T> {
+    serde_json::from_str(text.trim_start_matches('\u{feff}'))
+        .map_err(|error| CommandError::data(format!("invalid JSON: {error}")))
 }
 
 fn quote_csv(text: &str) -> String {

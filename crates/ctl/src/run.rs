@@ -2,17 +2,18 @@
 
 use std::io::Write;
 
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tabwriter::TabWriter;
 
-use crate::cli::{Arguments, Formatter};
-use crate::client::Client;
+use crate::cli::{Arguments, Command, Formatter};
+use crate::client::{Client, decode};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
-    activation_offline, activation_online, backup, browse, config, delayed, diagnostics, journals,
-    lifecycle, list, man, manage, members, migrate, moves, nodes, offline, offsets, parameters,
-    password, reconcile, shovels, status,
+    activation_offline, backup, config, connections, diagnostics, journals, list, man, members,
+    nodes, password, policies, queues, reconcile, status, users, vhosts,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -54,28 +55,26 @@ fn run_command(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
 
 impl CommandContext<'_> {
     fn execute(&mut self) -> Result<()> {
-        let is_handled = offline::execute(self)?
-            || activation_offline::execute(self)?
-            || manage::execute(self)?
-            || backup::execute(self)?
-            || browse::execute(self)?
-            || delayed::execute(self)?
-            || diagnostics::execute(self)?
-            || status::execute(self)?
-            || config::execute(self)?
-            || lifecycle::execute(self)?
-            || man::execute(self)?
-            || members::execute(self)?
-            || migrate::execute(self)?
-            || moves::execute(self)?
-            || nodes::execute(self)?
-            || offsets::execute(self)?
-            || parameters::execute(self)?
-            || shovels::execute(self)?
-            || reconcile::execute(self)?
-            || journals::execute(self)?
-            || activation_online::execute(self)?;
-        if is_handled { Ok(()) } else { list::execute(self) }
+        match &self.arguments.command {
+            Command::Status(command) => status::execute(self, command),
+            Command::Check(command) => diagnostics::execute(self, command),
+            Command::Node(command) => nodes::execute(self, command),
+            Command::Config(command) => config::execute(self, command),
+            Command::User(command) => users::execute(self, command),
+            Command::Vhost(command) => vhosts::execute(self, command),
+            Command::Policy(command) => policies::execute(self, command),
+            Command::Queue(command) => queues::execute(self, command),
+            Command::Connection(command) => connections::execute(self, command),
+            Command::Quorum(command) => members::execute(self, command),
+            Command::Reconcile(command) => reconcile::execute(self, command),
+            Command::Journal(command) => journals::execute(self, command),
+            Command::Activation(command) => activation_offline::execute(self, command),
+            Command::Backup(command) => backup::execute(self, command),
+            Command::Completions { shell } => man::print_completions(self, *shell),
+            Command::Man { directory } => {
+                man::write_page(directory).map_err(|error| CommandError::io(directory, &error))
+            }
+        }
     }
 
     /// Prints an informational line unless the output is quiet or machine-readable.
@@ -98,9 +97,14 @@ impl CommandContext<'_> {
     }
 
     /// Prints the given fields of JSON objects as a table.
-    pub(crate) fn print_columns(&mut self, items: &[Value], columns: &[&str]) -> Result<()> {
+    pub(crate) fn print_columns(
+        &mut self,
+        items: &[impl Serialize],
+        columns: &[&str],
+    ) -> Result<()> {
         let columns = columns.iter().map(ToString::to_string).collect();
-        self.print(&list::select_columns(items, columns, &[]))
+        let items: Vec<Value> = items.iter().map(|item| json!(item)).collect();
+        self.print(&list::select_columns(&items, columns, &[]))
     }
 
     /// The name of the node that answers, such as `leveret@a`.
@@ -110,6 +114,18 @@ impl CommandContext<'_> {
 
     pub(crate) fn print_json(&mut self, value: &Value) -> Result<()> {
         Ok(writeln!(self.out, "{}", to_json_text(value))?)
+    }
+
+    /// Prints `body` if the format is JSON, and otherwise decodes it and passes it to `print`.
+    pub(crate) fn print_body<T: DeserializeOwned>(
+        &mut self,
+        body: &Value,
+        print: impl FnOnce(&mut Self, T) -> Result<()>,
+    ) -> Result<()> {
+        if self.arguments.formatter == Formatter::Json {
+            return self.print_json(body);
+        }
+        print(self, decode(body)?)
     }
 
     /// Prints one name-value pair per line, or a single JSON object.

@@ -1,12 +1,15 @@
 //! Commands that describe a node or the cluster.
 
+use admin_api::body::cluster::{Listener, Node, NodeDetails, Overview};
 use serde_json::{Value, json};
 
-use crate::cli::{Command, StatusCommand};
-use crate::client::{elements, error_for_status};
+use crate::cli::{Formatter, StatusCommand};
+use crate::client::{error_for_status, path};
+use crate::diagnostics::details;
 use crate::exit::Result;
+use crate::rabbitmq_status::fetch_own;
 use crate::run::CommandContext;
-use crate::{config, doctor};
+use crate::{columns, config, doctor, list, rabbitmq_status};
 
 /// The listings of `report`, as API path and columns. Users and parameters are omitted, because
 /// they may hold secrets.
@@ -22,28 +25,36 @@ const REPORT_LISTINGS: &[(&str, &str)] = &[
     ("policies", "vhost name pattern apply-to definition priority"),
 ];
 
-/// Executes the command. Returns `false` if it belongs to another module.
-pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
-    let Command::Status(command) = &cx.arguments.command else { return Ok(false) };
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &StatusCommand) -> Result<()> {
+    let is_parsed = cx.arguments.is_rabbitmq_alias() || cx.arguments.formatter == Formatter::Json;
     match command {
+        StatusCommand::Status if is_parsed => rabbitmq_status::print_node(cx)?,
         StatusCommand::Status => print_status(cx)?,
+        StatusCommand::ClusterStatus if is_parsed => rabbitmq_status::print_cluster(cx)?,
         StatusCommand::ClusterStatus => print_cluster_status(cx)?,
+        StatusCommand::MemoryBreakdown => rabbitmq_status::print_memory(cx)?,
         StatusCommand::Doctor => doctor::run(cx)?,
         StatusCommand::Alarms => print_alarms(cx)?,
         StatusCommand::Listeners => {
-            let overview = cx.client.get("overview")?;
+            let overview: Overview = cx.client.get("overview")?;
             let columns = ["protocol", "ip_address", "port", "node"];
-            cx.print_columns(elements(&overview["listeners"]), &columns)?;
+            cx.print_columns(&overview.listeners.unwrap_or_default(), &columns)?;
         }
         StatusCommand::Report => print_report(cx)?,
         StatusCommand::Version => writeln!(cx.out, "{}", env!("CARGO_PKG_VERSION"))?,
         StatusCommand::ServerVersion => {
-            let overview = cx.client.get("overview")?;
-            writeln!(cx.out, "{}", overview["product_version"].as_str().unwrap_or_default())?;
+            let overview: Overview = cx.client.get("overview")?;
+            writeln!(cx.out, "{}", overview.versions.product_version)?;
         }
-        StatusCommand::ListFeatureFlags { .. } => return Ok(false),
+        StatusCommand::ListFeatureFlags { columns } => {
+            list::run(cx, "feature flags", "feature-flags", columns, &columns::FEATURE_FLAGS)?;
+        }
+        StatusCommand::EnableFeatureFlag { name } => {
+            cx.print_info(&format!("Enabling feature flag \"{name}\" ..."))?;
+            cx.client.put(path!("feature-flags/{}/enable", name), &json!({}))?;
+        }
     }
-    Ok(true)
+    Ok(())
 }
 
 fn print_report(cx: &mut CommandContext<'_>) -> Result<()> {
@@ -55,15 +66,15 @@ fn print_report(cx: &mut CommandContext<'_>) -> Result<()> {
     config::print_environment(cx)?;
     for (path, columns) in REPORT_LISTINGS {
         cx.print_result(&format!("\n# {path}"))?;
-        let items = cx.client.get(path)?;
-        cx.print_columns(elements(&items), &columns.split(' ').collect::<Vec<_>>())?;
+        let items: Vec<Value> = cx.client.get(path)?;
+        cx.print_columns(&items, &columns.split(' ').collect::<Vec<_>>())?;
     }
     Ok(())
 }
 
 fn print_alarms(cx: &mut CommandContext<'_>) -> Result<()> {
     let response = cx.client.get_response("health/checks/alarms")?;
-    let items = response.body["alarms"].as_array().cloned().unwrap_or_default();
+    let items = details(&response).alarms.unwrap_or_default();
     if response.status != 503 {
         error_for_status(response)?;
     }
@@ -73,72 +84,59 @@ fn print_alarms(cx: &mut CommandContext<'_>) -> Result<()> {
     cx.print_columns(&items, &["node", "resource"])
 }
 
-/// `None` if the node did not report its state.
-fn describe_alarms(node: &Value) -> Option<&'static str> {
-    Some(match (node["mem_alarm"].as_bool()?, node["disk_free_alarm"] == true) {
+fn describe_alarms(node: &NodeDetails) -> &'static str {
+    match (node.mem_alarm, node.disk_free_alarm) {
         (true, true) => "memory, disk",
         (true, false) => "memory",
         (false, true) => "disk",
         (false, false) => "none",
-    })
+    }
 }
 
 fn print_cluster_status(cx: &mut CommandContext<'_>) -> Result<()> {
-    let nodes = cx.client.get("nodes")?;
-    let row = |node: &Value| {
+    let row = |Node { name, running, details, link_error, .. }| {
         json!({
-            "name": node["name"],
-            "running": node["running"],
-            "version": node["product_version"],
-            "alarms": describe_alarms(node),
-            "maintenance": node["being_drained"],
-            "error": node["link_error"].as_str().unwrap_or_default(),
+            "name": name,
+            "running": running,
+            "version": details.as_ref().map(|node| &node.versions.product_version),
+            "alarms": details.as_ref().map(describe_alarms),
+            "maintenance": details.as_ref().map(|node| node.being_drained),
+            "error": link_error,
         })
     };
-    let items: Vec<Value> = elements(&nodes).iter().map(row).collect();
+    let items: Vec<Value> = cx.client.get::<Vec<Node>>("nodes")?.into_iter().map(row).collect();
     cx.print_columns(&items, &["name", "running", "version", "alarms", "maintenance", "error"])
 }
 
 fn print_status(cx: &mut CommandContext<'_>) -> Result<()> {
-    let overview = cx.client.get("overview")?;
-    let nodes = cx.client.get("nodes")?;
-    // The overview names the target node.
-    let mut candidates = elements(&nodes).iter();
-    let node =
-        candidates.find(|node| node["name"] == overview["node"]).cloned().unwrap_or_default();
-    let totals = &overview["object_totals"];
-    let messages = &overview["queue_totals"];
-    let pairs = [
-        ("node", overview["node"].clone()),
-        ("cluster", overview["cluster_name"].clone()),
-        ("version", overview["product_version"].clone()),
-        ("compatible with RabbitMQ", overview["rabbitmq_version"].clone()),
-        ("OS process", node["os_pid"].clone()),
-        ("uptime (seconds)", json!(node["uptime"].as_u64().unwrap_or(0) / 1000)),
-        ("data directory", node["db_dir"].clone()),
-        ("alarms", json!(describe_alarms(&node))),
-        ("memory used (bytes)", node["mem_used"].clone()),
-        ("memory limit (bytes)", node["mem_limit"].clone()),
-        ("disk free (bytes)", node["disk_free"].clone()),
-        ("disk free limit (bytes)", node["disk_free_limit"].clone()),
-        ("file descriptors used", node["fd_used"].clone()),
-        ("file descriptors limit", node["fd_total"].clone()),
-        ("connections", totals["connections"].clone()),
-        ("channels", totals["channels"].clone()),
-        ("consumers", totals["consumers"].clone()),
-        ("queues", totals["queues"].clone()),
-        ("exchanges", totals["exchanges"].clone()),
-        ("messages ready", messages["messages_ready"].clone()),
-        ("messages unacknowledged", messages["messages_unacknowledged"].clone()),
-    ];
-    cx.print_pairs(&pairs)?;
-    if cx.arguments.formatter.is_table() {
-        for listener in elements(&overview["listeners"]) {
-            let protocol = listener["protocol"].as_str().unwrap_or_default();
-            let address = listener["ip_address"].as_str().unwrap_or_default();
-            let text = format!("{protocol} on {address} port {}", listener["port"]);
-            cx.print_pairs(&[("listener", json!(text))])?;
-        }
+    let (overview, name, node) = fetch_own(cx)?;
+    let (totals, messages) = (overview.object_totals, overview.queue_totals);
+    cx.print_pairs(&[
+        ("node", name.into()),
+        ("cluster", overview.cluster_name.into()),
+        ("version", overview.versions.product_version.into()),
+        ("compatible with RabbitMQ", overview.versions.rabbitmq_version.into()),
+        ("OS process", json!(node.os_pid)),
+        ("uptime (seconds)", (node.uptime / 1000).into()),
+        ("data directory", json!(node.db_dir)),
+        ("alarms", describe_alarms(&node).into()),
+        ("memory used (bytes)", node.usage.mem_used.into()),
+        ("memory limit (bytes)", node.mem_limit.into()),
+        ("disk free (bytes)", node.usage.disk_free.into()),
+        ("disk free limit (bytes)", node.disk_free_limit.into()),
+        ("file descriptors used", node.usage.fd_used.into()),
+        ("file descriptors limit", node.fd_total.into()),
+        ("connections", totals.connections.into()),
+        ("channels", totals.channels.into()),
+        ("consumers", totals.consumers.into()),
+        ("queues", totals.queues.into()),
+        ("exchanges", totals.exchanges.into()),
+        ("messages ready", messages.messages_ready.into()),
+        ("messages unacknowledged", messages.messages_unacknowledged.into()),
+    ])?;
+    let listeners = overview.listeners.filter(|_| cx.arguments.formatter.is_table());
+    for Listener { protocol, ip_address, port, .. } in listeners.into_iter().flatten() {
+        cx.print_pairs(&[("listener", format!("{protocol} on {ip_address} port {port}").into())])?;
     }
     Ok(())
 }

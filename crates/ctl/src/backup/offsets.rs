@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
+use model::stream::RESTORE_OFFSETS_PER_SECOND;
 use serde_json::Value;
 
 use crate::exit::{CommandError, Result};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use admin_api::body::cluster::Node;
 use admin_api::browse::{Page, RESTORE_PARAMETER};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
@@ -316,9 +317,8 @@ fn check_target(
     checksum: u32,
     restart: bool,
 ) -> Result<String> {
-    let nodes = cx.client.get("nodes")?;
-    if let Some(node) = elements(&nodes).iter().find(|node| node["running"] == false) {
-        let name = to_text(&node["name"]);
+    let nodes: Vec<Node> = cx.client.get("nodes")?;
+    if let Some(Node { name, .. }) = nodes.iter().find(|node| !node.running) {
         return Err(CommandError::unavailable(format!("node {name} is down; start it first")));
     }
     let run_id = target.global_parameter(RESTORE_PARAMETER).map(|marker| to_text(&marker.value));

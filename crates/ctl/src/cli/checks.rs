@@ -11,8 +11,10 @@ pub enum CheckCommand {
     /// Checks that the node responds.
     Ping,
     /// Fails if the node does not serve clients.
-    #[command(alias = "is_running")]
+    #[command(aliases = ["is_running", "node_health_check"])]
     CheckRunning,
+    /// Prints whether the node is still starting.
+    IsBooting,
     /// Fails if a listener of the node does not accept a TCP connection.
     CheckPortConnectivity {
         /// Host to connect to, instead of the address of each listener.

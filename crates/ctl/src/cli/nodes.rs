@@ -29,6 +29,12 @@ pub enum NodeCommand {
     ///
     /// Gives up after `--timeout` seconds (default 120).
     AwaitOnlineQuorumPlusOne,
+    /// Waits up to `--timeout` seconds (default 120) until all journal pairs are in sync.
+    AwaitOnlineSynchronizedMirror,
+    /// Rebalances the queue leaders, as is usual after an upgrade.
+    PostUpgrade,
+    /// Fails if the node does not serve clients, which it begins to do when its process starts.
+    StartApp,
     /// Puts a node into maintenance mode: closes client connections and moves queue leaders to
     /// other nodes.
     Drain {

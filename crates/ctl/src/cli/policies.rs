@@ -1,6 +1,6 @@
 //! Command-line definition: policies, runtime parameters and shovels.
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use super::help::examples;
 
@@ -13,15 +13,8 @@ pub enum PolicyCommand {
     /// Creates or replaces a policy.
     #[command(after_help = examples(&[r#"set_policy limit '^orders' '{"max-length": 1000}'"#]))]
     SetPolicy {
-        /// Policy name.
-        name: String,
-        /// Regular expression matching queue and exchange names.
-        pattern: String,
-        /// Policy definition as JSON, such as `{"max-length": 100}`.
-        definition: String,
-        /// The matching policy with the highest priority applies.
-        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
-        priority: i64,
+        #[command(flatten)]
+        policy: PolicyDefinition,
         /// `all`, `queues`, `exchanges`, `classic_queues`, `quorum_queues` or `streams`.
         #[arg(long = "apply-to", default_value = "all")]
         apply_to: String,
@@ -35,15 +28,8 @@ pub enum PolicyCommand {
     ListOperatorPolicies,
     /// Creates or replaces an operator policy.
     SetOperatorPolicy {
-        /// Policy name.
-        name: String,
-        /// Regular expression matching queue names.
-        pattern: String,
-        /// Policy definition as JSON, such as `{"max-length": 100}`.
-        definition: String,
-        /// The matching policy with the highest priority applies.
-        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
-        priority: i64,
+        #[command(flatten)]
+        policy: PolicyDefinition,
         /// `queues`, `classic_queues`, `quorum_queues` or `streams`.
         #[arg(long = "apply-to", default_value = "queues")]
         apply_to: String,
@@ -98,4 +84,18 @@ pub enum PolicyCommand {
         /// Parameter name.
         name: String,
     },
+}
+
+/// The arguments that policies and operator policies share.
+#[derive(Debug, Args)]
+pub struct PolicyDefinition {
+    /// Policy name.
+    pub name: String,
+    /// Regular expression matching queue and exchange names.
+    pub pattern: String,
+    /// Policy definition as JSON, such as `{"max-length": 100}`.
+    pub definition: String,
+    /// The matching policy with the highest priority applies.
+    #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+    pub priority: i64,
 }

@@ -1,5 +1,7 @@
 //! Command-line definition: queues, exchanges and messages.
 
+use std::num::NonZeroU64;
+
 use clap::{Args, Subcommand};
 
 use super::help::examples;
@@ -13,6 +15,20 @@ pub enum QueueCommand {
     #[command(after_help = examples(&["list_queues -p shop name type messages consumers"]))]
     ListQueues {
         #[arg(help = columns::QUEUES.help())]
+        columns: Vec<String>,
+        /// List the queues that are available.
+        #[arg(long)]
+        online: bool,
+        /// List the queues that are down or have no majority.
+        #[arg(long)]
+        offline: bool,
+        /// List the queues that the node hosts or leads.
+        #[arg(long)]
+        local: bool,
+    },
+    /// Lists the queues of a virtual host that are down or have no majority.
+    ListUnresponsiveQueues {
+        /// Columns to print, as for `list_queues` (default: name).
         columns: Vec<String>,
     },
     /// Lists exchanges of a virtual host.
@@ -198,7 +214,7 @@ pub struct MoveOptions {
     pub ids: Vec<u64>,
     /// Maximum number of messages to move, oldest first.
     #[arg(long)]
-    pub limit: Option<u64>,
+    pub limit: Option<NonZeroU64>,
     /// Return once the move has started, instead of waiting for its end.
     #[arg(long = "no-wait")]
     pub no_wait: bool,

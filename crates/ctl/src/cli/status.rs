@@ -16,6 +16,8 @@ pub enum StatusCommand {
     Doctor,
     /// Lists active resource alarms.
     Alarms,
+    /// Lists the node's memory by category, in bytes.
+    MemoryBreakdown,
     /// Lists open listeners.
     Listeners,
     /// Prints the status, configuration and objects of the cluster, for a support request.
@@ -28,5 +30,10 @@ pub enum StatusCommand {
     ListFeatureFlags {
         #[arg(help = columns::FEATURE_FLAGS.help())]
         columns: Vec<String>,
+    },
+    /// Fails if a feature flag is unknown. All others are always enabled.
+    EnableFeatureFlag {
+        /// Name of the flag, or `all`.
+        name: String,
     },
 }

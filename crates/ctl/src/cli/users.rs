@@ -112,6 +112,8 @@ pub enum UserCommand {
     ClearTopicPermissions {
         /// User name.
         username: String,
+        /// Topic exchange. Without it, the permissions for all exchanges are cleared.
+        exchange: Option<String>,
     },
     /// Lists limits of users.
     ListUserLimits {

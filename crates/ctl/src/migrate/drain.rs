@@ -241,16 +241,17 @@ impl<'a> Drain<'a> {
             let offset = records.get(key).and_then(|record| record.shovel_offset);
             let parameter =
                 plan::shovel_parameter(key, source, &self.source.amqp.uri(&key.0), offset);
-            let sent = http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter));
+            let path = plan::shovel_path(key);
+            let response = client.send(Method::PUT, &path, Some(&parameter), &[])?;
             // At the limit of its virtual host, a queue waits until another shovel is deleted.
             let mut others = self.defined.iter().chain(self.snapshot.shovels.keys());
-            if sent.as_ref().is_err_and(|error| error.reason.contains("limits.shovels_per_vhost"))
+            if response.is_error("limit_reached")
                 && others.any(|other| other.0 == key.0 && other != key)
             {
                 self.snapshot.is_full = true;
                 break;
             }
-            sent?;
+            http::into_body(response, &path)?;
             self.defined.insert(key.clone());
         }
         Ok(())

@@ -42,7 +42,7 @@ pub(super) fn exists(client: &Client, path: &str) -> Result<bool> {
     if response.status == 404 { Ok(false) } else { into_body(response, path).map(|_| true) }
 }
 
-fn into_body(response: Response, path: &str) -> Result<Value> {
+pub(super) fn into_body(response: Response, path: &str) -> Result<Value> {
     // Includes the 502 and 504 of a load balancer.
     let is_transient = response.status >= 500 || response.status == 429;
     error_for_status(response).map(|response| response.body).map_err(|error| {

@@ -1,8 +1,10 @@
 //! Browsing, the routing tester and the dry run of an import.
 
+use admin_api::body::messages::RouteTestResult;
 use ctl::exit::Exit;
 use serde_json::Value;
 
+use crate::fixtures::ok;
 use crate::run_ctl;
 
 const HOSTILE_PAGE: &str = r#"{"next":null,"items":[{"id":"7","state":"ready","exchange":"",
@@ -49,7 +51,8 @@ fn test_route_prints_each_hop() {
         {"exchange":"y","selection":"match","alternate_exchange":null,"bindings":[
             {"destination_type":"queue","destination":"q","routing_key":"*","arguments":{},
              "matched_key":"k"}]}]}"#;
-    let (_, out, _, requests) = run_ctl(&["-s", "test_route", "x", "k"], &[(200, route)]);
+    let (_, out, _, requests) =
+        run_ctl(&["-s", "test_route", "x", "k"], &[ok::<RouteTestResult>(route)]);
     let expected = "x\talternate\texchange\ty\t\t\t\ny\tmatch\tqueue\tq\t*\t{}\tk\nqueues\t[q]\n";
     assert_eq!(out, expected);
     assert!(requests[0].starts_with("POST /api/exchanges/%2F/x/route {"), "{requests:?}");

@@ -1,8 +1,11 @@
 //! Commands that change the configuration of a running node.
 
+use admin_api::body::cluster::Node;
 use ctl::exit::Exit;
 
-use crate::{OVERVIEW, run_ctl};
+use crate::fixtures::ok;
+use crate::mock_node::CannedResponse;
+use crate::{overview, run_ctl};
 
 #[test]
 fn rabbitmq_settings_are_translated_to_keys() {
@@ -16,7 +19,7 @@ fn rabbitmq_settings_are_translated_to_keys() {
         ("set_config a.b 5", "a.b", "5"),
     ] {
         let args: Vec<&str> = command.split(' ').collect();
-        let (exit, _, _, requests) = run_ctl(&args, &[OVERVIEW, (204, "")]);
+        let (exit, _, _, requests) = run_ctl(&args, &[overview(), (204, "")]);
         assert_eq!(exit, Exit::Success, "{command}");
         let expected = format!(r#"PUT /api/nodes/leveret%40a/config/{key} {{"value":"{value}"}}"#);
         assert_eq!(requests[1], expected);
@@ -32,28 +35,31 @@ fn invalid_limits_are_usage_errors() {
 #[test]
 fn reload_names_the_keys_that_need_a_restart() {
     let report = (200, r#"{"applied":["log.level"],"restart_required":["data_dir"]}"#);
-    let (exit, out, ..) = run_ctl(&["-s", "reload"], &[OVERVIEW, report]);
+    let (exit, out, ..) = run_ctl(&["-s", "reload"], &[overview(), report]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(out, "log.level\tapplied\ndata_dir\trestart required\n");
 }
 
-const NODES: (u16, &str) = (200, r#"[{"name":"leveret@a"},{"name":"leveret@b.example"}]"#);
+fn nodes() -> CannedResponse {
+    ok::<Node>(r#"[{"name":"leveret@a"},{"name":"leveret@b.example"}]"#)
+}
 
 #[test]
 fn named_node_is_changed_through_another_node() {
     let args = ["-n", "rabbit@b", "set_log_level", "debug"];
-    let (exit, out, _, requests) = run_ctl(&args, &[NODES, (204, "")]);
+    let (exit, out, _, requests) = run_ctl(&args, &[nodes(), (204, "")]);
     assert_eq!(exit, Exit::Success);
     assert!(out.contains("on node leveret@b.example"), "{out}");
     assert!(requests[1].starts_with("PUT /api/nodes/leveret%40b.example/config/log.level"));
-    let (exit, _, _, requests) = run_ctl(&["-n", "c", "reload"], &[NODES]);
+    let (exit, _, _, requests) = run_ctl(&["-n", "c", "reload"], &[nodes()]);
     assert_eq!((exit, requests.len()), (Exit::Data, 1));
 }
 
 #[test]
 fn shutdown_through_another_node_waits_for_the_named_node() {
-    let (running, stopped) = ((200, r#"{"running":true}"#), (200, r#"{"running":false}"#));
-    let responses = [NODES, OVERVIEW, running, (202, ""), stopped];
+    let (running, stopped) =
+        (ok::<Node>(r#"{"running":true}"#), ok::<Node>(r#"{"running":false}"#));
+    let responses = [nodes(), overview(), running, (202, ""), stopped];
     let (exit, _, err, requests) = run_ctl(&["-n", "b", "shutdown"], &responses);
     assert_eq!(exit, Exit::Success, "{err}");
     assert_eq!(requests[3], "POST /api/nodes/leveret%40b.example/shutdown {}");

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use ctl::exit::Exit;
 
 use crate::mock_node::{MockNode, serve_socket};
-use crate::{OVERVIEW, binary, run_ctl, run_process};
+use crate::{binary, overview, run_ctl, run_process};
 
 #[test]
 fn socket_is_found_in_a_data_directory_with_a_long_path() {
@@ -44,10 +44,10 @@ fn url_overrides_a_socket_from_the_environment() {
 
 #[test]
 fn command_runs_only_on_the_named_node() {
-    let (exit, ..) = run_ctl(&["-n", "rabbit@a.example", "ping"], &[OVERVIEW, (200, "{}")]);
+    let (exit, ..) = run_ctl(&["-n", "rabbit@a.example", "ping"], &[overview(), (200, "{}")]);
     assert_eq!(exit, Exit::Success);
     let (exit, _, err, requests) =
-        run_ctl(&["purge_queue", "q", "--node", "rabbit@b"], &[OVERVIEW]);
+        run_ctl(&["purge_queue", "q", "--node", "rabbit@b"], &[overview()]);
     assert_eq!((exit, requests.len()), (Exit::Usage, 1));
     assert!(err.contains("is leveret@a"), "{err}");
 }

@@ -1,8 +1,10 @@
 //! The `doctor` command.
 
+use admin_api::body::health::ProblemList;
 use ctl::exit::Exit;
 use serde_json::Value;
 
+use crate::fixtures::ok;
 use crate::run_ctl;
 
 const CRITICAL: &str = r#"{"omitted":2,"problems":[
@@ -14,7 +16,7 @@ const CRITICAL: &str = r#"{"omitted":2,"problems":[
 
 #[test]
 fn critical_problem_fails_and_names_are_escaped() {
-    let (exit, out, err, requests) = run_ctl(&["doctor"], &[(200, CRITICAL)]);
+    let (exit, out, err, requests) = run_ctl(&["doctor"], &[ok::<ProblemList>(CRITICAL)]);
     assert_eq!(requests, ["GET /api/problems?fresh=true"]);
     assert_eq!((exit, err.as_str()), (Exit::Unavailable, "Error:\ncritical problems found: 1\n"));
     let expected = [
@@ -35,16 +37,17 @@ fn critical_problem_fails_and_names_are_escaped() {
 
 #[test]
 fn json_output_is_the_response() {
-    let (exit, out, ..) = run_ctl(&["doctor", "--formatter", "json"], &[(200, CRITICAL)]);
+    let (exit, out, ..) =
+        run_ctl(&["doctor", "--formatter", "json"], &[ok::<ProblemList>(CRITICAL)]);
     let parse = |text: &str| serde_json::from_str::<Value>(text).expect("valid JSON");
-    assert_eq!((exit, parse(&out)), (Exit::Unavailable, parse(CRITICAL)));
+    assert_eq!((exit, parse(&out)), (Exit::Unavailable, parse(ok::<ProblemList>(CRITICAL).1)));
 }
 
 #[test]
 fn only_a_list_without_critical_problems_succeeds() {
     for (response, expected) in [
-        ((200, r#"{"problems":[]}"#), Exit::Success),
-        ((200, r#"{"problems":[{"severity":"warning"}]}"#), Exit::Success),
+        (ok::<ProblemList>(r#"{"problems":[]}"#), Exit::Success),
+        (ok::<ProblemList>(r#"{"problems":[{"severity":"warning"}]}"#), Exit::Success),
         ((200, "<html>"), Exit::Data),
     ] {
         assert_eq!(run_ctl(&["doctor"], &[response]).0, expected, "{response:?}");

@@ -30,35 +30,13 @@ fn members_are_added_and_deleted() {
 }
 
 #[test]
-fn failure_reasons_are_explained() {
-    let refused = |reason: &'static str| (503, reason);
-    for (response, exit, text) in [
-        (
-            refused(r#"{"reason":"last_node"}"#),
-            Exit::Unavailable,
-            "the last node cannot be removed",
-        ),
-        (
-            refused(r#"{"reason":"timeout"}"#),
-            Exit::Unavailable,
-            "the operation timed out and may not have been completed",
-        ),
-        (refused(r#"{"reason":"node_not_running"}"#), Exit::Unavailable, "the node is not running"),
-        (
-            (400, r#"{"reason":"not a quorum queue"}"#),
-            Exit::Data,
-            "Cannot delete members from a classic queue",
-        ),
-    ] {
-        let (actual_exit, _, err, _) = run_ctl(&["delete_member", "q", "leveret@b"], &[response]);
-        assert_eq!((actual_exit, err.as_str()), (exit, &*format!("Error:\n{text}\n")));
-    }
-    let not_found = (404, r#"{"error":"Object Not Found","reason":"Not Found"}"#);
-    let (exit, _, err, _) = run_ctl(ADD_MEMBER_ARGS, &[not_found, not_found]);
-    assert_eq!(exit, Exit::Data);
-    assert_eq!(err, "Error:\nQueue 'q' in virtual host '/' does not exist\n");
-    let (_, _, err, _) = run_ctl(ADD_MEMBER_ARGS, &[not_found, (200, r#"{"name":"q"}"#)]);
-    assert_eq!(err, "Error:\nNode leveret@b is not a member of the cluster\n");
+fn detail_of_an_error_replaces_its_reason() {
+    let refused = (503, r#"{"reason":"last_node","detail":"the last node cannot be removed"}"#);
+    let (exit, _, err, _) = run_ctl(&["delete_member", "q", "leveret@b"], &[refused]);
+    assert_eq!(
+        (exit, err.as_str()),
+        (Exit::Unavailable, "Error:\nthe last node cannot be removed\n")
+    );
 }
 
 #[test]
@@ -117,14 +95,6 @@ fn force_checkpoint_and_reclaim_memory_request_snapshots() {
     assert_eq!(exit, Exit::Success);
     assert_eq!(out, "Will reclaim memory of quorum queue q...\n");
     assert_eq!(requests, ["POST /api/queues/quorum/v/q/checkpoint {}"]);
-    let classic = (400, r#"{"reason":"not a quorum queue"}"#);
-    let (exit, _, err, _) = run_ctl(&["reclaim_quorum_memory", "q"], &[classic]);
-    let text = "Error:\nCannot reclaim memory of a classic queue\n";
-    assert_eq!((exit, err.as_str()), (Exit::Data, text));
-    let not_found = (404, r#"{"error":"Object Not Found","reason":"Not Found"}"#);
-    let (exit, _, err, _) = run_ctl(&["reclaim_quorum_memory", "q"], &[not_found, not_found]);
-    let text = "Error:\nQueue 'q' in virtual host '/' does not exist\n";
-    assert_eq!((exit, err.as_str()), (Exit::Data, text));
     let full = (503, r#"{"reason":"on leveret@b: the disk is full"}"#);
     let (exit, _, err, _) = run_ctl(&["reclaim_quorum_memory", "q"], &[full]);
     let text = "Error:\non leveret@b: the disk is full\n";

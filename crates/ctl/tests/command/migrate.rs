@@ -3,7 +3,7 @@
 use ctl::exit::Exit;
 
 use crate::mock_node::{CannedResponse, MockNode};
-use crate::run_ctl;
+use crate::{overview, run_ctl};
 
 const OVERVIEW: CannedResponse = (200, r#"{"listeners":[{"protocol":"amqp","port":1}]}"#);
 const IDENTITY: CannedResponse = (200, r#"[{"name":"internal_cluster_id","value":"id"}]"#);
@@ -27,7 +27,6 @@ const SAVED: CannedResponse = (
 const EXTERNAL_USER: CannedResponse = (200, r#"{"is_internal_user":false}"#);
 /// The response to the check for an abort that precedes each save.
 const FOUND: CannedResponse = (200, "{}");
-const NODE: CannedResponse = (200, r#"{"node":"a"}"#);
 const CONFIG: CannedResponse = (200, r#"[{"key":"limits.message_size","value":"1MiB"}]"#);
 const NONE: CannedResponse = (200, "[]");
 const DONE: CannedResponse = (204, "");
@@ -54,8 +53,11 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
     let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE];
     let refused = r#"{"objects":[{"result":"refused","object":"policy 'p'","reason":"bad"}]}"#;
     for (report, expected) in [("{}", Exit::Success), (refused, Exit::Data)] {
-        let (exit, output, changes) =
-            migrate(&["--dry-run"], &source, &[NONE, EXTERNAL_USER, (200, report), NODE, CONFIG]);
+        let (exit, output, changes) = migrate(
+            &["--dry-run"],
+            &source,
+            &[NONE, EXTERNAL_USER, (200, report), overview(), CONFIG],
+        );
         assert_eq!(exit, expected, "{output}");
         assert!(output.contains("1 to drain, with about 3 messages"), "{output}");
         assert!(output.contains("limits.message_size (1MiB)"), "{output}");
@@ -67,7 +69,7 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
 fn migration_imports_drains_and_compares() {
     let source =
         [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, NONE, EMPTY, EMPTY, NONE];
-    let check = [NONE, EXTERNAL_USER, (200, "{}"), NODE, CONFIG];
+    let check = [NONE, EXTERNAL_USER, (200, "{}"), overview(), CONFIG];
     let import = [NONE, DONE, NONE, DONE, NONE, FOUND, DONE];
     let start = [EMPTY, NONE, FOUND, DONE, DONE];
     let delete = [FULL, SHOVEL, FOUND, DONE, DONE];

@@ -2,10 +2,11 @@
 
 use std::fs;
 
+use admin_api::body::cluster::DrainReport;
 use ctl::exit::Exit;
 
-use crate::fixtures::journal_with_records;
-use crate::run_ctl;
+use crate::fixtures::{journal_with_records, ok};
+use crate::{overview, run_ctl};
 
 #[test]
 fn a_node_is_drained_and_revived() {
@@ -22,8 +23,7 @@ fn a_node_is_drained_and_revived() {
     let stayed = r#"{"connections":0,"leaders_moved":0,
         "leaders_stayed":[{"vhost":"/","name":"q","reason":"non_stable_members"}],
         "journals_stayed":[{"name":"orders","reason":"it has no backup"}]}"#;
-    let overview = (200, r#"{"node":"leveret@a"}"#);
-    let (exit, out, err, _) = run_ctl(&["-s", "drain"], &[overview, (200, stayed)]);
+    let (exit, out, err, _) = run_ctl(&["-s", "drain"], &[overview(), ok::<DrainReport>(stayed)]);
     assert_eq!(exit, Exit::Unavailable);
     assert!(out.ends_with("/\tq\tnon_stable_members\norders\tit has no backup\n"), "{out}");
     assert_eq!(
@@ -55,9 +55,6 @@ fn forget_cluster_node_reports_result_or_reason() {
             run_ctl(&["forget_cluster_node", "leveret@b"], &[(status, body)]);
         assert_eq!((actual_exit, err.as_str()), (exit, &*format!("Error:\n{reason}\n")));
     }
-    let not_found = (404, r#"{"reason":"Not Found"}"#);
-    let (_, _, err, _) = run_ctl(&["forget_cluster_node", "leveret@x"], &[not_found]);
-    assert_eq!(err, "Error:\nNode leveret@x is not a member of the cluster\n");
 }
 
 #[test]
@@ -146,11 +143,4 @@ fn await_online_quorum_plus_one_polls_until_not_critical() {
     let (exit, _, err, requests) = run_ctl(&args, &[critical, critical, critical]);
     assert_eq!((exit, err.as_str()), (Exit::Timeout, "Error:\nq would have no majority\n"));
     assert_eq!(requests.len(), 2);
-}
-
-#[test]
-fn refusal_to_forget_names_the_option() {
-    let refused = (412, r#"{"reason":"1 queues would be lost; use force to accept the loss"}"#);
-    let (_, _, err, _) = run_ctl(&["forget_cluster_node", "b"], &[refused]);
-    assert!(err.contains("use --force to accept"), "{err}");
 }

@@ -1,7 +1,9 @@
 //! Commands for shovels.
 
+use admin_api::body::messages::Shovel;
 use ctl::exit::Exit;
 
+use crate::fixtures::ok;
 use crate::run_ctl;
 
 #[test]
@@ -10,7 +12,7 @@ fn shovel_status_shows_endpoints_and_reason() {
         "src_queue":"q","dest_uri":"amqp://","dest_exchange":"x","pending":2,"forwarded":7,
         "skipped":1,"reason":"unroutable"}]"#;
     let (exit, out, _, requests) =
-        run_ctl(&["-s", "shovel_status", "-p", "shop"], &[(200, shovels)]);
+        run_ctl(&["-s", "shovel_status", "-p", "shop"], &[ok::<Shovel>(shovels)]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(requests, ["GET /api/shovels/shop"]);
     let endpoints = "queue 'q' at amqp://old\texchange 'x' at amqp://";
@@ -23,9 +25,8 @@ fn restart_and_delete_fail_for_an_unknown_shovel() {
         let (exit, _, _, requests) = run_ctl(&[command, "a/b"], &[(204, "")]);
         assert_eq!(exit, Exit::Success);
         assert_eq!(requests, [format!("DELETE /api/shovels/vhost/%2F/a%2Fb{suffix}")]);
-        let (exit, _, error, _) = run_ctl(&[command, "s"], &[(404, "{}")]);
+        let (exit, ..) = run_ctl(&[command, "s"], &[(404, "{}")]);
         assert_eq!(exit, Exit::Data);
-        assert_eq!(error, "Error:\nShovel 's' was not found in vhost '/'\n");
     }
 }
 

@@ -1,7 +1,9 @@
 //! Commands for users, virtual hosts and definitions.
 
+use admin_api::body::definitions::User;
 use ctl::exit::Exit;
 
+use crate::fixtures::ok;
 use crate::mock_node::MockNode;
 use crate::{binary, run_ctl, run_process};
 
@@ -11,12 +13,12 @@ fn login_password_precedes_the_new_password_on_standard_input() {
     let mut command = binary();
     command.env("LEVERET_URL", node.url()).args(["--password-stdin", "add_user", "u"]);
     assert_eq!(run_process(&mut command, "login\nnew one\r\n").0, 0);
-    assert_eq!(node.into_requests()[1], r#"PUT /api/users/u {"password":"new one","tags":""}"#);
+    assert_eq!(node.into_requests()[1], r#"PUT /api/users/u {"password":"new one","tags":[]}"#);
 }
 
 #[test]
 fn empty_input_does_not_clear_a_password() {
-    let node = MockNode::start(vec![(200, "{}"), (204, "")]);
+    let node = MockNode::start(vec![ok::<User>("{}"), (204, "")]);
     let mut command = binary();
     command.env("LEVERET_URL", node.url()).args(["change_password", "u"]);
     assert_eq!(run_process(&mut command, "").0, 64);
@@ -26,8 +28,8 @@ fn empty_input_does_not_clear_a_password() {
 #[test]
 fn updates_do_not_create_a_virtual_host() {
     for args in [&["trace_on", "-p", "v"], &["update_vhost_metadata", "v", "--tags=a"]] {
-        let (exit, _, err, _) = run_ctl(args, &[(404, "")]);
-        assert_eq!((exit, err.as_str()), (Exit::Data, "Error:\nVirtual host 'v' does not exist\n"));
+        let (exit, _, _, requests) = run_ctl(args, &[(404, ""), (201, "")]);
+        assert_eq!((exit, requests.len()), (Exit::Data, 1));
     }
 }
 

@@ -1,0 +1,108 @@
+//! Commands for policies, runtime parameters and shovels.
+
+use admin_api::body::definitions::{Parameter, ParameterValue, PolicySettings};
+use serde_json::Value;
+
+use crate::cli::{PolicyCommand, PolicyDefinition};
+use crate::client::path;
+use crate::exit::Result;
+use crate::list::{self, print_values};
+use crate::output::{Table, parse_json};
+use crate::run::CommandContext;
+use crate::shovels;
+
+const REGULAR: &str = "policies";
+const OPERATOR: &str = "operator-policies";
+
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &PolicyCommand) -> Result<()> {
+    let vhost = &cx.arguments.vhost;
+    match command {
+        PolicyCommand::ListPolicies => list_policies(cx, REGULAR),
+        PolicyCommand::ListOperatorPolicies => list_policies(cx, OPERATOR),
+        PolicyCommand::SetPolicy { policy, apply_to } => set_policy(cx, REGULAR, policy, apply_to),
+        PolicyCommand::SetOperatorPolicy { policy, apply_to } => {
+            set_policy(cx, OPERATOR, policy, apply_to)
+        }
+        PolicyCommand::ClearPolicy { name } => clear_policy(cx, REGULAR, name),
+        PolicyCommand::ClearOperatorPolicy { name } => clear_policy(cx, OPERATOR, name),
+        PolicyCommand::ListParameters => {
+            cx.print_info(&format!("Listing runtime parameters for vhost \"{vhost}\" ..."))?;
+            // The API can only filter by virtual host within one component, so filter here.
+            let parameters: Vec<Parameter> = cx.client.get("parameters")?;
+            let items = parameters.into_iter().filter(|item| item.vhost.as_ref() == Some(vhost));
+            let row = |item: Parameter| {
+                [item.component, item.name, item.value.to_string()].map(Value::from).to_vec()
+            };
+            cx.print(&Table::new(&["component", "name", "value"], items.map(row).collect()))
+        }
+        PolicyCommand::SetParameter { component, name, value } => {
+            // Unlike `rabbitmqctl`, omit the value: the URIs of a shovel can contain passwords.
+            cx.print_info(&format!(
+                "Setting runtime parameter \"{name}\" for component \"{component}\" in vhost \
+                 \"{vhost}\" ..."
+            ))?;
+            let body = ParameterValue { value: parse_json(value)? };
+            cx.client.put(path!("parameters/{}/{}/{}", component, vhost, name), &body)
+        }
+        PolicyCommand::ClearParameter { component, name } => {
+            cx.print_info(&format!(
+                "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \
+                 \"{vhost}\" ..."
+            ))?;
+            cx.client.delete(path!("parameters/{}/{}/{}", component, vhost, name))
+        }
+        PolicyCommand::ShovelStatus => shovels::print_status(cx),
+        PolicyCommand::RestartShovel { name } => {
+            cx.print_info(&format!("Restarting shovel '{name}' in vhost '{vhost}' ..."))?;
+            cx.client.delete(path!("shovels/vhost/{}/{}/restart", vhost, name))
+        }
+        PolicyCommand::DeleteShovel { name } => {
+            cx.print_info(&format!("Deleting shovel '{name}' in vhost '{vhost}' ..."))?;
+            cx.client.delete(path!("shovels/vhost/{}/{}", vhost, name))
+        }
+        PolicyCommand::ListGlobalParameters => {
+            cx.print_info("Listing global runtime parameters ...")?;
+            print_values(cx, "global-parameters", "name", "value")
+        }
+        PolicyCommand::SetGlobalParameter { name, value } => {
+            cx.print_info(&format!(
+                "Setting global runtime parameter \"{name}\" to \"{value}\" ..."
+            ))?;
+            cx.client.put(
+                path!("global-parameters/{}", name),
+                &ParameterValue { value: parse_json(value)? },
+            )
+        }
+        PolicyCommand::ClearGlobalParameter { name } => {
+            cx.print_info(&format!("Clearing global runtime parameter \"{name}\" ..."))?;
+            cx.client.delete(path!("global-parameters/{}", name))
+        }
+    }
+}
+
+fn list_policies(cx: &mut CommandContext<'_>, endpoint: &str) -> Result<()> {
+    let items = list::fetch_in_vhost(cx, "policies", path!("{}/{}", endpoint, cx.arguments.vhost))?;
+    cx.print_columns(&items, &["vhost", "name", "pattern", "apply-to", "definition", "priority"])
+}
+
+fn set_policy(
+    cx: &mut CommandContext<'_>,
+    endpoint: &str,
+    PolicyDefinition { name, pattern, definition, priority }: &PolicyDefinition,
+    apply_to: &str,
+) -> Result<()> {
+    cx.print_info(&format!("Setting policy \"{name}\" for pattern \"{pattern}\" ..."))?;
+    let (pattern, apply_to) = (pattern.clone(), apply_to.to_owned());
+    let body = PolicySettings {
+        pattern,
+        definition: parse_json(definition)?,
+        apply_to,
+        priority: *priority,
+    };
+    cx.client.put(path!("{}/{}/{}", endpoint, cx.arguments.vhost, name), &body)
+}
+
+fn clear_policy(cx: &mut CommandContext<'_>, endpoint: &str, name: &str) -> Result<()> {
+    cx.print_info(&format!("Clearing policy \"{name}\" ..."))?;
+    cx.client.delete(path!("{}/{}/{}", endpoint, cx.arguments.vhost, name))
+}

@@ -1,0 +1,125 @@
+//! Commands for queues, exchanges and their messages.
+
+use admin_api::body::messages::{OffsetRequest, RouteTestRequest};
+use serde_json::Value;
+
+use crate::browse::{self, list_pages};
+use crate::cli::{Paging, QueueCommand};
+use crate::client::path;
+use crate::exit::Result;
+use crate::output::parse_json;
+use crate::run::CommandContext;
+use crate::{columns, list, moves};
+
+pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Result<()> {
+    let vhost = &cx.arguments.vhost;
+    match command {
+        QueueCommand::ListQueues { columns, online, offline, local } => {
+            let node = local.then(|| cx.node_name()).transpose()?;
+            list_queues(cx, columns, |queue| {
+                // Queues that meet any of the given conditions are listed.
+                let has_state = if list::is_unavailable(queue) { *offline } else { *online };
+                let is_local = node.as_ref().is_some_and(|node| queue["node"] == node.as_str());
+                has_state || is_local || !(*online || *offline || *local)
+            })
+        }
+        QueueCommand::ListUnresponsiveQueues { columns } => {
+            let name = ["name".to_owned()];
+            list_queues(cx, if columns.is_empty() { &name } else { columns }, list::is_unavailable)
+        }
+        QueueCommand::ListExchanges { columns } => {
+            list::run_in_vhost(cx, "exchanges", columns, &columns::EXCHANGES)
+        }
+        QueueCommand::ListBindings { columns } => {
+            list::run_in_vhost(cx, "bindings", columns, &columns::BINDINGS)
+        }
+        QueueCommand::DeleteQueue { name, if_empty, if_unused } => {
+            cx.print_info(&format!("Deleting queue '{name}' ..."))?;
+            let path = path!("queues/{}/{}", vhost, name);
+            cx.client.delete(&format!("{path}?if-empty={if_empty}&if-unused={if_unused}"))
+        }
+        QueueCommand::PurgeQueue { name } => {
+            cx.print_info(&format!("Purging queue '{name}' ..."))?;
+            cx.client.delete(path!("queues/{}/{}/contents", vhost, name))
+        }
+        QueueCommand::BrowseMessages { queue, paging, search, truncate } => {
+            let mut query = browse::search_query(search);
+            query.push(format!("truncate={truncate}"));
+            let columns = "id state exchange routing_key properties payload_bytes \
+                           payload_encoding payload";
+            list_pages(cx, path!("queues/{}/{}/messages", vhost, queue), &query, paging, columns)
+        }
+        QueueCommand::ListUnacknowledged { queue, paging } => {
+            let columns = "id age_ms redelivered holder consumer_tag channel connection user node";
+            list_pages(cx, path!("queues/{}/{}/unacknowledged", vhost, queue), &[], paging, columns)
+        }
+        QueueCommand::ListStreamOffsets { stream } => {
+            cx.print_info(&format!("Listing the tracked offsets of stream '{stream}' ..."))?;
+            let offsets: Vec<Value> =
+                cx.client.get(path!("queues/{}/{}/offsets", vhost, stream))?;
+            cx.print_columns(&offsets, &["name", "offset", "lag"])
+        }
+        QueueCommand::SetStreamOffset { stream, consumer, offset } => {
+            cx.print_info(&format!("Setting the offset of '{consumer}' to {offset} ..."))?;
+            let path = path!("queues/{}/{}/offsets/{}", vhost, stream, consumer);
+            cx.client.put(path, &OffsetRequest { offset: *offset })
+        }
+        QueueCommand::DeleteStreamOffset { stream, consumer } => {
+            cx.print_info(&format!("Deleting the offset of '{consumer}' ..."))?;
+            cx.client.delete(path!("queues/{}/{}/offsets/{}", vhost, stream, consumer))
+        }
+        QueueCommand::ListDelayedMessages { exchange, limit, cursor } => {
+            let paging = Paging { limit: *limit, cursor: cursor.clone() };
+            let columns = "id due routing_key message_id delay_id payload_bytes";
+            list_pages(cx, path!("exchanges/{}/{}/delayed", vhost, exchange), &[], &paging, columns)
+        }
+        QueueCommand::CancelDelayedMessage { exchange, id } => {
+            cx.print_info(&format!("Cancelling message {id} of exchange '{exchange}' ..."))?;
+            cx.client.delete(path!("exchanges/{}/{}/delayed/{}", vhost, exchange, id.to_string()))
+        }
+        QueueCommand::PurgeDelayedMessages { exchange } => {
+            cx.print_info(&format!("Purging the delayed messages of exchange '{exchange}' ..."))?;
+            cx.client.delete(path!("exchanges/{}/{}/contents", vhost, exchange))
+        }
+        QueueCommand::TestRoute {
+            exchange,
+            routing_key,
+            headers,
+            message_id,
+            correlation_id,
+            timestamp,
+        } => {
+            let request = RouteTestRequest {
+                routing_key: routing_key.clone(),
+                headers: parse_json(headers)?,
+                message_id: message_id.clone(),
+                correlation_id: correlation_id.clone(),
+                timestamp: *timestamp,
+            };
+            let route =
+                cx.client.post(path!("exchanges/{}/{}/route", vhost, exchange), &request)?;
+            cx.print_body(&route, browse::print_route)
+        }
+        QueueCommand::MoveMessages { source, destination, options } => {
+            moves::run(cx, source, Some(destination), options)
+        }
+        QueueCommand::ReplayDeadLetters { source, options } => {
+            moves::run(cx, source, None, options)
+        }
+        QueueCommand::ListMoves => moves::list(cx, path!("moves/{}", vhost)),
+        QueueCommand::CancelMove { id } => {
+            cx.print_info(&format!("Cancelling move {id} ..."))?;
+            cx.client.delete(path!("moves/{}/{}", vhost, id))
+        }
+    }
+}
+
+fn list_queues(
+    cx: &mut CommandContext<'_>,
+    requested: &[String],
+    is_selected: impl Fn(&Value) -> bool,
+) -> Result<()> {
+    let mut queues = list::fetch_in_vhost(cx, "queues", path!("queues/{}", cx.arguments.vhost))?;
+    queues.retain(is_selected);
+    list::print(cx, &queues, requested, &columns::QUEUES)
+}
