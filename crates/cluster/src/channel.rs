@@ -45,6 +45,8 @@ pub(crate) const READ_LEASES: u8 = PRIORITY | 15;
 pub(crate) const CLOCKS: u8 = PRIORITY | 16;
 /// Probes of an unreachable node through another peer.
 pub(crate) const PROBES: u8 = PRIORITY | 0x11;
+/// Announcements of a clean stop.
+pub(crate) const STOPPING: u8 = PRIORITY | 0x12;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = STREAM_READS as usize + 1;
 

@@ -570,13 +570,13 @@ impl Cluster {
         // would increase the quorum size.
         for old in self.metadata_members().into_iter().filter(|member| *member != node) {
             if state.node(old).is_some_and(|record| &*record.name == name) {
-                tracing::info!(node = %old, name, "removing previous incarnation from the metadata group");
+                tracing::info!(node = name, id = %old, "removing previous incarnation from the metadata group");
                 change(MembershipChange::Remove(old)).await?;
             }
         }
         if !is_voter {
             change(MembershipChange::Promote(node)).await?;
-            tracing::info!(%node, name, "promoted node to metadata voter");
+            tracing::info!(node = name, "promoted node to metadata voter");
         }
         Ok(())
     }

@@ -32,6 +32,7 @@ pub mod channel;
 pub mod clock;
 pub mod controller;
 pub mod declaration_allowance;
+mod departures;
 pub mod discovered_peers;
 mod downtime;
 pub mod feature_levels;
@@ -51,7 +52,7 @@ mod sole_member;
 pub mod stored_metadata;
 pub mod transport;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -119,6 +120,8 @@ pub struct Cluster {
     pub clock: Arc<ClusterClock>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
+    /// The connected nodes that have announced a clean stop.
+    stopping_peers: Mutex<BTreeSet<NodeId>>,
     /// The nodes that are not connected.
     absences: Mutex<BTreeMap<NodeId, Absence>>,
     discovered_peers: Mutex<DiscoveredPeers>,
@@ -153,6 +156,8 @@ pub struct ClusterDeps {
     pub hibernation: HibernationPolicy,
     /// The journal's segment size, which determines how much Raft log a group keeps.
     pub segment_bytes: u64,
+    /// See [`Options::entry_cache_bytes`].
+    pub entry_cache_bytes: usize,
     /// Provides the local alarms and receives those of peers.
     pub alarms: Arc<ResourceAlarms>,
     pub clock: Arc<ClusterClock>,
@@ -198,8 +203,12 @@ impl Cluster {
         let transport = metadata_group.replica.transport.clone();
         let log = Arc::clone(&deps.journal) as Arc<dyn JournalHandle>;
         let raft_transport = Arc::new(transport.clone());
-        let options = Options { hibernation: deps.hibernation, ..Options::new(local.node) }
-            .with_segment_bytes(deps.segment_bytes);
+        let options = Options {
+            hibernation: deps.hibernation,
+            entry_cache_bytes: deps.entry_cache_bytes,
+            ..Options::new(local.node)
+        }
+        .with_segment_bytes(deps.segment_bytes);
         let host = Host::new(options, log, deps.watermark, raft_transport);
         Self {
             local,
@@ -216,6 +225,7 @@ impl Cluster {
             alarms: deps.alarms,
             clock: deps.clock,
             alarm_send_lock: Mutex::default(),
+            stopping_peers: Mutex::default(),
             absences: Mutex::default(),
             discovered_peers: Mutex::default(),
             journal: deps.journal,
@@ -278,7 +288,7 @@ impl Cluster {
     /// Shuts down the links and the Raft host. The queues must already be stopped.
     pub async fn stop(&self) {
         self.transfer_metadata_leadership().await;
-        self.release_read_lease().await;
+        tokio::join!(self.release_read_lease(), self.announce_stop());
         if let Some(links) = self.transport.links() {
             links.stop().await;
         }
@@ -429,7 +439,7 @@ impl Cluster {
     }
 
     fn on_up(&self, peer: &Identity) {
-        tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
+        tracing::info!(node = %peer.name, boot = peer.boot, "peer connected");
         if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
             self.feature_levels().on_announced(peer.id, info.machine_version);
         }
@@ -454,7 +464,7 @@ impl Cluster {
 
     fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
         let node = peer.id;
-        tracing::warn!(node = %peer.name, id = %node, %reason, "lost connection to peer");
+        self.log_departure(peer, reason);
         self.peers.lock().remove(&node);
         self.send_queues.on_disconnected(node);
         self.notify(PeerEvent::Disconnected(node));
@@ -628,6 +638,7 @@ impl Handler for PeerDispatcher {
             }
             channel::METADATA => cluster.on_proposal(payload, responder),
             channel::READ_LEASES => cluster.on_renewal(from, &payload, responder),
+            channel::STOPPING => cluster.on_stop_announced(from, responder),
             channel::PROBES => cluster.on_probe(&payload, responder),
             channel::CLOCKS => responder.send(cluster.clock.response()),
             channel::FORMATION => match codec::decode(&payload) {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use journal::op::Lsn;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
-use raft::api::{BodyRecord, CommittedEntry, Role, StateMachine};
+use raft::api::{BodyRecord, BodyRecords, CommittedEntry, Role, StateMachine, Transport as _};
 use raft::records::GroupRecords;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -103,7 +103,12 @@ impl StateMachine for MetadataReplica {
     }
 
     fn on_role_change(&self, role: Role) {
-        tracing::info!(%role, "metadata group role changed");
+        if let Role::Follower { term, leader: Some(leader) } = role {
+            let role = format!("follower of {} in term {term}", self.transport.node_name(leader));
+            tracing::info!(%role, "metadata group role changed");
+        } else {
+            tracing::info!(%role, "metadata group role changed");
+        }
         self.metadata.set_lease_tracking(matches!(role, Role::Leader { .. }));
         let (term, leader) = match role {
             Role::Leader { term } => (term, Some(self.local_id)),
@@ -130,14 +135,14 @@ impl StateMachine for MetadataReplica {
         &self,
         index: u64,
         state: Bytes,
-        bodies: Vec<BodyRecord>,
+        bodies: BodyRecords,
         done: oneshot::Sender<()>,
     ) {
         let mut relocated = Vec::new();
         {
             let mut retained = self.retained.lock();
             retained.entries.retain(|(entry, _)| *entry > index);
-            for body in bodies {
+            for body in bodies.iter() {
                 match body {
                     BodyRecord::Entry { index, position, .. } => {
                         retained.entries.push_back((index, position));

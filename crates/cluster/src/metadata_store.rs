@@ -14,7 +14,7 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -69,7 +69,7 @@ pub struct MetadataStore {
 }
 
 /// Identity and settings of the local node that determine how it interprets the metadata.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct LocalNode {
     pub local: NodeBoot,
     /// Number of members for a quorum queue or stream that does not specify an initial size.
@@ -81,7 +81,7 @@ pub struct LocalNode {
     /// Default for queues and consumers that do not set their own timeout.
     pub consumer_timeout: Option<Millis>,
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
-    pub capacity: usize,
+    pub capacity: AtomicUsize,
     pub allowance: Arc<DeclarationAllowance>,
     pub proposer: Arc<Proposer>,
     pub feature_levels: Arc<FeatureLevels>,
@@ -143,6 +143,13 @@ pub struct MetadataStoreDeps {
     pub kv: Arc<dyn KvStore>,
     pub durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
+}
+
+/// Selects the limits that a proposed command must stay within.
+#[derive(Debug, Clone, Copy)]
+enum Limits {
+    Client,
+    Import,
 }
 
 impl MetadataStore {
@@ -245,22 +252,16 @@ impl MetadataStore {
     /// Returns the state machine's refusal, in which case nothing has changed. Also fails if no
     /// majority is reachable; a command that was already sent may then still be applied.
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
-        self.submit_within(command, self.local_node.capacity).await
+        self.submit_within(command, Limits::Client).await
     }
 
     /// Like [`MetadataStore::submit`], for a command of an import or restore.
     pub async fn submit_imported(&self, command: Command) -> Result<Outcome, Refusal> {
-        self.submit_within(command, self.import_capacity()).await
+        self.submit_within(command, Limits::Import).await
     }
 
-    /// Accepted objects can exceed the capacity, by the last of them and by the share that each
-    /// vhost is guaranteed. They must fit again in any order.
-    fn import_capacity(&self) -> usize {
-        self.local_node.capacity.saturating_mul(2)
-    }
-
-    async fn submit_within(&self, command: Command, capacity: usize) -> Result<Outcome, Refusal> {
-        let (outcome, lsn) = self.propose(command, capacity).await?;
+    async fn submit_within(&self, command: Command, limits: Limits) -> Result<Outcome, Refusal> {
+        let (outcome, lsn) = self.propose(command, limits).await?;
         if let Some(lsn) = lsn {
             self.wait_durable(lsn).await;
         }
@@ -278,15 +279,15 @@ impl MetadataStore {
         &self,
         command: Command,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        self.propose(command, self.local_node.capacity).await
+        self.propose(command, Limits::Client).await
     }
 
     async fn propose(
         &self,
         command: Command,
-        capacity: usize,
+        limits: Limits,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        let (command, encoded) = self.prepare(&self.state(), command, capacity)?;
+        let (command, encoded) = self.prepare(&self.state(), command, limits)?;
         self.local_node.allowance.charge(&self.state(), &command)?;
         let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
@@ -302,10 +303,15 @@ impl MetadataStore {
         Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
     }
 
+    /// Changes [`LocalNode::capacity`].
+    pub fn set_capacity(&self, bytes: usize) {
+        self.local_node.capacity.store(bytes, Ordering::Relaxed);
+    }
+
     /// Applies a command to a copy of the state, with the checks of
     /// [`MetadataStore::submit_imported`].
     pub fn dry_run(&self, state: &mut State, command: Command) -> Result<Outcome, Refusal> {
-        let (command, _) = self.prepare(state, command, self.import_capacity())?;
+        let (command, _) = self.prepare(state, command, Limits::Import)?;
         state.apply(command)
     }
 
@@ -314,7 +320,7 @@ impl MetadataStore {
         &self,
         state: &State,
         mut command: Command,
-        capacity: usize,
+        limits: Limits,
     ) -> Result<(Command, Bytes), Refusal> {
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
@@ -327,7 +333,16 @@ impl MetadataStore {
         }
         self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
-        state.check_capacity(&command, capacity)?;
+        let capacity = self.local_node.capacity.load(Ordering::Relaxed);
+        match limits {
+            Limits::Client => {
+                state.check_matching_work(&command)?;
+                state.check_capacity(&command, capacity)?;
+            }
+            // Accepted objects can exceed the capacity, by the last of them and by the share that
+            // each vhost is guaranteed. They must fit again in any order.
+            Limits::Import => state.check_capacity(&command, capacity.saturating_mul(2))?,
+        }
         Ok((command, encoded))
     }
 

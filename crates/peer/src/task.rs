@@ -333,16 +333,16 @@ impl PeerTask {
                     self.shared.open_route(id, Arc::clone(&connection.outbox));
                 }
                 self.state.lock().up = Some(identity.clone());
-                tracing::info!(peer = &*self.name, node = %id, boot, "peer is up");
+                tracing::debug!(peer = &*self.name, node = %id, boot, "peer is up");
                 self.shared.handler().on_up(identity);
             }
             Effect::Down(process, reason) => {
                 self.state.lock().up = None;
-                tracing::info!(peer = &*self.name, node = %process.identity.id, %reason, "peer is down");
+                tracing::debug!(peer = &*self.name, node = %process.identity.id, %reason, "peer is down");
                 self.shared.handler().on_down(&process.identity, reason);
             }
             Effect::Terminated(process) => {
-                tracing::info!(peer = &*self.name, node = %process.identity.id, "peer has terminated");
+                tracing::debug!(peer = &*self.name, node = %process.identity.id, "peer has terminated");
                 self.shared.handler().on_terminated(&process.identity);
             }
         }
