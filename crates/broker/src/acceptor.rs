@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use admin_api::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
 use amqp::config::{SessionConfig, server_properties};
 use amqp::listener::{ConnectionHandler, PeerInfo};
 use amqp::server::{CloseSummary, Connection};
@@ -10,7 +11,6 @@ use client_api::mailbox::Mailbox;
 use client_api::session::BoxFuture;
 use client_api::status::SaslMechanism;
 use gateway::{ClientEndpoint, Gateway};
-use management::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
 use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;

@@ -8,65 +8,58 @@ mod delayed;
 mod journals;
 mod member_health;
 mod moves;
-mod node_config;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
 pub(crate) mod rpc;
-mod shovels;
 mod stream;
 mod views;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::ClusterHealth;
-use admin_api::members::DrainReport;
+use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
+use admin_api::request::{self, AdminRequest, Drain, Forget, Nodes, Payload, SyncMetadata};
 use admin_api::shovels::ShovelStatus;
-use admin_api::stream::{OffsetCommand, OffsetReply};
-use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
-use admin_api::view::config::{ConfigSetting, ReloadReport};
-use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
-use admin_api::view::declaration::{
-    BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
-};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishRequest,
 };
 use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
 use auth::{Principal, Secret};
-use client_api::request::{
-    Binding, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
-};
+use bytes::Bytes;
+use client_api::request::{Outcome, PublishOutcome, Reply, Request, Unsettled};
 use client_api::session::ClientSession;
 use cluster::proposer::no_majority;
 use gateway::Gateway;
 use gateway::deletion::delete_command;
 use gateway::login::{self, Attempt, Protocol};
+use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
-use metadata::declarations::Declarations;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
+use model::counters::{GlobalCounters, QueueExchangeCounter};
 use model::id::{NodeId, QueueId};
+use model::stream::{OffsetCommand, OffsetReply};
+use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 
 use crate::admin::rpc::ReportFetcher;
+use crate::audit;
 use crate::node::Node;
-use crate::{audit, maintenance};
 
 /// Bytes of messages that an HTTP get returns without a reservation.
 const GET_UNRESERVED_BYTES: u64 = 64 << 10;
@@ -92,6 +85,10 @@ impl AdminBackend {
         Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost).await
     }
 
+    fn admit_shovel(&self, state: &State, command: Command) -> Result<Command, Refusal> {
+        admin_api::shovels::admit(state, command, self.node.gateway.node_limits().shovels_per_vhost)
+    }
+
     /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
     /// node that has won an election since it was drained is drained again.
     async fn ensure_leader_other_than(&self, node: NodeId) -> Result<NodeId, Refusal> {
@@ -102,7 +99,7 @@ impl AdminBackend {
         if leader != node || !is_drained {
             return Ok(leader);
         }
-        admin_api::AdminApi::drain(self, node).await?;
+        self.call(node, Drain).await?;
         let successor = async {
             loop {
                 if let Some(leader) = cluster.metadata_leader().filter(|leader| *leader != node) {
@@ -119,25 +116,25 @@ impl AdminBackend {
             ))
         })
     }
-
-    async fn request(
-        &self,
-        user: &Principal,
-        vhost: &str,
-        request: Request,
-    ) -> Result<Reply, Refusal> {
-        let mut gateway = self.gateway(user, vhost).await?;
-        let reply = gateway.call(request).await;
-        gateway.wait_until_durable().await;
-        match reply {
-            Reply::Refused(error) => Err(error),
-            reply => Ok(reply),
-        }
-    }
 }
 
-async fn sync_metadata(node: &Node) -> Result<(), Refusal> {
-    node.metadata_store.submit(Command::barrier()).await.map(drop)
+impl Nodes for AdminBackend {
+    async fn send(
+        &self,
+        node: NodeId,
+        request: AdminRequest,
+        timeout: Duration,
+    ) -> Result<Bytes, Refusal> {
+        self.node.send(node, request, timeout).await
+    }
+
+    async fn send_to_all(
+        &self,
+        request: AdminRequest,
+        timeout: Duration,
+    ) -> Vec<(NodeId, Result<Bytes, Refusal>)> {
+        self.node.send_to_all(request, timeout).await
+    }
 }
 
 impl admin_api::AdminApi for AdminBackend {
@@ -151,7 +148,7 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let created = match shovels::admit(&self.node, &self.state(), command) {
+        let created = match self.admit_shovel(&self.state(), command) {
             Ok(command) => {
                 self.node.metadata_store.submit(command).await.map(|outcome| outcome.created)
             }
@@ -163,7 +160,7 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit_imported(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let result = match shovels::admit(&self.node, &self.state(), command) {
+        let result = match self.admit_shovel(&self.state(), command) {
             Ok(command) => self.node.metadata_store.submit_imported(command).await,
             Err(refusal) => Err(refusal),
         };
@@ -172,7 +169,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
-        let command = shovels::admit(&self.node, state, command)?;
+        let command = self.admit_shovel(state, command)?;
         self.node.metadata_store.dry_run(state, command).map(|outcome| outcome.created)
     }
 
@@ -197,78 +194,29 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.gateway.authenticator.passwords().hash(password.as_bytes()).await
     }
 
-    async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
-        let QueueDeclaration { vhost, queue, durable, auto_delete, arguments, user } = declaration;
-        let existed = self.state().queue(&vhost, &queue).is_some();
-        let declare = QueueDeclare {
-            channel: 0,
-            queue,
-            passive: false,
-            durable,
-            exclusive: false,
-            auto_delete,
-            arguments,
-        };
-        self.request(&user, &vhost, Request::QueueDeclare(declare)).await?;
-        Ok(!existed)
-    }
-
-    async fn delete_queue(&self, deletion: QueueDeletion) -> Result<(), Refusal> {
-        let QueueDeletion { vhost, queue, if_unused, if_empty, user } = deletion;
-        if self.state().queue(&vhost, &queue).is_none() {
-            return Err(Refusal::not_found(format!("no queue '{queue}' in vhost '{vhost}'")));
-        }
-        let delete = Request::QueueDelete { channel: 0, queue, if_unused, if_empty };
-        self.request(&user, &vhost, delete).await.map(drop)
-    }
-
-    async fn purge_queue(
+    async fn perform(
         &self,
-        vhost: &str,
-        queue: &str,
         user: &Principal,
-    ) -> Result<u64, Refusal> {
-        let purge = Request::QueuePurge { channel: 0, queue: queue.to_owned() };
-        match self.request(user, vhost, purge).await? {
-            Reply::Count(count) => Ok(u64::from(count)),
-            _ => Ok(0),
-        }
+        vhost: &str,
+        request: Request,
+    ) -> Result<(), Refusal> {
+        let mut gateway = self.gateway(user, vhost).await?;
+        let reply = gateway.call(request).await;
+        gateway.wait_until_durable().await;
+        if let Reply::Refused(error) = reply { Err(error) } else { Ok(()) }
     }
 
-    async fn declare_exchange(&self, declaration: ExchangeDeclaration) -> Result<bool, Refusal> {
-        let ExchangeDeclaration { vhost, exchange, user, .. } = declaration;
-        let existed = self.state().exchange(&vhost, &exchange).is_some();
-        let declare = ExchangeDeclare {
-            channel: 0,
-            exchange,
-            kind: declaration.kind,
-            passive: false,
-            durable: declaration.durable,
-            auto_delete: declaration.auto_delete,
-            internal: declaration.internal,
-            arguments: declaration.arguments,
-        };
-        self.request(&user, &vhost, Request::ExchangeDeclare(declare)).await?;
-        Ok(!existed)
-    }
-
-    async fn delete_exchange(&self, deletion: ExchangeDeletion) -> Result<(), Refusal> {
-        let ExchangeDeletion { vhost, exchange, if_unused, user } = deletion;
-        if self.state().exchange(&vhost, &exchange).is_none() {
-            return Err(Refusal::not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")));
-        }
-        let delete = Request::ExchangeDelete { channel: 0, exchange, if_unused };
-        self.request(&user, &vhost, delete).await.map(drop)
-    }
-
-    async fn bind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
-        self.request(&user, &vhost, Request::Bind(to_binding(binding))).await.map(drop)
-    }
-
-    async fn unbind(&self, binding: BindingRequest) -> Result<(), Refusal> {
-        let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
-        self.request(&user, &vhost, Request::Unbind(to_binding(binding))).await.map(drop)
+    async fn call_audited<R: request::Request>(
+        &self,
+        node: NodeId,
+        request: R,
+        by: &str,
+    ) -> request::Outcome<R> {
+        let request = request.into();
+        let entry = audit::Entry::announce(&request, self.node_names().name_of(node), by);
+        let outcome = self.send(node, request, R::TIMEOUT).await.and_then(Payload::decode_outcome);
+        entry.finish(outcome.as_ref().err());
+        outcome
     }
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
@@ -295,17 +243,7 @@ impl admin_api::AdminApi for AdminBackend {
         }
         let mut gateway = self.gateway(&request.user, &request.vhost).await?;
         let confirm = gateway.publish_and_wait(request.message);
-        match tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await {
-            Ok(Ok((true, true))) => Ok(PublishOutcome::Routed),
-            Ok(Ok((true, false))) => Ok(PublishOutcome::Rejected),
-            Ok(Ok((false, true))) => Ok(PublishOutcome::Unroutable),
-            Ok(Ok((false, false))) => Err(Refusal::unavailable(
-                "the message has no route, but this node's metadata may be outdated; use another \
-                 node or try again",
-            )),
-            Ok(Err(error)) => Err(error),
-            Err(_) => Ok(PublishOutcome::TimedOut),
-        }
+        tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await.unwrap_or(Ok(PublishOutcome::TimedOut))
     }
 
     async fn get(
@@ -338,7 +276,7 @@ impl admin_api::AdminApi for AdminBackend {
                 Reply::TooLarge(size) => {
                     let wait =
                         if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
-                    let reserve = self.node.memory.http.reserve(size.max(GET_UNRESERVED_BYTES));
+                    let reserve = memory.pool().reserve(size.max(GET_UNRESERVED_BYTES));
                     match tokio::time::timeout(wait, reserve).await {
                         Ok(reservation) => memory.merge(reservation),
                         Err(_) if messages.is_empty() => {
@@ -381,10 +319,6 @@ impl admin_api::AdminApi for AdminBackend {
         report::raft_members(&self.node)
     }
 
-    async fn lost_members(&self) -> BTreeSet<QueueId> {
-        rpc::lost_members(&self.node).await
-    }
-
     fn hibernations(&self) -> u64 {
         self.node.cluster.host.hibernation_stats().1
     }
@@ -394,7 +328,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
-        rpc::transfer_leadership(&self.node, queue, to).await.map_err(Refusal::unavailable)
+        rpc::transfer_leadership(&self.node, queue, to).await
     }
 
     async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
@@ -474,32 +408,12 @@ impl admin_api::AdminApi for AdminBackend {
         moves::start(&self.node, user, access, request)
     }
 
-    async fn moves(&self) -> Vec<MoveStatus> {
-        moves::list(&self.node).await
-    }
-
     async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
         moves::status(&self.node, id, cancel).await
     }
 
-    async fn shovels(&self) -> Vec<ShovelStatus> {
-        shovels::list(&self.node).await
-    }
-
     fn local_shovels(&self) -> Vec<ShovelStatus> {
         self.node.shovels.list()
-    }
-
-    async fn restart_shovel(&self, vhost: &str, name: &str) -> Result<(), Refusal> {
-        shovels::restart(&self.node, vhost, name).await
-    }
-
-    async fn sync_peer_metadata(&self) -> Result<(), Refusal> {
-        for peer in self.node.cluster.connected_peers() {
-            let synced = rpc::call::<()>(&self.node, peer.id, AdminRequest::SyncMetadata).await?;
-            synced.map_err(Refusal::unavailable)?;
-        }
-        Ok(())
     }
 
     async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
@@ -508,58 +422,6 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
         self.node.members.delete(queue, node, force).await
-    }
-
-    async fn drain(&self, node: NodeId) -> Result<DrainReport, Refusal> {
-        if node == self.node.cluster.local.node {
-            return maintenance::drain(&self.node).await;
-        }
-        rpc::call(&self.node, node, AdminRequest::Drain).await?.map_err(Refusal::unavailable)
-    }
-
-    async fn revive(&self, node: NodeId) -> Result<(), Refusal> {
-        if node == self.node.cluster.local.node {
-            return maintenance::revive(&self.node).await;
-        }
-        rpc::call(&self.node, node, AdminRequest::Revive).await?.map_err(Refusal::unavailable)
-    }
-
-    async fn node_config(&self, node: NodeId) -> Result<Vec<ConfigSetting>, Refusal> {
-        node_config::list(&self.node, node).await
-    }
-
-    async fn reload_config(&self, node: NodeId, user: &str) -> Result<ReloadReport, Refusal> {
-        node_config::reload(&self.node, node, user).await
-    }
-
-    async fn set_config(
-        &self,
-        node: NodeId,
-        key: &str,
-        value: &str,
-        user: &str,
-    ) -> Result<(), Refusal> {
-        node_config::set(&self.node, node, key, value, user).await
-    }
-
-    async fn shut_down(&self, node: NodeId, user: &str) -> Result<(), Refusal> {
-        node_config::shut_down(&self.node, node, user).await
-    }
-
-    async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.ensure_leader_other_than(node).await?;
-        if leader == self.node.cluster.local.node {
-            return self.node.members.check_forget(node).await;
-        }
-        let request = AdminRequest::CheckForget(node);
-        rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
-    }
-
-    async fn is_member_intact(&self, queue: QueueId, node: NodeId) -> bool {
-        if node == self.node.cluster.local.node {
-            return self.node.members.verify_local(queue).await.is_ok();
-        }
-        matches!(rpc::call(&self.node, node, AdminRequest::VerifyMember(queue)).await, Ok(Ok(())))
     }
 
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
@@ -572,13 +434,8 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.metadata_store.submit(delete_command(queue, None)).await.map(drop)
     }
 
-    async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.ensure_leader_other_than(node).await?;
-        if leader == self.node.cluster.local.node {
-            return self.node.members.forget_node(node).await;
-        }
-        let request = AdminRequest::Forget(node);
-        rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
+    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal> {
+        self.call(self.ensure_leader_other_than(node).await?, Forget { node, dry_run }).await
     }
 
     fn sample_history_bytes(&self) -> usize {
@@ -597,45 +454,8 @@ impl admin_api::AdminApi for AdminBackend {
         journals::copies(&self.node)
     }
 
-    async fn all_journal_copies(&self) -> Vec<NodeCopies> {
-        journals::all_copies(&self.node).await
-    }
-
-    async fn amend_copy(
-        &self,
-        node: NodeId,
-        uid: &str,
-        amendment: CopyAmendment,
-    ) -> Result<String, Refusal> {
-        if node == self.node.cluster.local.node {
-            let amended = journals::amend(&self.node, uid, amendment).await;
-            return amended.map_err(Refusal::invalid);
-        }
-        let request = AdminRequest::AmendCopy { uid: uid.to_owned(), amendment };
-        rpc::call(&self.node, node, request).await?.map_err(Refusal::invalid)
-    }
-
-    async fn abandoned_journals(&self) -> Vec<NodeAbandonedJournals> {
-        journals::all_abandoned(&self.node).await
-    }
-
-    async fn abandoned_declarations(
-        &self,
-        node: NodeId,
-        uid: &str,
-    ) -> Result<Declarations, Refusal> {
-        let uid = uid.to_owned();
-        let text = if node == self.node.cluster.local.node {
-            journals::abandoned_declarations(&self.node, uid).await
-        } else {
-            rpc::call(&self.node, node, AdminRequest::AbandonedDeclarations { uid }).await?
-        };
-        let text = text.map_err(Refusal::invalid)?;
-        Declarations::decode(text.as_bytes()).map_err(|error| Refusal::invalid(error.to_string()))
-    }
-
     async fn sync_metadata(&self) -> Result<(), Refusal> {
-        sync_metadata(&self.node).await
+        self.call(self.node.cluster.local.node, SyncMetadata).await
     }
 
     fn target_size(&self, state: &State, queue: &Queue) -> u64 {
@@ -646,21 +466,8 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.reconciler.report()
     }
 
-    async fn reconciliation_reports(&self) -> Vec<ReconciliationReport> {
-        reconciliation::reports(&self.node).await
-    }
-
-    async fn reconcile_now(&self) -> Vec<(String, AdminResult)> {
-        reconciliation::trigger_all(&self.node).await
-    }
-
     async fn reconciliation_plan(&self, queue: QueueId) -> Result<PlanReport, Refusal> {
-        reconciliation::plan(&self.node, queue).await.map_err(Refusal::unavailable)
-    }
-
-    async fn close_connection(&self, name: &str, reason: &str) -> bool {
-        self.node.gateway.connections.close(reason, |record| record.name == name) > 0
-            || rpc::close_connection(&self.node, name, reason).await
+        reconciliation::plan(&self.node, queue).await
     }
 
     fn counters(&self) -> GlobalCounters {
@@ -704,9 +511,4 @@ impl Drop for SettleGuard {
             self.gateway.end_of_batch();
         }
     }
-}
-
-fn to_binding(request: BindingRequest) -> Binding {
-    let BindingRequest { source, destination, to_queue, routing_key, arguments, .. } = request;
-    Binding { channel: 0, source, destination, to_queue, routing_key, arguments }
 }

@@ -3,11 +3,14 @@
 //!
 //! Entries have the log target `audit` and are written by the node that received the request.
 
+use admin_api::request::{AdminRequest, SetConfig};
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::policy::Policy;
 use metadata::refusal::{Refusal, RefusalKind};
 use metadata::state::State;
+
+use crate::config::keys;
 
 /// A change in progress. It is logged on drop, because the change still happens if the client
 /// disconnects and its request is cancelled.
@@ -24,7 +27,20 @@ impl<'a> Entry<'a> {
     }
 
     /// Also logs the request at once, for a change that may silence the log or end the process.
-    pub(crate) fn announce(change: String, by: &'a str) -> Self {
+    pub(crate) fn announce(request: &AdminRequest, node: &str, by: &'a str) -> Self {
+        let action = match request {
+            AdminRequest::ReloadConfig(_) => "reload configuration of".to_owned(),
+            AdminRequest::Shutdown(_) => "shut down".to_owned(),
+            AdminRequest::SetConfig(SetConfig { key, value })
+                if keys::find(key).is_some_and(|key| key.reloadable) =>
+            {
+                format!("set {key:?} to {value:?} on")
+            }
+            // Other keys are refused, and may hold secrets.
+            AdminRequest::SetConfig(SetConfig { key, .. }) => format!("set {key:?} on"),
+            other => format!("run {other:?} on"),
+        };
+        let change = format!("{action} node {node:?}");
         tracing::info!(target: "audit", by, outcome = "requested", "{change:.4096}");
         Self { change: Some(change), by, outcome: "unknown" }
     }

@@ -20,6 +20,7 @@ pub mod error;
 pub mod files;
 pub mod keys;
 pub mod rabbitmq;
+mod range;
 pub mod sources;
 #[cfg(test)]
 mod tests;
@@ -30,14 +31,15 @@ use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 use gateway::context::NodeLimits;
 use journal_pair::config::JournalConfig;
-use keys::{KEYS, Key};
+pub use keys::{Definitions, Disk, Limits, Log, Memory, Node};
+use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
-use metadata::objects::node::NodeRole;
 use metadata::objects::queue::QueueKind;
 use metadata::placement::Locator;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
+use runtime::sockets::tls::ClientAuth;
 use sources::ConfigEntry;
 use transport::{Listeners, Proxy, Tls};
 use value::{DisplayDuration, Value};
@@ -84,18 +86,6 @@ pub struct Config {
     pub log: Log,
 }
 
-/// The `node.*` settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Node {
-    /// Letters, digits, '.', '-', '_'; not empty.
-    pub name: String,
-    /// Number of queue shards; 0 means one per processor.
-    pub shards: usize,
-    pub role: NodeRole,
-    /// Failure domain, such as a rack. Quorum queue members are spread across zones.
-    pub zone: Option<String>,
-}
-
 /// The `cluster.*` settings.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Cluster {
@@ -137,22 +127,10 @@ pub struct QuorumQueues {
     /// Idle time after which a Raft group hibernates; `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
     /// Number of non-hibernating groups above which idle groups hibernate early.
-    pub awake_max: u64,
+    pub awake_max: Option<u64>,
     pub reconciliation: ReconciliationConfig,
     /// Whether members may be changed over HTTP.
     pub replica_operations: bool,
-}
-
-/// The `memory.*` settings.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Memory {
-    /// Threshold of the memory alarm, resolved to bytes by `limits::ResourceLimits`.
-    pub limit: MemoryLimit,
-    /// Size in bytes of the cache for message bodies that are also in the journal.
-    /// `limits::ResourceLimits` may lower it.
-    pub message_cache: u64,
-    /// Budget in bytes for the history of statistics in the HTTP API.
-    pub sample_history: u64,
 }
 
 /// An absolute or relative memory limit.
@@ -162,38 +140,6 @@ pub enum MemoryLimit {
     Bytes(u64),
     /// Percentage of the cgroup's or the host's memory; above 0 and at most 100.
     Percent(f64),
-}
-
-/// The `disk.*` settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Disk {
-    /// Threshold of the disk alarm, in free bytes.
-    pub free_limit: u64,
-}
-
-/// The `limits.*` settings; `None` means unlimited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Client connections to this node.
-    pub connections: Option<u64>,
-    /// Open channels on this node.
-    pub channels: Option<u64>,
-    /// Offered as `channel_max`; at least 1.
-    pub channels_per_connection: u16,
-    pub consumers_per_channel: Option<u64>,
-    /// Queues across all virtual hosts.
-    pub queues: Option<u64>,
-    pub shovels_per_vhost: Option<u64>,
-    /// Maximum body size in bytes.
-    pub message_size: u64,
-    /// Maximum frame size in bytes (`frame_max`); at least 4096.
-    pub frame_size: u32,
-    /// Maximum frame size before authentication; from 4096 to `frame_size`.
-    pub initial_frame_size: u32,
-    /// Published bytes per connection that queues have not yet safely stored; at most 1 GiB.
-    pub publish_window: u64,
-    /// Bytes in flight to one consumer; at most 1 GiB.
-    pub consumer_window: u32,
 }
 
 impl Limits {
@@ -213,14 +159,6 @@ pub struct FirstBoot {
     pub password: String,
     /// Whether the user or the password was configured.
     pub is_user_explicit: bool,
-}
-
-/// The `definitions.*` settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Definitions {
-    /// A JSON file, or a directory of them, to import at every start.
-    pub path: Option<PathBuf>,
-    pub skip_if_unchanged: bool,
 }
 
 impl fmt::Debug for FirstBoot {
@@ -254,12 +192,11 @@ pub enum LoginFrom {
     CommonName,
 }
 
-/// The `log.*` settings.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Log {
-    /// A level, or a filter per module.
-    pub level: String,
-    pub format: LogFormat,
+/// The method of requests to the HTTP backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HttpMethod {
+    Get,
+    Post,
 }
 
 /// Format of log lines.
@@ -339,279 +276,76 @@ impl EffectiveConfig {
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
     fn build(&self) -> Result<Config, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut reject = |name: &str, problem: &str| {
+        let reject = &mut |name: &str, problem: &str| {
             errors.push(ConfigError::new(self.origin(name), format!("{name}: {problem}")));
         };
-
-        let node = Node {
-            name: self.text("node.name"),
-            shards: usize::try_from(self.count("node.shards")).expect("bounded to 256"),
-            role: match self.text("node.role").as_str() {
-                "witness" => NodeRole::Witness,
-                _ => NodeRole::Full,
-            },
-            zone: self.optional_text("node.zone"),
-        };
-        if !is_valid_node_name(&node.name) {
+        let is_set = |name: &str| self.origin(name) != Origin::Default;
+        let settings = Settings::read(self);
+        if !is_valid_node_name(&settings.node.name) {
             let allowed = "letters, digits, '.', '-' and '_'";
-            reject("node.name", &format!("{:?} may contain only {allowed}", node.name));
+            reject("node.name", &format!("{:?} may contain only {allowed}", settings.node.name));
         }
-
-        let mut peers = Vec::new();
-        for entry in self.list("cluster.peers") {
-            match Peer::parse(&entry) {
-                Some(peer) => peers.push(peer),
-                None => reject("cluster.peers", &format!("{entry:?} is not \"NAME@ADDRESS:PORT\"")),
-            }
-        }
-        for (index, peer) in peers.iter().enumerate() {
-            if peers[..index].iter().any(|earlier| earlier.name == peer.name) {
-                reject("cluster.peers", &format!("{} is listed twice", peer.name));
-            }
-        }
-        let local_entry = peers.iter().find(|peer| peer.name == node.name);
-        let advertised = local_entry.map(|peer| peer.address.clone());
-        peers.retain(|peer| peer.name != node.name);
-        let path = |name: &str| self.optional_text(name).map(PathBuf::from);
-        let cluster_tls = ["cluster.tls.certificate", "cluster.tls.key", "cluster.tls.ca"];
-        let tls = match cluster_tls.map(path) {
-            [Some(certificate), Some(key), Some(authorities)] => Some(TlsFiles {
-                certificate,
-                key,
-                authorities,
-                mutual: self.text("cluster.tls.verify") == "required",
-            }),
-            files => {
-                let given = cluster_tls.iter().zip(&files).find(|(_, file)| file.is_some());
-                if let Some((given, _)) = given {
-                    let missing = cluster_tls.iter().zip(&files).filter(|(_, file)| file.is_none());
-                    let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
-                    reject(given, &format!("also requires {}", missing.join(" and ")));
-                }
-                None
-            }
-        };
-        let cluster = Cluster {
-            tls,
-            name: self.text("cluster.name"),
-            advertised,
-            peers,
-            secret: self.text("cluster.secret"),
-            silence_timeout: self.duration("cluster.silence_timeout"),
-        };
-        if EXAMPLE_SECRETS.contains(&cluster.secret.as_str())
-            && self.address("listeners.peer").is_some_and(|address| !address.is_loopback())
-        {
-            reject(
-                "cluster.secret",
-                "a published example is allowed only if listeners.peer is a loopback address; \
-                 generate a secret with `openssl rand -hex 32`",
-            );
-        }
-        if !cluster.peers.is_empty() {
-            if cluster.secret.len() < MIN_SECRET_LEN {
-                let problem = format!(
-                    "must have at least {MIN_SECRET_LEN} characters when cluster.peers is set; with \
-                     cluster_formation.classic_config.nodes, RABBITMQ_ERLANG_COOKIE also sets it"
-                );
-                reject("cluster.secret", &problem);
-            }
-            if self.address("listeners.peer").is_none() {
-                reject("listeners.peer", "required when cluster.peers is set");
-            }
-        } else if (1..MIN_SECRET_LEN).contains(&cluster.secret.len()) {
-            reject("cluster.secret", &format!("must have at least {MIN_SECRET_LEN} characters"));
-        }
-        let quorum_queues = QuorumQueues {
-            initial_group_size: self.count("quorum_queue.initial_group_size"),
-            publish_timeout: self.duration("quorum_queue.publish_timeout"),
-            consumer_disconnected_timeout: self
-                .duration("quorum_queue.consumer_disconnected_timeout"),
-            hibernate_after: self.optional_duration("quorum_queue.hibernate_after"),
-            awake_max: self.count("quorum_queue.awake_max"),
-            reconciliation: self.reconciliation(),
-            replica_operations: !self
-                .flag("management.restrictions.quorum_queue_replica_operations.disabled"),
-        };
-        let ReconciliationConfig { interval, trigger_interval, .. } = quorum_queues.reconciliation;
-        if trigger_interval > interval {
-            let (value, limit) = (DisplayDuration(trigger_interval), DisplayDuration(interval));
-            let problem = format!("{value} exceeds {RECONCILIATION}.interval ({limit})");
-            reject(&format!("{RECONCILIATION}.trigger_interval"), &problem);
-        }
-
-        let listeners = self.listeners(&mut reject);
-        let proxy = self.proxy(&mut reject);
-
-        let backends = self.auth_backends(&mut reject);
-        let path_prefix = self.text("management.path_prefix");
-        let management = ManagementConfig {
-            path_prefix: path_prefix.trim_end_matches('/').to_owned(),
-            session_lifetime: self.duration("management.session_lifetime"),
-            cors_origins: self.list("management.cors.allow_origins"),
-            cors_max_age: self.duration("management.cors.max_age"),
-            oauth: self.single_sign_on(&backends, &mut reject),
-        };
-        if !is_valid_path_prefix(&management.path_prefix) {
-            let rule = "must start with '/', contain only letters, digits, '.', '-', '_' and '~' \
-                        between slashes, and not end with /api";
-            reject("management.path_prefix", &format!("{path_prefix:?} {rule}"));
-        }
-        for origin in management.cors_origins.iter().filter(|entry| !is_valid_cors_origin(entry)) {
-            let problem = format!("{origin:?} is not \"SCHEME://HOST[:PORT]\" or \"*\"");
-            reject("management.cors.allow_origins", &problem);
-        }
-
-        let tls = self.tls(&mut reject);
-
-        let size_u32 = |name: &str| u32::try_from(self.size(name)).expect("bounded to 1 GiB");
-        let mut limits = Limits {
-            connections: self.limit("limits.connections"),
-            channels: self.limit("limits.channels"),
-            channels_per_connection: u16::try_from(self.count("limits.channels_per_connection"))
-                .expect("bounded to 65535"),
-            consumers_per_channel: self.limit("limits.consumers_per_channel"),
-            queues: self.limit("limits.queues"),
-            shovels_per_vhost: self.limit("limits.shovels_per_vhost"),
-            message_size: self.size("limits.message_size"),
-            frame_size: size_u32("limits.frame_size"),
-            initial_frame_size: size_u32("limits.initial_frame_size"),
-            publish_window: self.size("limits.publish_window"),
-            consumer_window: size_u32("limits.consumer_window"),
-        };
-        if limits.initial_frame_size > limits.frame_size
-            && self.origin("limits.initial_frame_size") != Origin::Default
-        {
+        let (cluster, quorum_queues) = (settings.cluster(reject), settings.quorum_queues(reject));
+        let (listeners, proxy) = (settings.listeners(reject), settings.proxy(reject));
+        let auth = settings.auth(reject);
+        let management = settings.management(&auth, reject);
+        let tls = settings.tls(reject);
+        let journal = settings.journal(is_set("journal.write_delay"), reject);
+        let Settings {
+            node,
+            paths,
+            memory,
+            disk,
+            mut limits,
+            timeouts,
+            defaults,
+            definitions,
+            shovels,
+            log,
+            ..
+        } = settings;
+        if limits.initial_frame_size > limits.frame_size && is_set("limits.initial_frame_size") {
             let (size, max) = (limits.initial_frame_size, limits.frame_size);
             reject("limits.initial_frame_size", &format!("{size} exceeds limits.frame_size {max}"));
         }
         limits.initial_frame_size = limits.initial_frame_size.min(limits.frame_size);
-
-        let memory = Memory {
-            limit: match self.value("memory.limit") {
-                Value::Percent(percent) => MemoryLimit::Percent(*percent),
-                Value::Size(bytes) => MemoryLimit::Bytes(*bytes),
-                other => unreachable!("memory.limit holds {other}"),
-            },
-            message_cache: self.size("memory.message_cache"),
-            sample_history: self.size("memory.sample_history"),
-        };
-        let mut journal = JournalConfig {
-            segment_size: self.size("journal.segment_size"),
-            reserve_segments: u32::try_from(self.count("journal.reserve_segments"))
-                .expect("bounded to 64"),
-            log_reserve_segments: u32::try_from(self.count("journal.log_reserve_segments"))
-                .expect("bounded to 64"),
-            sync_delay: self.duration("journal.sync_delay"),
-            write_delay: self.duration("journal.write_delay"),
-            scrub_rate: self.size("journal.scrub_rate"),
-            scrub_interval: self.duration("journal.scrub_interval"),
-            lease: self.duration("journal.lease"),
-            backup_timeout: self.duration("journal.backup_timeout"),
-            allow_failback: self.flag("journal.allow_failback"),
-            max_saved_copies: self.limit("journal.max_saved_copies"),
-        };
-        if journal.write_delay > journal.sync_delay
-            && self.origin("journal.write_delay") != Origin::Default
-        {
-            let [delay, max] = [journal.write_delay, journal.sync_delay].map(DisplayDuration);
-            reject("journal.write_delay", &format!("{delay} exceeds journal.sync_delay {max}"));
-        }
-        journal.write_delay = journal.write_delay.min(journal.sync_delay);
-
-        let heartbeat = self.optional_duration("heartbeat");
-        if heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {
+        if timeouts.heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {
             reject("heartbeat", "must be a whole number of seconds");
         }
-
-        let anonymous_user =
-            Some(self.text("auth.anonymous_user")).filter(|user| user.as_str() != "none");
-        let mechanisms: Vec<SaslMechanism> = self
-            .list("auth.mechanisms")
-            .iter()
-            .map(|name| match name.as_str() {
-                "PLAIN" => SaslMechanism::Plain,
-                "AMQPLAIN" => SaslMechanism::Amqplain,
-                "EXTERNAL" => SaslMechanism::External,
-                _ => SaslMechanism::Anonymous,
-            })
-            .filter(|mechanism| *mechanism != SaslMechanism::Anonymous || anonymous_user.is_some())
-            .collect();
-        if mechanisms.is_empty() {
-            reject("auth.mechanisms", "no usable mechanism is enabled");
-        }
-
-        let log = Log {
-            level: self.text("log.level"),
-            format: match self.text("log.format").as_str() {
-                "json" => LogFormat::Json,
-                _ => LogFormat::Text,
-            },
-        };
         if let Err(reason) = crate::logging::check_filter(&log.level) {
             reject("log.level", &format!("invalid filter {:?}: {reason}", log.level));
         }
-
         let config = Config {
             node,
-            data_dir: PathBuf::from(self.text("data_dir")),
+            data_dir: paths.data_dir,
             listeners,
             proxy,
             cluster,
             quorum_queues,
             management,
             memory,
-            disk: Disk { free_limit: self.size("disk.free_limit") },
+            disk,
             limits,
-            heartbeat,
-            handshake_timeout: self.duration("handshake_timeout"),
-            shutdown_timeout: self.duration("shutdown_timeout"),
-            consumer_timeout: self.optional_duration("consumer_timeout"),
+            heartbeat: timeouts.heartbeat,
+            handshake_timeout: timeouts.handshake_timeout,
+            shutdown_timeout: timeouts.shutdown_timeout,
+            consumer_timeout: timeouts.consumer_timeout,
             journal,
             first_boot: FirstBoot {
-                vhost: self.text("default_vhost"),
-                user: self.optional_text("default_user"),
-                password: self.text("default_pass"),
-                is_user_explicit: ["default_user", "default_pass"]
-                    .iter()
-                    .any(|name| self.origin(name) != Origin::Default),
+                vhost: defaults.default_vhost,
+                user: defaults.default_user,
+                password: defaults.default_pass,
+                is_user_explicit: is_set("default_user") || is_set("default_pass"),
             },
-            default_queue_type: QueueKind::parse(&self.text("default_queue_type"))
-                .expect("the key accepts only queue types"),
-            queue_leader_locator: Locator::parse(&self.text("queue_leader_locator"))
-                .expect("the key accepts only locators"),
-            definitions: Definitions {
-                path: path("definitions.path"),
-                skip_if_unchanged: self.flag("definitions.skip_if_unchanged"),
-            },
-            shovels_suspended: self.flag("shovels.suspended"),
-            auth: Auth {
-                mechanisms,
-                anonymous_user,
-                loopback_users: self.list("loopback_users"),
-                backends,
-            },
+            default_queue_type: defaults.default_queue_type,
+            queue_leader_locator: defaults.queue_leader_locator,
+            definitions,
+            shovels_suspended: shovels.suspended,
+            auth,
             tls,
             log,
         };
         if errors.is_empty() { Ok(config) } else { Err(errors) }
-    }
-
-    fn reconciliation(&self) -> ReconciliationConfig {
-        let name = |key: &str| format!("{RECONCILIATION}.{key}");
-        let concurrency = self.count(&name("concurrency"));
-        ReconciliationConfig {
-            enabled: self.flag(&name("enabled")),
-            auto_remove: self.flag(&name("auto_remove")),
-            replace_after: self.optional_duration(&name("replace_after")),
-            interval: self.duration(&name("interval")),
-            trigger_interval: self.duration(&name("trigger_interval")),
-            target_group_size: self.count(&name("target_group_size")),
-            initial_group_size: self.count("quorum_queue.initial_group_size"),
-            max_lag: self.count(&name("max_lag")),
-            max_log_size: self.size(&name("max_log_size")),
-            concurrency: usize::try_from(concurrency).expect("bounded to 1024"),
-        }
     }
 
     fn setting(&self, name: &str) -> &Setting {
@@ -627,65 +361,149 @@ impl EffectiveConfig {
     pub fn origin(&self, name: &str) -> Origin {
         self.setting(name).origin.clone()
     }
+}
 
-    fn text(&self, name: &str) -> String {
-        match self.value(name) {
-            Value::Text(text) => text.clone(),
-            other => unreachable!("{name} holds {other}"),
+/// Records a problem with the key of the given name.
+type Reject<'a> = &'a mut dyn FnMut(&str, &str);
+
+impl Settings {
+    fn cluster(&self, reject: Reject<'_>) -> Cluster {
+        let keys::Cluster { name, peers: entries, secret, silence_timeout } = self.cluster.clone();
+        let mut peers: Vec<Peer> = Vec::new();
+        for entry in entries {
+            match Peer::parse(&entry) {
+                Some(peer) if peers.iter().any(|earlier| earlier.name == peer.name) => {
+                    reject("cluster.peers", &format!("{} is listed twice", peer.name));
+                }
+                Some(peer) => peers.push(peer),
+                None => reject("cluster.peers", &format!("{entry:?} is not \"NAME@ADDRESS:PORT\"")),
+            }
+        }
+        let own_entry = peers.extract_if(.., |peer| peer.name == self.node.name).last();
+        let tls = self.cluster_tls(reject);
+        let listener = self.listeners.peer.as_ref();
+        if EXAMPLE_SECRETS.contains(&secret.as_str())
+            && listener.is_some_and(|address| !address.is_loopback())
+        {
+            reject(
+                "cluster.secret",
+                "a published example is allowed only if listeners.peer is a loopback address; \
+                 generate a secret with `openssl rand -hex 32`",
+            );
+        }
+        if !peers.is_empty() {
+            if secret.len() < MIN_SECRET_LEN {
+                let problem = format!(
+                    "must have at least {MIN_SECRET_LEN} characters when cluster.peers is set; with \
+                     cluster_formation.classic_config.nodes, RABBITMQ_ERLANG_COOKIE also sets it"
+                );
+                reject("cluster.secret", &problem);
+            }
+            if listener.is_none() {
+                reject("listeners.peer", "required when cluster.peers is set");
+            }
+        } else if (1..MIN_SECRET_LEN).contains(&secret.len()) {
+            reject("cluster.secret", &format!("must have at least {MIN_SECRET_LEN} characters"));
+        }
+        Cluster {
+            name,
+            advertised: own_entry.map(|peer| peer.address),
+            peers,
+            secret,
+            silence_timeout,
+            tls,
         }
     }
 
-    fn optional_text(&self, name: &str) -> Option<String> {
-        Some(self.text(name)).filter(|text| !text.is_empty())
+    fn cluster_tls(&self, reject: Reject<'_>) -> Option<TlsFiles> {
+        let keys::ClusterTls { certificate, key, ca, verify } = self.cluster_tls.clone();
+        let files = [
+            ("cluster.tls.certificate", &certificate),
+            ("cluster.tls.key", &key),
+            ("cluster.tls.ca", &ca),
+        ];
+        let (given, missing): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|(_, file)| file.is_some());
+        if let ([(name, _), ..], [_, ..]) = (&given[..], &missing[..]) {
+            let missing: Vec<&str> = missing.iter().map(|(name, _)| *name).collect();
+            reject(name, &format!("also requires {}", missing.join(" and ")));
+        }
+        Some(TlsFiles {
+            certificate: certificate?,
+            key: key?,
+            authorities: ca?,
+            mutual: verify == ClientAuth::Required,
+        })
     }
 
-    fn list(&self, name: &str) -> Vec<String> {
-        match self.value(name) {
-            Value::List(items) => items.clone(),
-            other => unreachable!("{name} holds {other}"),
+    fn quorum_queues(&self, reject: Reject<'_>) -> QuorumQueues {
+        let (queues, keys) = (&self.quorum_queue, &self.reconciliation);
+        if keys.trigger_interval > keys.interval {
+            let [value, limit] = [keys.trigger_interval, keys.interval].map(DisplayDuration);
+            let problem = format!("{value} exceeds {RECONCILIATION}.interval ({limit})");
+            reject(&format!("{RECONCILIATION}.trigger_interval"), &problem);
+        }
+        QuorumQueues {
+            initial_group_size: queues.initial_group_size,
+            publish_timeout: queues.publish_timeout,
+            consumer_disconnected_timeout: queues.consumer_disconnected_timeout,
+            hibernate_after: queues.hibernate_after,
+            awake_max: queues.awake_max,
+            reconciliation: ReconciliationConfig {
+                enabled: keys.enabled,
+                auto_remove: keys.auto_remove,
+                replace_after: keys.replace_after,
+                interval: keys.interval,
+                trigger_interval: keys.trigger_interval,
+                target_group_size: keys.target_group_size,
+                initial_group_size: queues.initial_group_size,
+                max_lag: keys.max_lag,
+                max_log_size: keys.max_log_size,
+                concurrency: keys.concurrency,
+            },
+            replica_operations: !self.replica_operations.disabled,
         }
     }
 
-    fn limit(&self, name: &str) -> Option<u64> {
-        match self.value(name) {
-            Value::Count(count) => *count,
-            other => unreachable!("{name} holds {other}"),
+    fn management(&self, auth: &Auth, reject: Reject<'_>) -> ManagementConfig {
+        let keys::Management { path_prefix, session_lifetime } = &self.management;
+        let management = ManagementConfig {
+            path_prefix: path_prefix.trim_end_matches('/').to_owned(),
+            session_lifetime: *session_lifetime,
+            cors_origins: self.cors.allow_origins.clone(),
+            cors_max_age: self.cors.max_age,
+            oauth: self.single_sign_on(&auth.backends, reject),
+        };
+        if !is_valid_path_prefix(&management.path_prefix) {
+            let rule = "must start with '/', contain only letters, digits, '.', '-', '_' and '~' \
+                        between slashes, and not end with /api";
+            reject("management.path_prefix", &format!("{path_prefix:?} {rule}"));
         }
-    }
-
-    fn count(&self, name: &str) -> u64 {
-        self.limit(name).expect("the key does not accept \"unlimited\"")
-    }
-
-    fn flag(&self, name: &str) -> bool {
-        match self.value(name) {
-            Value::Flag(flag) => *flag,
-            other => unreachable!("{name} holds {other}"),
+        for origin in management.cors_origins.iter().filter(|entry| !is_valid_cors_origin(entry)) {
+            let problem = format!("{origin:?} is not \"SCHEME://HOST[:PORT]\" or \"*\"");
+            reject("management.cors.allow_origins", &problem);
         }
+        management
     }
 
-    fn size(&self, name: &str) -> u64 {
-        match self.value(name) {
-            Value::Size(bytes) => *bytes,
-            other => unreachable!("{name} holds {other}"),
+    fn journal(&self, is_write_delay_set: bool, reject: Reject<'_>) -> JournalConfig {
+        let keys = &self.journal;
+        if keys.write_delay > keys.sync_delay && is_write_delay_set {
+            let [delay, max] = [keys.write_delay, keys.sync_delay].map(DisplayDuration);
+            reject("journal.write_delay", &format!("{delay} exceeds journal.sync_delay {max}"));
         }
-    }
-
-    fn optional_duration(&self, name: &str) -> Option<Duration> {
-        match self.value(name) {
-            Value::Duration(duration) => *duration,
-            other => unreachable!("{name} holds {other}"),
-        }
-    }
-
-    fn duration(&self, name: &str) -> Duration {
-        self.optional_duration(name).expect("the key does not accept \"none\"")
-    }
-
-    fn address(&self, name: &str) -> Option<Address> {
-        match self.value(name) {
-            Value::Address(address) => address.clone(),
-            other => unreachable!("{name} holds {other}"),
+        JournalConfig {
+            segment_size: keys.segment_size,
+            reserve_segments: keys.reserve_segments,
+            log_reserve_segments: keys.log_reserve_segments,
+            sync_delay: keys.sync_delay,
+            write_delay: keys.write_delay.min(keys.sync_delay),
+            scrub_rate: keys.scrub_rate,
+            scrub_interval: keys.scrub_interval,
+            lease: keys.lease,
+            backup_timeout: keys.backup_timeout,
+            allow_failback: keys.allow_failback,
+            max_saved_copies: keys.max_saved_copies,
         }
     }
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
-use management::api::definitions::{Skipped, plan_import};
-use management::http::body::JsonBody;
+use admin_api::body::definitions::SkippedDefinition;
+use management::api::definitions::plan_import;
+use management::http::body::JsonObject;
 use management::http::error::ApiResult;
 use metadata::boot::INTERNAL_USER;
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::state::State;
-use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::admin::AdminBackend;
@@ -30,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The parsed files of `definitions.path`, in name order.
 #[derive(Debug)]
 pub(crate) struct DefinitionFiles {
-    files: Vec<(PathBuf, JsonBody)>,
+    files: Vec<(PathBuf, JsonObject)>,
     /// SHA-256 of their contents, in hexadecimal.
     hash: String,
 }
@@ -51,9 +51,8 @@ impl DefinitionFiles {
             let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;
             hash.update(&bytes);
             let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
-            let fields: serde_json::Map<String, Value> =
+            let body: JsonObject =
                 serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
-            let body = JsonBody::from(fields);
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
             files.push((path, body));
@@ -101,7 +100,11 @@ impl DefinitionFiles {
     }
 }
 
-async fn import_file(node: &Node, backend: &AdminBackend, body: &JsonBody) -> ApiResult<Skipped> {
+async fn import_file(
+    node: &Node,
+    backend: &AdminBackend,
+    body: &JsonObject,
+) -> ApiResult<Vec<SkippedDefinition>> {
     // A restarted node may be behind, and the plan copies omitted fields from the state.
     node.metadata_store.submit(Command::barrier()).await?;
     plan_import(&backend.state(), body, None, INTERNAL_USER, false)?

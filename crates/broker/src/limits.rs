@@ -27,14 +27,14 @@ use crate::config::value::DisplaySize;
 use crate::config::{Config, MemoryLimit};
 use crate::platform::Platform;
 
-/// The resources that this node may use. Only the alarm thresholds change after startup.
+/// The resources that this node may use. Only the memory and disk limits change after startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceLimits {
     /// Memory of the cgroup or host.
     pub available: AvailableMemory,
     /// Resident bytes at which the memory alarm is raised.
     pub memory_limit: u64,
-    /// Size of the message body cache in bytes, at most a quarter of the initial `memory_limit`.
+    /// Size of the message body cache in bytes, at most an eighth of the initial `memory_limit`.
     pub message_cache: u64,
     /// Free bytes on the data directory's file system below which the disk alarm is raised.
     pub disk_free_limit: u64,
@@ -59,6 +59,16 @@ impl ResourceLimits {
         usize::try_from(memory / 4).unwrap_or(usize::MAX)
     }
 
+    /// Bytes for awake Raft groups, beyond which they hibernate early.
+    pub fn awake_groups(&self) -> u64 {
+        self.metadata_capacity() as u64
+    }
+
+    /// Bytes for applied Raft entries that lagging members may still need.
+    pub fn entry_cache(&self) -> usize {
+        usize::try_from((self.memory_limit / 16).min(64 << 20)).unwrap_or(usize::MAX)
+    }
+
     /// Applies the configured limits to the given resources.
     pub fn new(
         config: &Config,
@@ -67,7 +77,7 @@ impl ResourceLimits {
         processors: usize,
     ) -> Self {
         let memory_limit = resolve_memory_limit(config, available.bytes);
-        let message_cache = config.memory.message_cache.min(memory_limit / 4);
+        let message_cache = config.memory.message_cache.min(memory_limit / 8);
         let disk_free_limit = config.disk.free_limit;
         Self { available, memory_limit, message_cache, disk_free_limit, open_files, processors }
     }
@@ -249,7 +259,7 @@ mod tests {
 
         let small = AvailableMemory { bytes: 100 << 20, source: MemorySource::Host };
         let limits = ResourceLimits::new(&config, small, 1024, 2);
-        assert_eq!(limits.message_cache, limits.memory_limit / 4);
+        assert_eq!(limits.message_cache, limits.memory_limit / 8);
     }
 
     #[tokio::test]

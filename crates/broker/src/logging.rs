@@ -6,7 +6,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use tracing::{Level, Metadata};
 use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -31,7 +33,7 @@ pub fn init(log: &Log) {
     let registry = tracing_subscriber::registry().with(filter);
     let output = tracing_subscriber::fmt::layer()
         .with_ansi(io::stderr().is_terminal())
-        .with_writer(|| &BUFFER);
+        .with_writer(Output { has_priorities: is_systemd_journal() });
     // A second call (several nodes in one test process) leaves the first logger in place.
     let installed = match log.format {
         LogFormat::Text => registry.with(output.fmt_fields(EscapedFields)).try_init(),
@@ -63,6 +65,49 @@ pub fn init(log: &Log) {
 /// Blocks until the lines logged so far have been written, for at most two seconds.
 pub fn flush() {
     BUFFER.wait_until_written(FLUSH_TIMEOUT);
+}
+
+/// Whether standard error is the stream that systemd has connected to its journal.
+fn is_systemd_journal() -> bool {
+    let stream = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+    rustix::fs::fstat(io::stderr())
+        .is_ok_and(|file| stream == format!("{}:{}", file.st_dev, file.st_ino))
+}
+
+/// Writes to [`BUFFER`].
+struct Output {
+    /// Whether lines begin with their syslog priority, which systemd's journal removes.
+    has_priorities: bool,
+}
+
+impl MakeWriter<'_> for Output {
+    type Writer = Prefixed;
+
+    fn make_writer(&self) -> Prefixed {
+        Prefixed(b"")
+    }
+
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Prefixed {
+        Prefixed(match *event.level() {
+            _ if !self.has_priorities => b"",
+            Level::ERROR => b"<3>",
+            Level::WARN => b"<4>",
+            Level::INFO => b"<6>",
+            _ => b"<7>",
+        })
+    }
+}
+
+struct Prefixed(&'static [u8]);
+
+impl Write for Prefixed {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        (&BUFFER).write_all(&[self.0, line].concat()).map(|()| line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Passes lines to the log thread, so that a full pipe or a hanging disk blocks no other thread.

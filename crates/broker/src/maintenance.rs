@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::members::DrainReport;
+use admin_api::body::cluster::{DrainFailure, DrainReport};
 use metadata::command::Command;
 use metadata::refusal::Refusal;
 
@@ -40,7 +40,7 @@ pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
 ///
 /// # Errors
 /// Fails without draining anything if the metadata cannot be updated.
-pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
+pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
     // Taken first, because the reconciler starts its own transfers once it sees the flag.
     let guard = node.members.lock_drain().await;
     set_maintenance(node, true).await?;
@@ -58,16 +58,17 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
     let state = node.router.state();
     let remaining = failed_transfers.into_iter().filter_map(|(id, error)| {
         let queue = state.queue_by_id(id)?;
-        Some((queue.vhost.to_string(), queue.name.to_string(), error.to_string()))
+        let (vhost, name) = (Some(queue.vhost.to_string()), queue.name.to_string());
+        Some(DrainFailure { vhost, name, reason: error.to_string() })
     });
-    let leaders_remaining: Vec<_> = remaining.collect();
-    if !leaders_remaining.is_empty() {
+    let leaders_stayed: Vec<_> = remaining.collect();
+    if !leaders_stayed.is_empty() {
         tracing::warn!(
-            count = leaders_remaining.len(),
+            count = leaders_stayed.len(),
             "failed to transfer leadership of some quorum queues; see the drain result"
         );
     }
-    let (mut journals_moved, mut journals_remaining) = (0, Vec::new());
+    let (mut journals_moved, mut journals_stayed) = (0, Vec::new());
     for (uid, switchover) in journals {
         match switchover {
             Ok(moved) => journals_moved += usize::from(moved),
@@ -76,31 +77,29 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
                 let name =
                     journal.map_or_else(|| uid.to_string(), |journal| journal.name.to_string());
                 tracing::warn!(journal = %name, %reason, "failed to switch over journal during drain");
-                journals_remaining.push((name, reason.to_string()));
+                journals_stayed.push(DrainFailure {
+                    vhost: None,
+                    name,
+                    reason: reason.to_string(),
+                });
             }
         }
     }
-    Ok(DrainReport {
-        connections,
-        leaders_moved,
-        leaders_remaining,
-        journals_moved,
-        journals_remaining,
-    })
+    Ok(DrainReport { connections, leaders_moved, leaders_stayed, journals_moved, journals_stayed })
 }
 
 /// Leaves maintenance mode.
 ///
 /// # Errors
 /// Fails and keeps the listeners closed if the metadata cannot be updated.
-pub(crate) async fn revive(node: &Arc<Node>) -> Result<(), Refusal> {
+pub(crate) async fn revive(node: &Node) -> Result<(), Refusal> {
     set_maintenance(node, false).await?;
     node.maintenance.send_replace(false);
     tracing::info!("left maintenance mode");
     Ok(())
 }
 
-async fn set_maintenance(node: &Arc<Node>, enabled: bool) -> Result<(), Refusal> {
+async fn set_maintenance(node: &Node, enabled: bool) -> Result<(), Refusal> {
     let local_id = node.cluster.local.node;
     node.metadata_store.submit(Command::SetMaintenance { id: local_id.0, enabled }).await.map(drop)
 }

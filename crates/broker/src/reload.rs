@@ -3,11 +3,10 @@
 //! ```text
 //!  reload: read all sources ──┐
 //!                             ├─► validate ─► apply ─► log filter, alarms, limits,
-//!  set: override one key ─────┘                        reconciler, journal pairs
+//!  set: override one key ─────┘                        pools, reconciler, journal pairs
 //! ```
 //!
-//! To make a key reloadable, list it in `config::keys::RELOADABLE` and pass its value on in
-//! `apply`.
+//! To make a key reloadable, mark it in `config::keys` and pass its value on in `apply`.
 
 use std::sync::Arc;
 
@@ -114,6 +113,12 @@ fn update(
 fn apply(node: &Node, config: &Config) {
     logging::set_level(&config.log.level);
     node.resource_limits.send_modify(|limits| limits.set_alarm_thresholds(config));
+    let resources = node.resource_limits.borrow().clone();
+    // A limit of 0 only blocks publishers for a while, which must not evict deduplication keys.
+    if resources.memory_limit > 0 {
+        node.memory.set_limit(resources.memory_limit);
+        node.metadata_store.set_capacity(resources.metadata_capacity());
+    }
     *node.limits.lock() = config.limits;
     *node.gateway.config.limits.lock() = config.limits.node_limits();
     node.reconciler.reload(config.quorum_queues.reconciliation);

@@ -116,6 +116,7 @@ async fn start_and_serve(
             tasks,
         )))
     };
+    let mut exit_code = ExitCode::SUCCESS;
     let clean_shutdown = tokio::select! {
         biased;
         clean_shutdown = signals.wait(&mut running.failed) => clean_shutdown,
@@ -125,8 +126,8 @@ async fn start_and_serve(
                 signals.wait(&mut running.failed).await
             }
             Err(error) => {
-                running.stop(shutdown_timeout).await;
-                return fail_startup(&error);
+                exit_code = fail_startup(&error);
+                true
             }
         },
     };
@@ -144,7 +145,7 @@ async fn start_and_serve(
         return ExitCode::FAILURE;
     }
     running.stop(shutdown_timeout).await;
-    ExitCode::SUCCESS
+    exit_code
 }
 
 /// Waits until the node has joined its cluster and imported its definitions.

@@ -40,6 +40,7 @@ use journal::op::{Lsn, Op};
 use journal::recovery::Recovery;
 use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
+use metadata::objects::queue::QueueKind;
 use metadata::state::State;
 use metadata::store::{CALLER_KEY_PREFIX, KvStore};
 use model::address::qualified_node_name;
@@ -63,10 +64,9 @@ use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use reconciler::Reconciler;
 use reconciler::members::MembershipService;
-use runtime::clock;
 use runtime::critical_task::spawn_critical;
-use runtime::disk;
 use runtime::sockets::SocketBudget;
+use runtime::{clock, disk};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -138,7 +138,6 @@ struct NodeJournalListener {
 
 impl Listener for NodeJournalListener {
     fn on_durable(&self, _: Lsn) {
-        tracing::trace!(target: "message_path", "sync");
         self.shards.on_sync();
     }
 
@@ -385,7 +384,7 @@ impl OpenedStorage {
                 default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
-                capacity: self.resource_limits.metadata_capacity(),
+                capacity: self.resource_limits.metadata_capacity().into(),
                 allowance: Arc::new(DeclarationAllowance::new(
                     Arc::clone(&self.resource_alarms),
                     self.config.journal.segment_size,
@@ -404,10 +403,16 @@ impl OpenedStorage {
             watermark: Arc::clone(&self.watermark),
             node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
             segment_bytes: self.config.journal.segment_size,
+            entry_cache_bytes: self.resource_limits.entry_cache(),
             hibernation: HibernationPolicy {
                 idle_timeout: self.config.quorum_queues.hibernate_after,
-                max_awake: usize::try_from(self.config.quorum_queues.awake_max)
+                max_awake: self
+                    .config
+                    .quorum_queues
+                    .awake_max
+                    .and_then(|count| count.try_into().ok())
                     .unwrap_or(usize::MAX),
+                max_bytes: self.resource_limits.awake_groups(),
             },
             alarms: Arc::clone(&self.resource_alarms),
             clock: Arc::clone(&self.clock),
@@ -563,6 +568,7 @@ impl OpenedStorage {
             let cx = ShardContext::new(ShardConfig {
                 totals: Arc::clone(&totals),
                 budget: body_budget,
+                resident_messages: node.config.memory.resident_messages,
                 consumer_window: node.config.limits.consumer_window,
                 memory: node.memory.clone(),
                 journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
@@ -592,6 +598,7 @@ impl OpenedStorage {
             failed: failed.clone(),
             alarms: Arc::clone(&resource_alarms),
             body_budget,
+            resident_messages: node.config.memory.resident_messages,
             consumer_window: node.config.limits.consumer_window,
             memory: node.memory.clone(),
             publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
@@ -746,31 +753,38 @@ fn restore_queues(
             groups.insert(info.keyspace, RecoveredLog::new(info.highest_seq));
         }
     }
-    // The queue of the previous record is kept out of the map, to avoid a lookup per record.
-    let mut last: Option<(KeyspaceId, ClassicQueue)> = None;
-    recovery
-        .for_each(|keyspace, seq, meta, bytes| {
-            if let Some(group) = groups.get_mut(&keyspace) {
-                return group.add_record(seq, meta, bytes);
-            }
-            if last.as_ref().is_none_or(|(current, _)| *current != keyspace) {
-                queues.extend(last.take());
-                last = queues.remove(&keyspace).map(|queue| (keyspace, queue));
-            }
-            if let Some((_, queue)) = &mut last
-                && !queue.restore_message(seq, meta)
-            {
-                ops.push(Op::Release { keyspace, first: seq, last: seq });
-            }
-        })
-        .map_err(|error| StartError(format!("journal: {error}")))?;
-    queues.extend(last);
+    for keyspace in recovery.keyspaces().iter().map(|info| info.keyspace) {
+        let recovered = match (groups.get_mut(&keyspace), queues.get_mut(&keyspace)) {
+            (Some(log), _) => recovery.visit(keyspace, log),
+            (_, Some(queue)) => queue.recover(&recovery, &mut ops),
+            (None, None) => Ok(()),
+        };
+        recovered.map_err(|error| StartError(format!("journal: {error}")))?;
+    }
+    drop(recovery);
     if !ops.is_empty() {
         journal.submit(ops);
     }
     let mut by_shard: Vec<Vec<ClassicQueue>> = (0..shards.len()).map(|_| Vec::new()).collect();
     let messages: u64 = queues.values().map(ClassicQueue::ready).sum();
-    tracing::info!(queues = queues.len(), messages, "queues restored");
+    // Raft groups and journal pairs learn their number of messages only once they are started.
+    let local =
+        || state.all_queues().filter(|queue| queue.keyspace(metadata_store.local_id()).is_some());
+    let count = |kind| local().filter(|queue| queue.has_raft_group() && queue.kind == kind).count();
+    tracing::info!(
+        classic = queues.len(),
+        classic_messages = messages,
+        quorum = count(QueueKind::Quorum),
+        streams = count(QueueKind::Stream),
+        paired = state
+            .all_queues()
+            .filter(|queue| {
+                let journal = queue.journal.as_deref().and_then(|name| state.journal(name));
+                journal.is_some_and(|journal| journal.is_on(metadata_store.local_id()))
+            })
+            .count(),
+        "queues restored"
+    );
     for queue in queues.into_values() {
         by_shard[shards.index_of(queue.spec.id)].push(queue);
     }

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{
-    BrowseError, BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
+    BrowseError, BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len,
 };
-use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
+use admin_api::request::{Browse, Nodes as _, Unacknowledged};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
+use model::cursor::{Cursor, SeqRange};
 use model::id::{NodeId, QueueId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
+use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use queue_core::command::RestoredState;
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::browse::Stage;
@@ -30,13 +31,10 @@ use queue_shard::{cc_bcc, dead_letter};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use crate::admin::rpc;
 use crate::node::Node;
 
 /// How long a queue may take to respond to one operation.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long another node may take to return a page.
-pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// An estimate of the memory for a page and for the journal records that contain its messages.
 pub(super) const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
 /// A read also fails if the message is settled or relocated meanwhile. A message counts as
@@ -50,11 +48,8 @@ pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, Brow
     if server == node.cluster.local.node {
         return browse_local(node, query).await;
     }
-    let unreachable = || BrowseError::Unreachable(node.router.state().node_name(server));
-    let response = rpc::send(node, server, AdminRequest::Browse(query), PAGE_TIMEOUT).await;
-    let response = response.ok_or_else(unreachable)?;
-    Page::decode(response.clone())
-        .map_err(|_| admin_request::decode(&response).unwrap_or_else(|_| unreachable()))
+    let browsed = node.call(server, Browse { query }).await;
+    browsed.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(server)))?.0
 }
 
 /// See [`admin_api::AdminApi::unacknowledged`].
@@ -66,19 +61,11 @@ pub(super) async fn unacknowledged(
     let server = find_server(node, query.queue, true).await;
     let server = server.ok_or_else(|| unavailable(BrowseError::NoLeader))?;
     let name = node.router.state().node_name(server);
-    let page = if server == node.cluster.local.node {
-        unacknowledged_local(node, query).await
-    } else {
-        let request = AdminRequest::Unacknowledged(query);
-        let response = rpc::send(node, server, request, PAGE_TIMEOUT).await;
-        let decoded: Option<Option<UnacknowledgedPage>> =
-            response.and_then(|bytes| admin_request::decode(&bytes).ok());
-        decoded.ok_or_else(|| {
-            Refusal::unavailable(format!(
-                "node '{name}', which stores the queue, is down; start that node"
-            ))
-        })?
-    };
+    let page = node.call(server, Unacknowledged { query }).await.map_err(|_| {
+        Refusal::unavailable(format!(
+            "node '{name}', which stores the queue, is down; start that node"
+        ))
+    })?;
     page.ok_or_else(|| unavailable(BrowseError::NotServing(name)))
 }
 

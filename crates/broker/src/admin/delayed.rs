@@ -1,18 +1,18 @@
 //! Lists, cancels and purges the pending messages of a delayed exchange.
 
-use admin_api::admin_request::{self, AdminRequest};
-use admin_api::browse::{BrowseQuery, Cursor, Page};
-use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedPosition, DelayedQuery};
+use admin_api::browse::{BrowseQuery, Page};
+use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedQuery};
+use admin_api::request::{Delayed, Nodes as _};
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use metadata::refusal::Refusal;
+use model::cursor::{Cursor, DelayedPosition};
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 
-use super::browse::{self, PAGE_TIMEOUT, READ_BYTES};
-use super::rpc;
+use super::browse::{self, READ_BYTES};
 use crate::node::Node;
 
 /// A page ends after this many reads, because large messages are read one at a time.
@@ -22,12 +22,7 @@ const MAX_BATCHES: usize = 16;
 pub(super) async fn list(node: &Node, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
     let page = match browse::find_server(node, query.queue, true).await {
         None => None,
-        Some(leader) if leader == node.cluster.local.node => list_local(node, query).await,
-        Some(leader) => {
-            let response =
-                rpc::send(node, leader, AdminRequest::Delayed(query), PAGE_TIMEOUT).await;
-            response.and_then(|bytes| admin_request::decode(&bytes).ok()).flatten()
-        }
+        Some(leader) => node.call(leader, Delayed { query }).await.unwrap_or_default(),
     };
     page.ok_or_else(|| unavailable(node, query.queue))
 }

@@ -1,12 +1,11 @@
-//! Admin operations on the local and remote copies of named journals.
+//! Admin operations on the local copies of named journals.
 
-use admin_api::admin_request::AdminRequest;
-use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
+use journal_activation::status::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use journal_pair::abandoned;
 use queue_shard::spec::parse_uid;
 use runtime::lease_clock;
 
-use crate::admin::{report, rpc};
+use crate::admin::report;
 use crate::node::Node;
 
 /// Returns the status of this node's journal copies.
@@ -20,13 +19,6 @@ pub(super) fn copies(node: &Node) -> Vec<JournalCopy> {
 pub(super) fn local_copies(node: &Node) -> NodeCopies {
     let names = report::node_names(node);
     NodeCopies { node: names.name_of(node.cluster.local.node).to_owned(), copies: copies(node) }
-}
-
-/// Returns the copies on all nodes that respond.
-pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
-    let mut all = vec![local_copies(node)];
-    all.append(&mut rpc::broadcast_and_decode(node, &AdminRequest::JournalCopies).await);
-    all
 }
 
 /// Applies an operator's amendment to a local copy.
@@ -56,13 +48,6 @@ pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
     };
     let names = report::node_names(node);
     NodeAbandonedJournals { node: names.name_of(node.cluster.local.node).to_owned(), journals }
-}
-
-/// Lists the abandoned journals on all nodes that respond.
-pub(super) async fn all_abandoned(node: &Node) -> Vec<NodeAbandonedJournals> {
-    let mut all = vec![local_abandoned(node).await];
-    all.append(&mut rpc::broadcast_and_decode(node, &AdminRequest::AbandonedJournals).await);
-    all
 }
 
 /// Reads the declarations stored with a local abandoned journal.

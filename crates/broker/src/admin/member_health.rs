@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin_api::admin_request::{AdminRequest, decode};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
+use admin_api::request::{Nodes as _, Progress};
 use futures_util::future::join_all;
 use model::id::{NodeId, QueueId};
 use raft::api::Role;
@@ -12,7 +12,6 @@ use raft::group::GroupId;
 use raft::status::GroupStatus;
 use tokio::time::{Instant, sleep};
 
-use crate::admin::rpc::{QUERY_TIMEOUT, send};
 use crate::node::Node;
 
 /// How far a voter may trail the commit index and still count as ready.
@@ -46,19 +45,10 @@ async fn sample_nodes(
     peers: &[NodeId],
     queue: Option<QueueId>,
 ) -> BTreeMap<NodeId, NodeProgress> {
-    let mut requests = Vec::new();
-    for peer in peers {
-        let request = AdminRequest::Progress { queue: queue.map(|queue| queue.0) };
-        requests.push(send(node, *peer, request, QUERY_TIMEOUT));
-    }
-    let responses = join_all(requests).await;
-    let mut sample = BTreeMap::from([(node.cluster.local.node, local_progress(node, queue))]);
-    for (peer, response) in peers.iter().zip(responses) {
-        if let Some(progress) = response.and_then(|bytes| decode::<NodeProgress>(&bytes).ok()) {
-            sample.insert(*peer, progress);
-        }
-    }
-    sample
+    let requests: Vec<_> = peers.iter().map(|peer| node.call(*peer, Progress { queue })).collect();
+    let outcomes = peers.iter().zip(join_all(requests).await);
+    let remote = outcomes.filter_map(|(peer, progress)| Some((*peer, progress.ok()?)));
+    remote.chain([(node.cluster.local.node, local_progress(node, queue))]).collect()
 }
 
 /// Describes the local disk and the local replica of `queue`, or all replicas if it is `None`.

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
+use admin_api::request::{Move, Nodes as _};
 use auth::Principal;
 use metadata::access::Access;
 use metadata::refusal::Refusal;
@@ -15,7 +15,7 @@ use mover::MoveHost;
 use queue_shard::command::{Batch, Command};
 use runtime::memory::Pool;
 
-use crate::admin::{browse, rpc};
+use crate::admin::browse;
 use crate::node::Node;
 
 impl MoveHost for Node {
@@ -56,12 +56,6 @@ pub(super) fn start(
     node.mover.start(Arc::clone(node), id, user, access, request)
 }
 
-/// See [`admin_api::AdminApi::moves`].
-pub(super) async fn list(node: &Node) -> Vec<MoveStatus> {
-    let remote: Vec<Vec<MoveStatus>> = rpc::broadcast_and_decode(node, &AdminRequest::Moves).await;
-    remote.into_iter().flatten().chain(node.mover.list()).collect()
-}
-
 /// See [`admin_api::AdminApi::move_status`].
 pub(super) async fn status(
     node: &Node,
@@ -71,12 +65,7 @@ pub(super) async fn status(
     let state = node.router.state();
     let owner = state.nodes().find(|peer| !peer.lost && peer.number == ConnectionId(id).node());
     let Some(owner) = owner else { return Ok(None) };
-    if owner.id == node.cluster.local.node {
-        return Ok(node.mover.status(ConnectionId(id), cancel));
-    }
-    let request = AdminRequest::Move { id, cancel };
-    let response = rpc::send(node, owner.id, request, rpc::QUERY_TIMEOUT).await;
-    response.and_then(|bytes| admin_request::decode(&bytes).ok()).ok_or_else(|| {
+    node.call(owner.id, Move { id, cancel }).await.map_err(|_| {
         Refusal::unavailable(format!(
             "node '{}', which runs this move, is down or did not respond; a move ends with its \
              node and leaves the remaining messages in the source, so it can be started again",

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats::{self, NodeNames};
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::node::NodeStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{

@@ -1,9 +1,9 @@
 //! Reads and changes the tracked consumer offsets of a stream.
 
-use admin_api::stream::{OffsetCommand, OffsetReply};
 use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::id::QueueId;
+use model::stream::{OffsetCommand, OffsetReply};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 

@@ -6,10 +6,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
-use admin_api::view::counters::{
-    AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
-    MessageSizes, QueueExchangeCounter,
-};
 use admin_api::view::node::{
     CertificateFile, ClusterLink, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
 };
@@ -19,6 +15,10 @@ use client_api::status::ConnectionStatus;
 use gateway::connections::ConnectionRecord;
 use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
+use model::counters::{
+    AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
+    MessageSizes, QueueExchangeCounter,
+};
 use model::settings::Deduplication;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
@@ -431,7 +431,9 @@ pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
         let link = links.iter().find(|peer| *peer.name == *name);
         let up = link.and_then(|link| link.up.as_ref());
         let alarms = up.map(|up| node.resource_alarms.remote_alarms(up.id)).unwrap_or_default();
+        let mut incarnations = state.nodes().filter(|known| !known.lost && *known.name == *name);
         RemoteNodeStatus {
+            has_stopped: up.is_none() && incarnations.all(|it| !node.cluster.is_silent(it.id)),
             memory_alarm: alarms.memory,
             disk_alarm: alarms.disk,
             running: up.is_some(),

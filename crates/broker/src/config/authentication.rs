@@ -1,19 +1,34 @@
 //! Reads the settings of the authentication backends and of single sign-on.
 
-use std::path::PathBuf;
-
 use auth::client::{is_secure_url, is_valid_url};
-use auth::config::{AuthConfig, Backend, ChainEntry, HttpConfig, OAuth2Config, PasswordHashing};
+use auth::config::{AuthConfig, Backend, ChainEntry, HttpConfig, OAuth2Config};
+use client_api::status::SaslMechanism;
 use management::config::SingleSignOn;
 
-use super::EffectiveConfig;
+use super::keys::Settings;
+use super::{Auth, HttpMethod, Reject};
 
-impl EffectiveConfig {
-    /// Calls `reject` with the key and the problem for each invalid setting.
-    pub(super) fn auth_backends(&self, reject: &mut impl FnMut(&str, &str)) -> AuthConfig {
+impl Settings {
+    pub(super) fn auth(&self, reject: Reject<'_>) -> Auth {
+        let anonymous_user = Some(self.auth.anonymous_user.clone()).filter(|user| user != "none");
+        let parse = |name: &String| match name.as_str() {
+            "PLAIN" => Some(SaslMechanism::Plain),
+            "AMQPLAIN" => Some(SaslMechanism::Amqplain),
+            "EXTERNAL" => Some(SaslMechanism::External),
+            _ => anonymous_user.is_some().then_some(SaslMechanism::Anonymous),
+        };
+        let mechanisms: Vec<_> = self.auth.mechanisms.iter().filter_map(parse).collect();
+        if mechanisms.is_empty() {
+            reject("auth.mechanisms", "no usable mechanism is enabled");
+        }
+        let loopback_users = self.logins.loopback_users.clone();
+        Auth { mechanisms, anonymous_user, loopback_users, backends: self.backends(reject) }
+    }
+
+    fn backends(&self, reject: Reject<'_>) -> AuthConfig {
         let mut chain = Vec::new();
-        for text in self.list("auth.backends") {
-            if let Some(entry) = ChainEntry::parse(&text) {
+        for text in &self.auth.backends {
+            if let Some(entry) = ChainEntry::parse(text) {
                 chain.push(entry);
             } else {
                 let allowed = "internal, http, oauth2, internal+http, http+internal, \
@@ -27,22 +42,13 @@ impl EffectiveConfig {
         let uses = |backend| chain.iter().any(|entry| entry.uses(backend));
         let http = uses(Backend::Http).then(|| self.http_backend(&chain, reject));
         let oauth2 = uses(Backend::OAuth2).then(|| self.oauth2_backend(reject));
-        let password_hashing = match self.text("auth.password_hashing").as_str() {
-            "argon2" => PasswordHashing::Argon2,
-            "sha512" => PasswordHashing::Sha512,
-            _ => PasswordHashing::Sha256,
-        };
-        AuthConfig { chain, password_hashing, http, oauth2 }
+        AuthConfig { chain, password_hashing: self.auth.password_hashing, http, oauth2 }
     }
 
-    fn http_backend(
-        &self,
-        chain: &[ChainEntry],
-        reject: &mut impl FnMut(&str, &str),
-    ) -> HttpConfig {
+    fn http_backend(&self, chain: &[ChainEntry], reject: Reject<'_>) -> HttpConfig {
         let is_authorizer = chain.iter().any(|entry| entry.authorization == Backend::Http);
-        let mut url = |name: &str, is_required: bool| {
-            let url = self.optional_text(name);
+        let keys = self.auth_http.clone();
+        let mut url = |name: &str, url: Option<String>, is_required: bool| {
             if url.as_deref().is_some_and(|url| !is_valid_url(url)) {
                 reject(name, "must be an http or https URL without credentials");
             } else if url.is_none() && is_required {
@@ -51,51 +57,51 @@ impl EffectiveConfig {
             url
         };
         HttpConfig {
-            use_post: self.text("auth.http.method") == "post",
-            user_path: url("auth.http.user_path", true).unwrap_or_default(),
-            vhost_path: url("auth.http.vhost_path", is_authorizer),
-            resource_path: url("auth.http.resource_path", is_authorizer),
-            topic_path: url("auth.http.topic_path", false),
-            timeout: self.duration("auth.http.timeout"),
-            ca: self.optional_text("auth.http.ca").map(PathBuf::from),
-            cache_ttl: self.duration("auth.http.cache_ttl"),
+            use_post: keys.method == HttpMethod::Post,
+            user_path: url("auth.http.user_path", keys.user_path, true).unwrap_or_default(),
+            vhost_path: url("auth.http.vhost_path", keys.vhost_path, is_authorizer),
+            resource_path: url("auth.http.resource_path", keys.resource_path, is_authorizer),
+            topic_path: url("auth.http.topic_path", keys.topic_path, false),
+            timeout: keys.timeout,
+            ca: keys.ca,
+            cache_ttl: keys.cache_ttl,
         }
     }
 
-    fn oauth2_backend(&self, reject: &mut impl FnMut(&str, &str)) -> OAuth2Config {
-        let [issuer, jwks_uri] = ["auth.oauth2.issuer", "auth.oauth2.jwks_uri"].map(|name| {
-            let url = self.optional_text(name);
+    fn oauth2_backend(&self, reject: Reject<'_>) -> OAuth2Config {
+        let keys = self.oauth2.clone();
+        let (issuer, jwks_uri) = (keys.issuer, keys.jwks_uri);
+        for (name, url) in [("auth.oauth2.issuer", &issuer), ("auth.oauth2.jwks_uri", &jwks_uri)] {
             if url.as_deref().is_some_and(|url| !is_secure_url(url)) {
                 reject(name, "must be an https URL, or an http URL of a loopback address");
             }
-            url
-        });
+        }
         if issuer.is_none() && jwks_uri.is_none() {
             reject("auth.backends", "oauth2 requires auth.oauth2.issuer or auth.oauth2.jwks_uri");
         }
-        let resource_server_id = self.text("auth.oauth2.resource_server_id");
+        let resource_server_id = keys.resource_server_id;
         if resource_server_id.is_empty() {
             reject("auth.backends", "oauth2 requires auth.oauth2.resource_server_id");
         }
-        let algorithms = self.list("auth.oauth2.algorithms");
+        let algorithms = keys.algorithms;
         if algorithms.is_empty() {
             reject("auth.oauth2.algorithms", "no algorithm is enabled");
         }
-        let scope_prefix = match self.text("auth.oauth2.scope_prefix").as_str() {
+        let scope_prefix = match keys.scope_prefix.as_str() {
             "" => format!("{resource_server_id}."),
             "''" => String::new(),
             prefix => prefix.to_owned(),
         };
-        let claims = self.text("auth.oauth2.additional_scopes_key");
+        let claims = keys.additional_scopes_key;
         OAuth2Config {
             resource_server_id,
             issuer,
             jwks_uri,
-            ca: self.optional_text("auth.oauth2.ca").map(PathBuf::from),
+            ca: keys.ca,
             scope_prefix,
             additional_scope_claims: claims.split_whitespace().map(str::to_owned).collect(),
-            preferred_username_claims: self.list("auth.oauth2.preferred_username_claims"),
-            verify_aud: self.flag("auth.oauth2.verify_aud"),
+            preferred_username_claims: keys.preferred_username_claims,
+            verify_aud: keys.verify_aud,
             algorithms,
         }
     }
@@ -103,16 +109,16 @@ impl EffectiveConfig {
     pub(super) fn single_sign_on(
         &self,
         backends: &AuthConfig,
-        reject: &mut impl FnMut(&str, &str),
+        reject: Reject<'_>,
     ) -> Option<SingleSignOn> {
-        if !self.flag("management.oauth.enabled") {
+        if !self.single_sign_on.enabled {
             return None;
         }
         let settings = backends.oauth2.as_ref().and_then(|oauth2| {
             Some(SingleSignOn {
-                client_id: self.optional_text("management.oauth.client_id")?,
+                client_id: self.single_sign_on.client_id.clone()?,
                 provider_url: oauth2.issuer.clone()?,
-                scopes: self.text("management.oauth.scopes"),
+                scopes: self.single_sign_on.scopes.clone(),
                 resource_id: oauth2.resource_server_id.clone(),
             })
         });

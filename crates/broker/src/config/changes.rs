@@ -29,7 +29,7 @@ impl EffectiveConfig {
         let (mut effective, mut report) = (self.clone(), ReloadReport::default());
         for key in KEYS {
             let is_changed = self.value(key.name) != loaded.value(key.name);
-            if is_changed && !key.is_reloadable() {
+            if is_changed && !key.reloadable {
                 report.restart_required.push(key.name.to_owned());
                 continue;
             }
@@ -49,7 +49,7 @@ impl EffectiveConfig {
     pub(crate) fn with_override(&self, name: &str, text: &str) -> Result<Update, Vec<ConfigError>> {
         let key =
             keys::find(name).ok_or_else(|| vec![ConfigError::unknown_key(Origin::Api, name)])?;
-        if !key.is_reloadable() {
+        if !key.reloadable {
             let message = format!(
                 "{name} cannot change at runtime; set it in the configuration and restart the node"
             );
@@ -73,7 +73,7 @@ impl EffectiveConfig {
                 other => other.to_string().trim_matches('"').to_owned(),
             },
             origin: self.origin(key.name).to_string(),
-            reloadable: key.is_reloadable(),
+            reloadable: key.reloadable,
         };
         KEYS.iter().map(describe).collect()
     }
@@ -148,14 +148,6 @@ mod tests {
         for setting in settings.iter().filter(|setting| setting.reloadable) {
             let update = running.with_override(&setting.key, &setting.value).unwrap();
             assert_eq!(update.report, ReloadReport::default(), "{setting:?}");
-        }
-    }
-
-    #[test]
-    fn every_reloadable_entry_matches_a_key() {
-        for entry in keys::RELOADABLE {
-            let is_match = |key: &Key| key.name.starts_with(*entry) && key.is_reloadable();
-            assert!(KEYS.iter().any(is_match), "{entry}");
         }
     }
 }

@@ -42,15 +42,16 @@ fn render_reference_file() -> String {
     );
     for key in KEYS {
         text.push('\n');
-        for line in key.description.lines() {
-            writeln!(text, "# {line}").unwrap();
+        for line in key.description {
+            writeln!(text, "#{line}").unwrap();
         }
-        if key.is_reloadable() {
+        if key.reloadable {
             text.push_str("# Reloadable: SIGHUP or `leveretctl reload` applies a change.\n");
         }
-        writeln!(text, "# Allowed: {}. Default: {}.", key.kind.describe_allowed(), key.default)
-            .unwrap();
-        writeln!(text, "{} = {}", key.name, key.default).unwrap();
+        // `stringify!` wraps long lists.
+        let default = key.default.replace('\n', " ");
+        writeln!(text, "# Allowed: {}. Default: {default}.", key.kind.describe_allowed()).unwrap();
+        writeln!(text, "{} = {default}", key.name).unwrap();
     }
     text
 }

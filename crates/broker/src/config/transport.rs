@@ -6,8 +6,8 @@ use model::address::Address;
 use runtime::sockets::proxy::TrustedProxies;
 use runtime::sockets::tls::{ClientAuth, TlsSettings, protocol_version};
 
-use super::value::Value;
-use super::{EffectiveConfig, LoginFrom};
+use super::keys::Settings;
+use super::{LoginFrom, Reject};
 
 /// Listen addresses. A listener without addresses is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,99 +56,111 @@ pub struct Proxy {
     pub protocol: Vec<String>,
 }
 
-impl EffectiveConfig {
-    pub(super) fn listeners(&self, reject: &mut dyn FnMut(&str, &str)) -> Listeners {
+/// The keys that the TLS tables of all listeners have.
+struct TlsKeys<'a> {
+    table: &'static str,
+    files: [&'a Option<PathBuf>; 2],
+    ca: &'a Option<PathBuf>,
+    verify: ClientAuth,
+    versions: &'a [String],
+}
+
+macro_rules! tls_keys {
+    ($table:literal, $keys:expr) => {
+        TlsKeys {
+            table: $table,
+            files: [&$keys.certificate, &$keys.key],
+            ca: &$keys.ca,
+            verify: $keys.verify,
+            versions: &$keys.versions,
+        }
+    };
+}
+
+impl Settings {
+    pub(super) fn listeners(&self, reject: Reject<'_>) -> Listeners {
         let mut used: Vec<(&'static str, Address)> = Vec::new();
-        let mut claim = |name: &'static str| {
-            let addresses = self.addresses(name);
+        let mut claim = |name: &'static str, addresses: &[Address]| {
             for address in addresses.iter().filter(|address| address.port != 0) {
                 if let Some((earlier, _)) = used.iter().find(|(_, other)| other == address) {
                     reject(name, &format!("{address} is already used by {earlier}"));
                 }
                 used.push((name, address.clone()));
             }
-            addresses
+            addresses.to_vec()
         };
+        let keys = &self.listeners;
         Listeners {
-            amqp: claim("listeners.amqp"),
-            amqps: claim("listeners.amqps"),
-            http: claim("listeners.http"),
-            https: claim("listeners.https"),
-            metrics: claim("listeners.metrics"),
-            metrics_tls: claim("listeners.metrics_tls"),
-            peer: claim("listeners.peer").pop(),
-            control_socket: self.optional_text("control_socket").map(PathBuf::from),
+            amqp: claim("listeners.amqp", &keys.amqp),
+            amqps: claim("listeners.amqps", &keys.amqps),
+            http: claim("listeners.http", &keys.http),
+            https: claim("listeners.https", &keys.https),
+            metrics: claim("listeners.metrics", &keys.metrics),
+            metrics_tls: claim("listeners.metrics_tls", &keys.metrics_tls),
+            peer: claim("listeners.peer", keys.peer.as_slice()).pop(),
+            control_socket: self.paths.control_socket.clone(),
         }
     }
 
-    pub(super) fn tls(&self, reject: &mut dyn FnMut(&str, &str)) -> Tls {
-        Tls {
-            amqps: self.listener_tls("listeners.amqps", "tls", reject),
-            https: self.listener_tls("listeners.https", "management.tls", reject),
-            metrics: self.listener_tls("listeners.metrics_tls", "metrics.tls", reject),
-            login_from: match self.text("tls.login_from").as_str() {
-                "common_name" => LoginFrom::CommonName,
-                _ => LoginFrom::DistinguishedName,
-            },
-        }
+    pub(super) fn tls(&self, reject: Reject<'_>) -> Tls {
+        let listeners = &self.listeners;
+        let [amqps, https, metrics] = [
+            ("listeners.amqps", &listeners.amqps, tls_keys!("tls", self.tls)),
+            ("listeners.https", &listeners.https, tls_keys!("management.tls", self.https_tls)),
+            (
+                "listeners.metrics_tls",
+                &listeners.metrics_tls,
+                tls_keys!("metrics.tls", self.metrics_tls),
+            ),
+        ]
+        .map(|(name, addresses, keys)| {
+            self.listener_tls(name, !addresses.is_empty(), &keys, reject)
+        });
+        Tls { amqps, https, metrics, login_from: self.tls.login_from }
     }
 
     fn listener_tls(
         &self,
         listener: &str,
-        table: &'static str,
-        reject: &mut dyn FnMut(&str, &str),
+        is_enabled: bool,
+        keys: &TlsKeys<'_>,
+        reject: Reject<'_>,
     ) -> Option<ListenerTls> {
-        let path = |table: &str, key: &str| {
-            self.optional_text(&format!("{table}.{key}")).map(PathBuf::from)
+        let table = keys.table;
+        let (certificate_table, [certificate, key]) = match keys.files {
+            [None, None] if is_enabled => ("tls", [&self.tls.certificate, &self.tls.key]),
+            files => (table, files),
         };
-        let is_enabled = !self.addresses(listener).is_empty();
-        let names_files = path(table, "certificate").is_some() || path(table, "key").is_some();
-        let certificate_table = if is_enabled && !names_files { "tls" } else { table };
-        let files = path(certificate_table, "certificate").zip(path(certificate_table, "key"));
+        let files = certificate.clone().zip(key.clone());
         if is_enabled && files.is_none() {
             let fallback =
                 if certificate_table == table { "" } else { ", or tls.certificate and tls.key" };
             reject(listener, &format!("requires {table}.certificate and {table}.key{fallback}"));
         }
-        let (verify_key, versions_key) = (format!("{table}.verify"), format!("{table}.versions"));
-        let client_auth = match self.text(&verify_key).as_str() {
-            "required" => ClientAuth::Required,
-            "optional" => ClientAuth::Optional,
-            _ => ClientAuth::Disabled,
-        };
-        let authorities = path(table, "ca");
+        let (client_auth, authorities) = (keys.verify, keys.ca.clone());
         if client_auth != ClientAuth::Disabled && authorities.is_none() {
-            reject(&verify_key, &format!("requires {table}.ca"));
+            reject(&format!("{table}.verify"), &format!("requires {table}.ca"));
         }
         let versions: Vec<_> =
-            self.list(&versions_key).iter().filter_map(|name| protocol_version(name)).collect();
+            keys.versions.iter().filter_map(|name| protocol_version(name)).collect();
         if versions.is_empty() {
-            reject(&versions_key, "must list at least one version");
+            reject(&format!("{table}.versions"), "must list at least one version");
         }
         let (certificate, key) = files?;
         let settings = TlsSettings { certificate, key, authorities, client_auth, versions };
         Some(ListenerTls { settings, table, certificate_table })
     }
 
-    pub(super) fn proxy(&self, reject: &mut dyn FnMut(&str, &str)) -> Proxy {
-        let (entries, protocol) = (self.list("proxy.trusted"), self.list("proxy.protocol"));
+    pub(super) fn proxy(&self, reject: Reject<'_>) -> Proxy {
+        let (entries, protocol) = (&self.proxy.trusted, self.proxy.protocol.clone());
         if entries.is_empty() && !protocol.is_empty() {
             reject("proxy.protocol", "requires proxy.trusted, the addresses of the proxies");
         }
-        let trusted = TrustedProxies::parse(&entries).unwrap_or_else(|entry| {
+        let trusted = TrustedProxies::parse(entries).unwrap_or_else(|entry| {
             reject("proxy.trusted", &format!("{entry:?} is not an IP address or a CIDR range"));
             TrustedProxies::default()
         });
         Proxy { trusted, protocol }
-    }
-
-    fn addresses(&self, name: &str) -> Vec<Address> {
-        match self.value(name) {
-            Value::Addresses(addresses) => addresses.clone(),
-            Value::Address(address) => address.iter().cloned().collect(),
-            other => unreachable!("{name} holds {other}"),
-        }
     }
 }
 

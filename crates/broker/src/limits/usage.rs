@@ -15,14 +15,15 @@ pub struct Usage {
     pub disk_free: u64,
 }
 
-/// Reads the resident memory of this process from `/proc/self/statm`.
+/// Reads the resident memory of this process from `/proc/self/statm`. The pages of its executable
+/// are not counted, because the kernel can drop them.
 pub fn resident_bytes() -> io::Result<u64> {
     let text = fs::read_to_string("/proc/self/statm")?;
-    let pages: u64 =
-        text.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).ok_or_else(|| {
-            io::Error::other("failed to parse the resident size in /proc/self/statm")
-        })?;
-    Ok(pages * rustix::param::page_size() as u64)
+    let field = |number| {
+        let pages = text.split_whitespace().nth(number).and_then(|pages| pages.parse::<u64>().ok());
+        pages.ok_or_else(|| io::Error::other("failed to parse /proc/self/statm"))
+    };
+    Ok(field(1)?.saturating_sub(field(2)?) * rustix::param::page_size() as u64)
 }
 
 /// The user and system CPU time of all threads of this process.

@@ -118,7 +118,7 @@ pub(super) fn recover_log(opened: &OpenedStorage) -> Result<RecoveredLog, StartE
     let (recovery, keyspace) = (&opened.recovery, METADATA_GROUP.keyspace());
     let mut recovered = RecoveredLog::new(highest_seq(recovery, keyspace));
     recovery
-        .for_each_in_keyspace(keyspace, |seq, meta, bytes| recovered.add_record(seq, meta, bytes))
+        .visit(keyspace, &mut recovered)
         .map_err(|error| StartError(format!("journal: {error}")))?;
     Ok(recovered)
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
+use admin_api::request::{CloseConnection, Nodes as _};
 use admin_api::shovels::{Owner, ShovelProgress, ShovelState, StoredShovel};
+use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
 use metadata::access::password;
 use metadata::command::Command;
@@ -33,7 +34,8 @@ async fn put_user(fixture: &Fixture, secret: &str, tag: &str, read: &str) {
     let hashing_algorithm = HashingAlgorithm::Sha256;
     let password_hash = password::hash(hashing_algorithm, [0; 4], secret.as_bytes());
     let (name, tags) = ("u".into(), vec![tag.to_owned()]);
-    let user = User { name, password_hash, hashing_algorithm, tags, incarnation: 0 };
+    let user =
+        User { name, password_hash, hashing_algorithm, tags, incarnation: 0, password_changes: 0 };
     submit(fixture, Command::PutUser(user)).await;
     let (configure, write, read) = (".*".into(), ".*".into(), read.into());
     let permission = Permission { vhost: "/".into(), user: "u".into(), configure, write, read };
@@ -89,7 +91,8 @@ async fn closed_end_counts_no_failed_delivery_and_logs_in_again() {
         let connections = backend.cluster_stats(StatsQuery::CLIENTS).await.connections;
         let listed = connections.iter().find(|connection| connection.name == name).unwrap();
         assert_eq!((&*listed.user, &*listed.vhost, listed.channels), ("u", "/", 1));
-        assert!(backend.close_connection(name, "by the test").await);
+        let close = CloseConnection { name: name.into(), reason: "by the test".into() };
+        assert_eq!(backend.collect(close).await, [true]);
         await_reason(&fixture, "CONNECTION_FORCED - by the test").await;
         if name == SOURCE {
             put_user(&fixture, "changed", "", ".*").await;

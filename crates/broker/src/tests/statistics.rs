@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::AdminApi as _;
-use admin_api::admin_request::StatsQuery;
+use admin_api::stats_query::StatsQuery;
 
 use super::fixture::{Fixture, queue};
 use crate::admin::AdminBackend;

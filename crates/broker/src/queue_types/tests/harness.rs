@@ -1,6 +1,7 @@
 //! An in-process test cluster with a simulated network.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
@@ -14,7 +15,7 @@ use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use journal::listener::Listener;
-use journal::op::{Lsn, Op};
+use journal::op::{Listing, Lsn, Op};
 use journal_activation::file::JournalUid;
 use metadata::objects::member::Member as MemberRecord;
 use model::id::{ConnectionId, ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
@@ -354,6 +355,10 @@ impl JournalHandle for FaultyStorage {
             None => self.journal.read(keyspace, seqs, out),
         }
     }
+
+    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> std::io::Result<Listing> {
+        self.journal.list(keyspace, seqs)
+    }
 }
 
 impl ShardStorage for FaultyStorage {
@@ -659,6 +664,7 @@ impl TestNode {
         let cx = ShardContext::new(ShardConfig {
             totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+            resident_messages: 8,
             consumer_window: CONSUMER_WINDOW,
             memory: runtime::memory::MemoryBudget {
                 deduplication: runtime::memory::Quota::new(100 * Deduplication::KEY_BYTES),
