@@ -4,13 +4,13 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use admin_api::view::copy::AbandonedJournalInfo;
 use journal::atomic_file;
 use journal::error::OpenError;
 use journal::inspect::inspect;
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::AbandonedJournalInfo;
 use metadata::declarations::{Declarations, DeclarationsDecodeError};
 use metadata::state::State;
 use runtime::disk;

@@ -73,6 +73,8 @@ pub struct PairContext {
     pub failed: watch::Sender<Option<String>>,
     pub alarms: Arc<ResourceAlarms>,
     pub body_budget: MemoryUsage,
+    /// See [`ShardContext::resident_messages`].
+    pub resident_messages: usize,
     pub consumer_window: u32,
     pub memory: runtime::memory::MemoryBudget,
     pub publish_timeout: Millis,
@@ -162,19 +164,16 @@ impl ActiveJournal {
             let next = highest.get(&keyspace).map_or(Seq(1), |highest| highest.next());
             queues.insert(keyspace, ClassicQueue::for_recovery(spec, next, None, now));
         }
-        let (mut spilled, mut orphaned) = (Vec::new(), BTreeSet::new());
-        recovery
-            .for_each(|keyspace, seq, meta, _| match queues.get_mut(&keyspace) {
-                Some(queue) => {
-                    if !queue.restore_message(seq, meta) {
-                        spilled.push(Op::Release { keyspace, first: seq, last: seq });
-                    }
-                }
-                None => {
-                    orphaned.insert(keyspace);
-                }
-            })
-            .map_err(OpenFailure::other)?;
+        let stored = keyspaces.iter().filter(|summary| summary.records > 0);
+        let orphaned = stored
+            .map(|it| it.keyspace)
+            .filter(|keyspace| !queues.contains_key(keyspace))
+            .collect();
+        let mut spilled = Vec::new();
+        for queue in queues.values_mut() {
+            queue.recover(&recovery, &mut spilled).map_err(OpenFailure::other)?;
+        }
+        drop(recovery);
         if !spilled.is_empty() {
             journal.submit(spilled);
         }
@@ -248,6 +247,7 @@ impl ActiveJournal {
         let mut shard_cx = ShardContext::new(ShardConfig {
             totals: Arc::clone(&cx.totals),
             budget: cx.body_budget,
+            resident_messages: cx.resident_messages,
             consumer_window: cx.consumer_window,
             memory: cx.memory.clone(),
             journal: Arc::clone(&self.replicated) as _,

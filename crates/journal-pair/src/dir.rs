@@ -14,7 +14,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use admin_api::view::copy::SavedCopy;
 use journal::disk::{LockGuard, LockResult};
 use journal::error::OpenError;
 use journal::read_only::ReadOnlyJournal;
@@ -23,6 +22,7 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::SavedCopy;
 use runtime::disk;
 
 use crate::active::{self, PairContext};

@@ -19,7 +19,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
 pub use amend::{AmendError, AmendResult};
 use bytes::Bytes;
 use journal::op::Lsn;
@@ -36,6 +35,7 @@ use journal_activation::register::FencingToken;
 use journal_activation::replication::message::{ActiveMessage, BackupMessage};
 use journal_activation::replication::sender::Limits;
 use journal_activation::replication::wire;
+use journal_activation::status::{CopyAmendment, CopyCounters, SavedCopy};
 use metadata::objects::Name;
 use metadata::objects::journal::Journal as JournalEntry;
 use model::id::{NodeId, QueueId, Seq};

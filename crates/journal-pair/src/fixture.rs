@@ -43,7 +43,7 @@ pub(super) fn isolated_pair_context(
         default_locator: metadata::placement::Locator::ClientLocal,
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
         consumer_timeout: None,
-        capacity: usize::MAX,
+        capacity: (usize::MAX).into(),
         allowance: Arc::new(cluster::declaration_allowance::DeclarationAllowance::new(
             Arc::default(),
             1 << 20,
@@ -72,6 +72,7 @@ pub(super) fn isolated_pair_context(
         failed: watch::channel(None).0,
         alarms: Arc::default(),
         body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        resident_messages: 1024,
         consumer_window: 1 << 20,
         memory: runtime::memory::MemoryBudget::default(),
         publish_timeout: Millis(10_000),

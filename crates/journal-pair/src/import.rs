@@ -50,11 +50,11 @@ pub async fn copy_queues(
 ) -> io::Result<BTreeMap<QueueId, u64>> {
     let mut keyspaces: BTreeMap<KeyspaceId, Vec<(Seq, RecordMeta)>> =
         queues.iter().map(|queue| ((*queue).into(), Vec::new())).collect();
-    recovery.visit(|keyspace, seq, meta, _| {
-        if let Some(records) = keyspaces.get_mut(&keyspace) {
+    for (keyspace, records) in &mut keyspaces {
+        recovery.visit(*keyspace, &mut |seq, meta: &[u8], _| {
             records.push((seq, RecordMeta::new(meta)));
-        }
-    })?;
+        })?;
+    }
 
     let keep_existing = loss_log::unacknowledged(data_dir).is_some();
     let uid = parse_uid(&target.uid).ok_or_else(|| io::Error::other("invalid journal UID"))?;

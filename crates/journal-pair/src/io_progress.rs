@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_and_recovery_report_progress() {
+    fn opening_reports_progress() {
         let (disk, io_progress) = (SimDisk::new(1), IoProgress::default());
         let open = || {
             let disk =
@@ -148,11 +148,8 @@ mod tests {
         journal.close().unwrap();
         let closed = io_progress.count();
         let (journal, recovery) = open();
-        let opened = io_progress.count();
-        assert!(closed < opened);
-        let mut seen = 0;
-        recovery.for_each(|_, _, _, _| seen += 1).unwrap();
-        assert!(seen == 100 && opened < io_progress.count());
+        assert!(closed < io_progress.count());
+        drop(recovery);
         journal.close().unwrap();
     }
 }

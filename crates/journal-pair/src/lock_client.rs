@@ -180,5 +180,5 @@ impl LockClient {
 /// Returns the local view of a journal's register, or `None` if the UID is unknown.
 fn register_view(state: &State, id: &str) -> Option<RegisterView> {
     state.journal_by_uid(id)?;
-    Some(admin_api::view::copy::register_view(state, id))
+    Some(state.register_view(id))
 }

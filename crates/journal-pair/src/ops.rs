@@ -51,6 +51,7 @@ pub(crate) fn encode(op: &Op, is_compared: bool, out: &mut BytesMut) {
             match payload {
                 Payload::Message(message) => message.encode_into(out),
                 Payload::Bytes(bytes) => out.put_slice(bytes),
+                Payload::Divided(divided) => out.put_slice(&divided.bytes),
                 Payload::Shared(shared) => shared.message().encode_into(out),
             }
         }

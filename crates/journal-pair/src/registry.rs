@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use admin_api::view::copy::CopyAmendment;
 use bytes::Bytes;
 use cluster::channel::ChannelHandler;
 use journal_activation::file::JournalUid;
+use journal_activation::status::CopyAmendment;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use queue_shard::command::{Batch, Command, QueueOp};

@@ -13,13 +13,15 @@
 pub(crate) mod reader;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::handle::{JournalHandle, ReadCallback};
-use journal::op::{Lsn, Op};
+use journal::op::{Listing, Lsn, Op};
 use journal_activation::gate::ConfirmGate;
 use journal_activation::replication::confirms::ConfirmTracker;
 use journal_activation::replication::message::{BackupMessage, LookupResult};
@@ -515,6 +517,10 @@ impl JournalHandle for ReplicatedJournal {
         self.journal.read(keyspace, seqs, out);
     }
 
+    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        self.journal.list(keyspace, seqs)
+    }
+
     fn read_in_background(
         self: Arc<Self>,
         keyspace: KeyspaceId,
@@ -560,7 +566,7 @@ mod tests {
 
         fn read(&self, _: KeyspaceId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
 
-        fn close(self: Box<Self>) -> std::io::Result<()> {
+        fn close(self: Box<Self>) -> io::Result<()> {
             Ok(())
         }
     }
@@ -589,7 +595,7 @@ mod tests {
             }
         }
 
-        fn close(self: Box<Self>) -> std::io::Result<()> {
+        fn close(self: Box<Self>) -> io::Result<()> {
             Ok(())
         }
     }
@@ -605,7 +611,7 @@ mod tests {
             delivered: false,
             dead_letter_reason: None,
         };
-        RecordMeta::new(&header.encode())
+        RecordMeta::new(&[&header.encode()[..], &[0; 4]].concat())
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! I/O and size statistics of the named journals on this node, active copies and backups alike.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use admin_api::view::node::JournalStats;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::journal::Journal;
-use journal::op::{Lsn, Op};
+use journal::op::{Listing, Lsn, Op};
 use journal::stats::Stats;
+use model::counters::JournalStats;
 use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
 
@@ -90,6 +91,10 @@ impl JournalStore for RegisteredJournal {
 
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         Journal::read(&self.journal, keyspace, seqs, out);
+    }
+
+    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        self.journal.list(keyspace, seqs)
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

@@ -2,19 +2,20 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use admin_api::view::copy::SavedCopy;
 use bytes::Bytes;
 use journal::error::{OpenError, ReadError};
 use journal::journal::Journal;
-use journal::op::{Lsn, Op};
+use journal::op::{Listing, Lsn, Op};
 use journal::read_only::ReadOnlyJournal;
 use journal::recovery::Recovery;
 use journal_activation::copy_state::StateRecord;
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::SavedCopy;
 use model::id::{KeyspaceId, Seq};
 
 use crate::active::PairContext;
@@ -137,6 +138,11 @@ pub trait JournalStore: fmt::Debug + Send + Sync + 'static {
     /// Reads payloads. Blocks.
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
+    /// Lists records with their metadata. Blocks.
+    fn list(&self, _keyspace: KeyspaceId, _seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
     /// Syncs and closes the journal. Blocks.
     fn close(self: Box<Self>) -> io::Result<()>;
 }
@@ -152,6 +158,10 @@ impl JournalStore for Journal {
 
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         Journal::read(self, keyspace, seqs, out);
+    }
+
+    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        Journal::list(self, keyspace, seqs)
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

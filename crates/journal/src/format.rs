@@ -1,9 +1,8 @@
-//! On-disk encoding of segment headers, records, indexes and trailers. See
-//! `docs/journal-format.md`.
+//! On-disk encoding of segment headers, records and trailers. See `docs/journal-format.md`.
 //!
 //! ```text
 //! record   crc u32 · length u32 · kind u8 · meta length u8 · flags u16 · extra u32     16 bytes
-//!   put          keyspace u64 · seq u64 · meta · payload
+//!   put          keyspace u64 · seq u64 · meta · parts · payload   extra: number of parts
 //!   body         payload                                    (shared by several refs)
 //!   ref          keyspace u64 · seq u64 · length u64 · meta   extra: offset of the body
 //!   meta update  keyspace u64 · seq u64 · meta
@@ -17,21 +16,21 @@
 //! [`checksum_seed`]. The seed differs per generation, so stale records in a recycled segment fail
 //! validation.
 
+use std::ops::Range;
+
 use model::id::{KeyspaceId, Seq};
+use model::varint;
 
 use crate::op::{Key, RecordMeta};
 
 /// The only format version that this build reads and writes.
-pub(crate) const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 3;
 /// Offset of the first record in a segment.
 pub(crate) const RECORDS_OFFSET: u32 = 4096;
 /// Offset of the second header copy, which is in a separate sector.
 pub(crate) const SECOND_HEADER_OFFSET: u64 = 512;
 /// Distance from the start of the trailer to the end of the file.
 pub(crate) const TRAILER_SPACE: u64 = 512;
-/// The index is omitted if it exceeds the segment size divided by this value. The records are then
-/// so small that scanning them is equally fast.
-pub(crate) const MAX_INDEX_DIVISOR: u64 = 8;
 
 /// Length of an encoded segment header or trailer.
 pub(crate) const BLOCK_LEN: usize = 64;
@@ -41,6 +40,8 @@ pub(crate) const PREFIX_LEN: usize = 16;
 pub(crate) const PUT_PREFIX_LEN: usize = PREFIX_LEN + 16;
 /// Length of a ref record, excluding metadata.
 pub(crate) const REF_PREFIX_LEN: usize = PREFIX_LEN + 24;
+/// Length of the description of one part: start u32, end u32 and checksum u32.
+pub(crate) const PART_LEN: usize = 12;
 pub(crate) const SYNC_MARK_LEN: usize = PREFIX_LEN + 8;
 /// Length of a release record, excluding the ranges.
 pub(crate) const RELEASE_PREFIX_LEN: usize = PREFIX_LEN + 8;
@@ -131,13 +132,22 @@ impl Encoder<'_> {
         key: Key,
         meta: &RecordMeta,
         flags: u16,
+        parts: &[Range<u32>],
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
         let meta = meta.as_slice();
-        let start = self.begin(RecordKind::Put, meta.len(), flags, 0);
+        let start = self.begin(RecordKind::Put, meta.len(), flags, parts.len() as u32);
         self.write_key(key);
         self.out.extend_from_slice(meta);
+        let (parts_at, payload_at) = (self.out.len(), self.out.len() + parts.len() * PART_LEN);
+        self.out.resize(payload_at, 0);
         payload(self.out);
+        let (descriptions, payload) = self.out[parts_at..].split_at_mut(payload_at - parts_at);
+        for (part, out) in parts.iter().zip(descriptions.chunks_exact_mut(PART_LEN)) {
+            let bytes = payload.get(part.start as usize..part.end as usize).unwrap_or_default();
+            let fields = [part.start, part.end, checksum(self.seed, bytes)];
+            out.copy_from_slice(fields.map(u32::to_le_bytes).as_flattened());
+        }
         self.end(start);
     }
 
@@ -191,11 +201,14 @@ impl Encoder<'_> {
     }
 }
 
+/// Decodes the description of a part: its range in the payload, and its checksum.
+pub(crate) fn decode_part(bytes: &[u8]) -> (Range<u32>, u32) {
+    (u32_at(bytes, 0)..u32_at(bytes, 4), u32_at(bytes, 8))
+}
+
 /// The fixed part of a record, checked for plausibility only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RecordPrefix {
-    /// The checksum in a record, or the record's offset in an index entry.
-    pub(crate) crc_or_offset: u32,
     pub(crate) length: u32,
     pub(crate) kind: RecordKind,
     pub(crate) meta_len: u8,
@@ -218,7 +231,6 @@ impl RecordPrefix {
             _ => return None,
         };
         let prefix = Self {
-            crc_or_offset: u32_at(bytes, 0),
             length: u32_at(bytes, 4),
             kind,
             meta_len: bytes[9],
@@ -227,17 +239,23 @@ impl RecordPrefix {
         };
         let meta_fits = prefix.meta_len as usize <= RecordMeta::MAX_LEN;
         let length_fits = match kind {
-            RecordKind::Put | RecordKind::Body => prefix.length as usize >= prefix.index_length(),
+            RecordKind::Put | RecordKind::Body => prefix.length as usize >= prefix.payload_offset(),
             RecordKind::Ref | RecordKind::MetaUpdate | RecordKind::Drop | RecordKind::SyncMark => {
-                prefix.length as usize == prefix.index_length()
+                prefix.length as usize == prefix.header_len()
             }
             RecordKind::Release => prefix.length as usize >= RELEASE_PREFIX_LEN,
         };
         (meta_fits && length_fits).then_some(prefix)
     }
 
-    /// Length of the index entry, which is a copy of the record without its payload.
-    pub(crate) fn index_length(&self) -> usize {
+    /// The offset of the payload in the record.
+    pub(crate) fn payload_offset(&self) -> usize {
+        let parts = if self.kind == RecordKind::Put { self.extra as usize } else { 0 };
+        self.header_len() + parts * PART_LEN
+    }
+
+    /// Length of the record without its parts and payload.
+    fn header_len(&self) -> usize {
         let meta_len = self.meta_len as usize;
         match self.kind {
             RecordKind::Put | RecordKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
@@ -269,15 +287,13 @@ pub(crate) struct Entry<'a> {
     pub(crate) offset: u32,
     /// Record length without padding.
     pub(crate) length: u32,
-    /// The bytes to copy into an index entry, where the offset replaces the first four.
-    pub(crate) raw: &'a [u8],
     pub(crate) fields: RecordFields<'a>,
 }
 
 /// The fields of a record by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordFields<'a> {
-    Put { key: Key, meta: &'a [u8], payload_len: u32, lost: bool },
+    Put { key: Key, meta: &'a [u8], payload_len: u32, parts: u32, lost: bool },
     Body { payload_len: u32 },
     Ref { key: Key, meta: &'a [u8], body_offset: u32, payload_len: u32, lost: bool },
     MetaUpdate { key: Key, meta: &'a [u8] },
@@ -287,16 +303,18 @@ pub(crate) enum RecordFields<'a> {
 }
 
 impl<'a> Entry<'a> {
-    /// Decodes from a whole record or an index entry; both begin with the same fields.
+    /// Decodes the record at the start of `bytes`, which need not include the payload.
     pub(crate) fn decode(offset: u32, prefix: &RecordPrefix, bytes: &'a [u8]) -> Option<Self> {
-        let bytes = bytes.get(..prefix.index_length())?;
+        let bytes = bytes.get(..prefix.header_len())?;
         let keyspace = || KeyspaceId(u64_at(bytes, PREFIX_LEN));
         let key = || (keyspace(), Seq(u64_at(bytes, PREFIX_LEN + 8)));
         let meta = &bytes[bytes.len().checked_sub(prefix.meta_len as usize)?..];
-        let payload_len = prefix.length.saturating_sub(prefix.index_length() as u32);
+        let payload_len = prefix.length.saturating_sub(prefix.payload_offset() as u32);
         let lost = prefix.flags & FLAG_LOST != 0;
         let fields = match prefix.kind {
-            RecordKind::Put => RecordFields::Put { key: key(), meta, payload_len, lost },
+            RecordKind::Put => {
+                RecordFields::Put { key: key(), meta, payload_len, parts: prefix.extra, lost }
+            }
             RecordKind::Body => RecordFields::Body { payload_len },
             RecordKind::Ref => {
                 let body_offset = prefix.extra;
@@ -306,7 +324,7 @@ impl<'a> Entry<'a> {
             RecordKind::MetaUpdate => RecordFields::MetaUpdate { key: key(), meta },
             RecordKind::Release => {
                 let bytes = &bytes[RELEASE_PREFIX_LEN..];
-                let ranges = ReleaseRanges { bytes, remaining: prefix.extra, prev_end: 0 };
+                let ranges = ReleaseRanges::new(bytes, prefix.extra);
                 RecordFields::Release { keyspace: keyspace(), ranges }
             }
             RecordKind::Drop => RecordFields::Drop { keyspace: keyspace() },
@@ -314,16 +332,22 @@ impl<'a> Entry<'a> {
                 RecordFields::SyncMark { synced: prefix.extra, end: u32_at(bytes, PREFIX_LEN) }
             }
         };
-        Some(Self { offset, length: prefix.length, raw: bytes, fields })
+        Some(Self { offset, length: prefix.length, fields })
     }
 }
 
 /// Iterator over the inclusive ranges of a release record. Ends early on malformed input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReleaseRanges<'a> {
-    bytes: &'a [u8],
-    remaining: u32,
+    pub(crate) bytes: &'a [u8],
+    pub(crate) remaining: u32,
     prev_end: u64,
+}
+
+impl<'a> ReleaseRanges<'a> {
+    pub(crate) fn new(bytes: &'a [u8], count: u32) -> Self {
+        Self { bytes, remaining: count, prev_end: 0 }
+    }
 }
 
 #[expect(clippy::copy_iterator, reason = "`Entry` is `Copy`, and is only copied before iteration")]
@@ -332,9 +356,9 @@ impl Iterator for ReleaseRanges<'_> {
 
     fn next(&mut self) -> Option<(Seq, Seq)> {
         self.remaining = self.remaining.checked_sub(1)?;
-        let gap = unzigzag(read_varint(&mut self.bytes)?);
-        let span = read_varint(&mut self.bytes)?;
-        let first = self.prev_end.wrapping_add(gap as u64);
+        let gap = varint::take_delta(&mut self.bytes)?;
+        let span = varint::take(&mut self.bytes)?;
+        let first = self.prev_end.wrapping_add(gap);
         let last = first.checked_add(span)?;
         self.prev_end = last;
         Some((Seq(first), Seq(last)))
@@ -343,41 +367,12 @@ impl Iterator for ReleaseRanges<'_> {
 
 /// Appends a range, delta-encoded against `prev_end` (0 for the first range).
 pub(crate) fn push_range(out: &mut Vec<u8>, prev_end: u64, first: u64, last: u64) {
-    push_varint(out, zigzag(first.wrapping_sub(prev_end) as i64));
-    push_varint(out, last - first);
+    varint::put_delta(out, first.wrapping_sub(prev_end));
+    varint::put(out, last - first);
 }
 
 /// Maximum number of bytes that [`push_range`] appends.
-pub(crate) const MAX_RANGE_LEN: usize = 20;
-
-fn zigzag(value: i64) -> u64 {
-    ((value << 1) ^ (value >> 63)) as u64
-}
-
-fn unzigzag(value: u64) -> i64 {
-    ((value >> 1) as i64) ^ -((value & 1) as i64)
-}
-
-fn push_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
-fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let mut value = 0;
-    for shift in (0..64).step_by(7) {
-        let (&byte, rest) = bytes.split_first()?;
-        *bytes = rest;
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(value);
-        }
-    }
-    None
-}
+pub(crate) const MAX_RANGE_LEN: usize = 2 * varint::MAX_LEN;
 
 /// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -464,24 +459,36 @@ pub(crate) struct Trailer {
     pub(crate) generation: u64,
     /// Offset just past the last record.
     pub(crate) records_end: u32,
-    /// Length of the index, which directly follows the records; 0 if there is no index.
-    pub(crate) index_bytes: u32,
-    pub(crate) index_crc: u32,
-    /// Number of index entries.
-    pub(crate) entries: u32,
+    /// Length of the summary, which directly follows the records; 0 if there is none.
+    pub(crate) summary_bytes: u32,
+    pub(crate) summary_crc: u32,
+    /// Length of the tables at the start of the summary.
+    pub(crate) table_bytes: u32,
     /// Whether the segment was sealed by a clean shutdown.
     pub(crate) clean: bool,
 }
 
 impl Trailer {
+    /// The trailer of a segment without a summary.
+    pub(crate) fn new(generation: u64, records_end: u32) -> Self {
+        Self {
+            generation,
+            records_end,
+            summary_bytes: 0,
+            summary_crc: 0,
+            table_bytes: 0,
+            clean: false,
+        }
+    }
+
     pub(crate) fn encode(&self) -> [u8; BLOCK_LEN] {
         encode_block(TRAILER_MAGIC, |fields| {
             fields[0..4].copy_from_slice(&u32::from(self.clean).to_le_bytes());
             fields[4..12].copy_from_slice(&self.generation.to_le_bytes());
             fields[12..16].copy_from_slice(&self.records_end.to_le_bytes());
-            fields[16..20].copy_from_slice(&self.index_bytes.to_le_bytes());
-            fields[20..24].copy_from_slice(&self.index_crc.to_le_bytes());
-            fields[24..28].copy_from_slice(&self.entries.to_le_bytes());
+            fields[16..20].copy_from_slice(&self.summary_bytes.to_le_bytes());
+            fields[20..24].copy_from_slice(&self.summary_crc.to_le_bytes());
+            fields[24..28].copy_from_slice(&self.table_bytes.to_le_bytes());
         })
     }
 
@@ -493,9 +500,9 @@ impl Trailer {
             clean: u32_at(block, 12) != 0,
             generation: u64_at(block, 16),
             records_end: u32_at(block, 24),
-            index_bytes: u32_at(block, 28),
-            index_crc: u32_at(block, 32),
-            entries: u32_at(block, 36),
+            summary_bytes: u32_at(block, 28),
+            summary_crc: u32_at(block, 32),
+            table_bytes: u32_at(block, 36),
         })
     }
 }

@@ -1,5 +1,7 @@
 //! The journal interface used by Raft groups and queue shards.
 
+use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,10 +9,13 @@ use model::id::{KeyspaceId, Seq};
 
 use crate::error::ReadError;
 use crate::journal::Journal;
-use crate::op::{Lsn, Op};
+use crate::op::{Listing, Lsn, Op};
 
 /// Receives the result of a background read, on any thread.
 pub type ReadCallback = Box<dyn FnOnce(Vec<Result<Bytes, ReadError>>) + Send>;
+
+/// Receives the result of [`Journal::read_parts`], on any thread.
+pub type PartsCallback = Box<dyn FnOnce(Vec<Option<Vec<Bytes>>>) + Send>;
 
 /// Writes and reads records. Durability is reported separately, to the journal's
 /// [`Listener`](crate::listener::Listener).
@@ -20,6 +25,11 @@ pub trait JournalHandle: Send + Sync + 'static {
 
     /// Reads payloads of durable records; see [`Journal::read`]. May block on the disk.
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
+
+    /// See [`Journal::list`]. May block on the disk. Only classic queues need it.
+    fn list(&self, _keyspace: KeyspaceId, _seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Returns whether a record that was durable is known to have been released.
     fn is_released(&self, _keyspace: KeyspaceId, _seq: Seq) -> bool {
@@ -42,6 +52,16 @@ pub trait JournalHandle: Send + Sync + 'static {
             callback(out);
         }));
     }
+
+    /// Runs [`Journal::read_parts`] on a blocking thread. By default, no record has parts.
+    fn read_parts_in_background(
+        self: Arc<Self>,
+        _keyspace: KeyspaceId,
+        requests: Vec<(Seq, Vec<u32>)>,
+        callback: PartsCallback,
+    ) {
+        callback(vec![None; requests.len()]);
+    }
 }
 
 impl JournalHandle for Journal {
@@ -59,5 +79,18 @@ impl JournalHandle for Journal {
 
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
         Journal::read(self, keyspace, seqs, out);
+    }
+
+    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        Journal::list(self, keyspace, seqs)
+    }
+
+    fn read_parts_in_background(
+        self: Arc<Self>,
+        keyspace: KeyspaceId,
+        requests: Vec<(Seq, Vec<u32>)>,
+        callback: PartsCallback,
+    ) {
+        drop(runtime::task::spawn_blocking(move || callback(self.read_parts(keyspace, &requests))));
     }
 }

@@ -1,80 +1,39 @@
-//! In-memory index: the location of every live record, and usage accounting per segment.
+//! In-memory index: which segment holds each live record, and usage accounting per segment.
 //!
 //! ```text
-//! keyspace ─ chunk (64 entries) ─ location: u64 ─┬─ segment slot         24 bits
-//!                                                ├─ offset / 8           27 bits
-//!                                                ├─ padded length / 8    12 bits, all ones: the
-//!                                                │                       length is in `Segment`
-//!                                                └─ shared               1 bit
+//! keyspace ─ (page, segment) ─ bitmap of the live records
+//! segment ── page ─ table, in the segment's summary: the offset, length and metadata of each record
 //! ```
 //!
-//! A record costs 8 bytes plus 0.75 bytes of chunk overhead. Sequence numbers may be sparse,
-//! because empty chunks are not allocated.
+//! Each page costs about 130 bytes for each segment that has records of it, which is half a byte per
+//! record of a full page. [`crate::table`] reads the tables.
 //!
 //! A *tombstone* is any record that makes an earlier record dead: a release, a drop or a relocated
 //! copy.
 //!
-//! Invariants: a segment's `live_records` and `live_bytes` are sums over the locations that point
-//! into it. A segment with a tombstone for a record in segment S lists S in `tombstones_for` until
-//! S is recycled.
+//! Invariants: a key is live in at most one segment per layer, and a segment's `live_records` is the
+//! sum over its bitmaps. A segment with a tombstone for a record in segment S lists S in
+//! `tombstones_for` until S is recycled.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use model::id::{KeyspaceId, Seq};
 
 use crate::disk::File;
-use crate::format::padded;
 use crate::op::Key;
+use crate::summary::{
+    Bitmap, Layer, PAGE_LEN, PageId, Row, StoredTable, Summary, SummaryBuilder, Usage,
+};
 
-/// Sequence numbers per chunk.
-const CHUNK_LEN: u64 = 64;
-/// Size charged for a ref record, whose actual length is not tracked.
-const REF_BYTES: u64 = 64;
-const UNITS_UNKNOWN: u64 = 0xfff;
+/// The memory of a bitmap with its key, in a tree whose nodes are about half full.
+const BITMAP_BYTES: usize = 90;
 
 /// The number of a segment file, starting at 1.
 pub(crate) type Slot = u32;
-/// Allows 32 TiB at the default segment size. A [`Location`] could address 16 times as much.
+/// Allows 32 TiB at the default segment size.
 pub(crate) const MAX_SLOT: Slot = (1 << 20) - 1;
-
-/// The packed position of a record on disk (layout in the module docs). Zero means no record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Location(u64);
-
-impl Location {
-    pub(crate) const NONE: Self = Self(0);
-
-    fn new(slot: Slot, offset: u32, length: u64, shared: bool) -> Self {
-        let units = (length / 8).min(UNITS_UNKNOWN);
-        Self(u64::from(slot) << 40 | u64::from(offset / 8) << 13 | units << 1 | u64::from(shared))
-    }
-
-    pub(crate) fn slot(self) -> Slot {
-        (self.0 >> 40) as Slot
-    }
-
-    pub(crate) fn offset(self) -> u32 {
-        ((self.0 >> 13) as u32 & 0x7ff_ffff) * 8
-    }
-
-    /// Whether the location points to a shared body.
-    pub(crate) fn is_shared(self) -> bool {
-        self.0 & 1 != 0
-    }
-
-    pub(crate) fn is_at(self, slot: Slot, offset: u32) -> bool {
-        self.slot() == slot && self.offset() == offset
-    }
-
-    pub(crate) fn is_none(self) -> bool {
-        self.0 == 0
-    }
-
-    fn units(self) -> u64 {
-        self.0 >> 1 & UNITS_UNKNOWN
-    }
-}
 
 /// Lifecycle state of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -90,6 +49,20 @@ pub(crate) enum SegmentState {
     Sealed,
     /// The segment worker is freeing, removing or creating the file. It has no live records.
     Retiring,
+}
+
+/// Where the tables of a segment are.
+#[derive(Debug)]
+pub(crate) enum Tables {
+    InMemory(SummaryBuilder),
+    /// Sorted by page.
+    OnDisk(Box<[StoredTable]>),
+}
+
+impl Default for Tables {
+    fn default() -> Self {
+        Self::InMemory(SummaryBuilder::default())
+    }
 }
 
 /// One segment file.
@@ -108,27 +81,21 @@ pub(crate) struct Segment {
     /// Set if even the record keys cannot be read, which rules out releasing the dead records
     /// again in a newer segment.
     pub(crate) unreadable: bool,
-    /// Set by the scrub. The segment takes no more records, and is compacted and removed.
+    /// The segment takes no more records, and is compacted and removed.
     pub(crate) damaged: bool,
+    /// Includes metadata updates.
     pub(crate) live_records: u64,
-    pub(crate) live_bytes: u64,
+    pub(crate) usage: Usage,
     /// The last write that made a record in this segment obsolete. That write must be synced before
     /// the segment is freed.
     pub(crate) retire_after: u64,
     /// Sorted slots of the other segments for which this segment holds tombstones.
     pub(crate) tombstones_for: Vec<Slot>,
-    /// Offset and padded length of each record of 32 KiB or more, sorted by offset.
-    large_records: Vec<(u32, u32)>,
-    /// Sorted by offset.
-    shared_bodies: Vec<SharedBody>,
-}
-
-/// A body record that ref records point to.
-#[derive(Debug, Clone, Copy)]
-struct SharedBody {
-    offset: u32,
-    length: u32,
-    ref_count: u32,
+    pub(crate) tables: Tables,
+    /// The result of a scan that met read errors, and how often it has been used.
+    pub(crate) partial_scan: Option<Box<(SummaryBuilder, u32)>>,
+    /// The offset of the last shared body that `usage` has counted.
+    last_body: u32,
 }
 
 impl Segment {
@@ -150,81 +117,48 @@ impl Segment {
         }
     }
 
-    fn body_mut(&mut self, offset: u32) -> Option<&mut SharedBody> {
-        let pos = self.shared_bodies.binary_search_by_key(&offset, |body| body.offset).ok()?;
-        Some(&mut self.shared_bodies[pos])
-    }
-
-    fn record_len(&self, location: Location) -> u64 {
-        if location.units() < UNITS_UNKNOWN {
-            return location.units() * 8;
-        }
-        let offset = location.offset();
-        let found = if location.is_shared() {
-            self.shared_bodies
-                .binary_search_by_key(&offset, |body| body.offset)
-                .map(|pos| self.shared_bodies[pos].length)
-        } else {
-            self.large_records
-                .binary_search_by_key(&offset, |&(offset, _)| offset)
-                .map(|pos| self.large_records[pos].1)
-        };
-        u64::from(found.expect("the segment tracks the length of every large record"))
-    }
-
-    fn add(&mut self, location: Location, length: u64) {
-        self.live_records += 1;
-        let offset = location.offset();
-        if location.is_shared() {
-            let body = self.body_mut(offset).expect("a body is indexed before its refs");
-            body.ref_count += 1;
-            let first = body.ref_count == 1;
-            self.live_bytes += REF_BYTES + if first { length } else { 0 };
-            return;
-        }
-        self.live_bytes += length;
-        if location.units() == UNITS_UNKNOWN {
-            let length = u32::try_from(length).expect("records stay below 1 GiB");
-            if let Err(pos) = self.large_records.binary_search_by_key(&offset, |record| record.0) {
-                self.large_records.insert(pos, (offset, length));
-            }
+    /// The summary of a segment that is being written or scanned.
+    pub(crate) fn builder(&mut self) -> &mut SummaryBuilder {
+        match &mut self.tables {
+            Tables::InMemory(builder) => builder,
+            Tables::OnDisk(_) => panic!("a segment with a stored summary takes no records"),
         }
     }
 
-    fn remove(&mut self, location: Location) {
-        self.live_records -= 1;
-        if location.is_shared() {
-            let body = self.body_mut(location.offset()).expect("the shared body is indexed");
-            body.ref_count -= 1;
-            let freed_bytes = if body.ref_count == 0 { u64::from(body.length) } else { 0 };
-            self.live_bytes -= REF_BYTES + freed_bytes;
-        } else {
-            self.live_bytes -= self.record_len(location);
+    /// The pages that have a table in this segment.
+    pub(crate) fn pages(&self) -> Vec<PageId> {
+        match &self.tables {
+            Tables::InMemory(builder) => builder.pages().collect(),
+            Tables::OnDisk(tables) => tables.iter().map(|table| table.page).collect(),
         }
+    }
+
+    /// Switches to the tables of `summary`, which has been written after the records.
+    pub(crate) fn use_stored(&mut self, summary: &Summary) {
+        self.tables = Tables::OnDisk(summary.tables(self.written).collect());
+    }
+
+    /// Sets the size of the live records from that of `records` of them.
+    pub(crate) fn scale_usage(&mut self, bytes: u64, records: u64) {
+        self.usage.bytes = bytes.saturating_mul(self.live_records) / records.max(1);
+        self.usage.is_estimate =
+            self.live_records > 0 && (self.usage.is_estimate || records != self.live_records);
     }
 
     fn heap_bytes(&self) -> usize {
-        self.tombstones_for.capacity() * size_of::<Slot>()
-            + self.large_records.capacity() * size_of::<(u32, u32)>()
-            + self.shared_bodies.capacity() * size_of::<SharedBody>()
+        let tables = match &self.tables {
+            Tables::InMemory(builder) => builder.heap_bytes(),
+            Tables::OnDisk(tables) => size_of_val(&**tables),
+        };
+        tables + self.tombstones_for.capacity() * size_of::<Slot>()
     }
 }
 
-#[derive(Debug)]
-struct Chunk {
-    /// The first sequence number divided by [`CHUNK_LEN`].
-    number: u64,
-    locations: Box<[Location; CHUNK_LEN as usize]>,
-    /// Location of the latest metadata update of each record.
-    meta_updates: Option<Box<[Location; CHUNK_LEN as usize]>>,
-    records: u32,
-}
+/// Non-empty bitmaps by page number and segment.
+type Pages = BTreeMap<(u64, Slot), Bitmap>;
 
-impl Chunk {
-    fn take_meta_update(&mut self, pos: usize) -> Location {
-        let Some(updates) = &mut self.meta_updates else { return Location::NONE };
-        std::mem::take(&mut updates[pos])
-    }
+fn keys_of_pages(numbers: RangeInclusive<u64>) -> RangeInclusive<(u64, Slot)> {
+    (*numbers.start(), 0)..=(*numbers.end(), MAX_SLOT)
 }
 
 /// One keyspace's records.
@@ -234,84 +168,15 @@ pub(crate) struct IndexedKeyspace {
     /// The highest sequence number seen, including released records.
     pub(crate) highest_seq: u64,
     pub(crate) records: u64,
-    /// Non-empty chunks, sorted by number.
-    chunks: VecDeque<Chunk>,
+    /// Indexed by [`Layer`].
+    layers: [Pages; 2],
     /// One-based position of this keyspace in the writer's `ReleaseBatch`, or 0 if absent.
     pub(crate) release_batch_pos: u32,
 }
 
 impl IndexedKeyspace {
     fn new(id: KeyspaceId) -> Self {
-        Self { id, highest_seq: 0, records: 0, chunks: VecDeque::new(), release_batch_pos: 0 }
-    }
-
-    /// Returns the position of chunk `number`, or its insertion point as the error.
-    fn find_chunk(&self, number: u64) -> Result<usize, usize> {
-        let (Some(front), Some(back)) = (self.chunks.front(), self.chunks.back()) else {
-            return Err(0);
-        };
-        if back.number == number {
-            return Ok(self.chunks.len() - 1);
-        }
-        if back.number < number {
-            return Err(self.chunks.len());
-        }
-        if number < front.number {
-            return Err(0);
-        }
-        // Index directly if the keyspace has no gaps; otherwise use binary search.
-        let guess = usize::try_from(number - front.number).unwrap_or(usize::MAX);
-        if self.chunks.get(guess).is_some_and(|chunk| chunk.number == number) {
-            return Ok(guess);
-        }
-        self.chunks.binary_search_by_key(&number, |chunk| chunk.number)
-    }
-
-    fn entry_mut(&mut self, seq: u64) -> (&mut Chunk, usize) {
-        let number = seq / CHUNK_LEN;
-        let pos = self.find_chunk(number).unwrap_or_else(|pos| {
-            let locations = Box::new([Location::NONE; CHUNK_LEN as usize]);
-            self.chunks.insert(pos, Chunk { number, locations, meta_updates: None, records: 0 });
-            pos
-        });
-        (&mut self.chunks[pos], (seq % CHUNK_LEN) as usize)
-    }
-
-    pub(crate) fn location(&self, seq: u64) -> Location {
-        let Ok(pos) = self.find_chunk(seq / CHUNK_LEN) else { return Location::NONE };
-        self.chunks[pos].locations[(seq % CHUNK_LEN) as usize]
-    }
-
-    pub(crate) fn meta_update_location(&self, seq: u64) -> Location {
-        let Ok(pos) = self.find_chunk(seq / CHUNK_LEN) else { return Location::NONE };
-        let Some(updates) = &self.chunks[pos].meta_updates else { return Location::NONE };
-        updates[(seq % CHUNK_LEN) as usize]
-    }
-
-    /// Returns the first record whose sequence number is at least `from`.
-    pub(crate) fn first_from(&self, from: u64) -> Option<(u64, Location)> {
-        let (Ok(mut pos) | Err(mut pos)) = self.find_chunk(from / CHUNK_LEN);
-        let mut chunk_pos = if self.chunks.get(pos)?.number == from / CHUNK_LEN {
-            (from % CHUNK_LEN) as usize
-        } else {
-            0
-        };
-        loop {
-            let chunk = self.chunks.get(pos)?;
-            for (index, &location) in chunk.locations.iter().enumerate().skip(chunk_pos) {
-                if !location.is_none() {
-                    return Some((chunk.number * CHUNK_LEN + index as u64, location));
-                }
-            }
-            pos += 1;
-            chunk_pos = 0;
-        }
-    }
-
-    fn heap_bytes(&self) -> usize {
-        let meta_updates = self.chunks.iter().filter(|chunk| chunk.meta_updates.is_some()).count();
-        self.chunks.capacity() * size_of::<Chunk>()
-            + (self.chunks.len() + meta_updates) * (CHUNK_LEN as usize * size_of::<Location>() + 16)
+        Self { id, highest_seq: 0, records: 0, layers: Default::default(), release_batch_pos: 0 }
     }
 }
 
@@ -334,6 +199,8 @@ pub(crate) struct Index {
     pub(crate) is_space_short: bool,
     /// Number of corrupt records encountered.
     pub(crate) quarantined: u64,
+    /// Number of segments that were found damaged.
+    pub(crate) damaged_segments: u64,
     /// Damaged live records that the listener has not been notified of.
     pub(crate) damaged_records: BTreeSet<Key>,
 }
@@ -384,134 +251,128 @@ impl Index {
         keyspaces
     }
 
-    pub(crate) fn location(&self, (keyspace, seq): Key) -> Location {
-        self.by_id.get(&keyspace).map_or(Location::NONE, |&pos| self.keyspace(pos).location(seq.0))
+    fn pages(&self, keyspace: KeyspaceId, layer: Layer) -> Option<&Pages> {
+        Some(&self.keyspace(*self.by_id.get(&keyspace)?).layers[layer as usize])
     }
 
-    pub(crate) fn meta_update_location(&self, (keyspace, seq): Key) -> Location {
-        self.by_id
-            .get(&keyspace)
-            .map_or(Location::NONE, |&pos| self.keyspace(pos).meta_update_location(seq.0))
+    /// The segments that hold live records of a page.
+    pub(crate) fn bitmaps(&self, page: PageId) -> impl Iterator<Item = (Slot, Bitmap)> {
+        let pages = self.pages(page.keyspace, page.layer).into_iter();
+        let found =
+            pages.flat_map(move |pages| pages.range(keys_of_pages(page.number..=page.number)));
+        found.map(|(&(_, slot), &live)| (slot, live))
     }
 
-    /// Reports the live records whose payload or latest metadata update `is_damaged`. Visits the
-    /// whole index.
-    pub(crate) fn report_damage(&mut self, is_damaged: impl Fn(Location) -> bool) {
-        for keyspace in &self.keyspaces {
-            for chunk in &keyspace.chunks {
-                for locations in std::iter::once(&chunk.locations).chain(&chunk.meta_updates) {
-                    let damaged = (0..CHUNK_LEN).filter(|pos| is_damaged(locations[*pos as usize]));
-                    let key = |pos| (keyspace.id, Seq(chunk.number * CHUNK_LEN + pos));
-                    self.damaged_records.extend(damaged.map(key));
-                }
+    pub(crate) fn live_in(&self, page: PageId, slot: Slot) -> Bitmap {
+        let pages = self.pages(page.keyspace, page.layer);
+        pages.and_then(|pages| pages.get(&(page.number, slot))).copied().unwrap_or_default()
+    }
+
+    /// The number of the first page from `number` on that has live records.
+    pub(crate) fn next_page(&self, keyspace: KeyspaceId, number: u64) -> Option<u64> {
+        let ((number, _), _) = self.pages(keyspace, Layer::Records)?.range((number, 0)..).next()?;
+        Some(*number)
+    }
+
+    /// The segment that holds a live record, or its latest metadata update.
+    pub(crate) fn slot_of(&self, key: Key, layer: Layer) -> Option<Slot> {
+        let mut bitmaps = self.bitmaps(PageId::of(key, layer));
+        bitmaps.find(|(_, live)| live.contains(key.1.0 as u8)).map(|(slot, _)| slot)
+    }
+
+    /// Indexes a record that was appended to `slot`. A put replaces any older record with the same
+    /// key and its metadata update. An update of a record that does not exist is dead.
+    pub(crate) fn insert(&mut self, slot: Slot, page: PageId, row: &Row) {
+        let segment = &mut self.segments[slot as usize];
+        segment.builder().add_row(page, row);
+        let bytes = row.live_bytes(row.is_shared && row.offset <= segment.last_body);
+        if row.is_shared {
+            segment.last_body = segment.last_body.max(row.offset);
+        }
+        self.insert_page(slot, page, Bitmap::of(row.seq), row.seq.0 as u8, bytes);
+    }
+
+    /// Makes the records `live` of `slot`, which take `bytes`, the latest ones of their keys. `last`
+    /// is the highest position that the segment has used.
+    pub(crate) fn insert_page(
+        &mut self,
+        slot: Slot,
+        page: PageId,
+        mut live: Bitmap,
+        last: u8,
+        bytes: u64,
+    ) {
+        if page.layer == Layer::Updates {
+            let records = self.bitmaps(PageId { layer: Layer::Records, ..page });
+            live = live & records.fold(Bitmap::default(), |all, (_, live)| all | live);
+            if live.is_empty() {
+                return;
             }
         }
-    }
-
-    /// Whether the record at `location` has been written to its file.
-    pub(crate) fn is_written(&self, location: Location) -> bool {
-        location.offset() < self.segments[location.slot() as usize].written
-    }
-
-    /// Returns the padded length of the record at `location`.
-    pub(crate) fn record_len(&self, location: Location) -> u64 {
-        self.segments[location.slot() as usize].record_len(location)
-    }
-
-    /// Marks the record at `location` as dead because of a tombstone in `tombstone_slot`.
-    ///
-    /// A metadata update needs no tombstone, so callers pass its own slot: on replay, a stale
-    /// update either finds no record or precedes its replacement.
-    fn mark_dead(
-        segments: &mut [Segment],
-        segment_emptied: &mut bool,
-        write_seq: u64,
-        tombstone_slot: Slot,
-        location: Location,
-    ) {
-        let slot = location.slot();
-        let segment = &mut segments[slot as usize];
-        segment.remove(location);
-        segment.retire_after = write_seq;
-        *segment_emptied |= segment.live_records == 0;
-        if slot != tombstone_slot {
-            segments[tombstone_slot as usize].add_tombstone_for(slot);
+        let keyspace_index = self.find_or_add(page.keyspace);
+        let keyspace = self.keyspace(keyspace_index);
+        let used = Bitmap::within(page.number, &(Seq(0)..=Seq(keyspace.highest_seq)));
+        if !(live & used).is_empty() {
+            self.remove(keyspace_index, page.layer, page.number..=page.number, |_| live, slot);
         }
-    }
-
-    fn set(&mut self, key: Key, location: Location, length: u64) {
-        self.segments[location.slot() as usize].add(location, length);
-        let keyspace_index = self.find_or_add(key.0);
         let keyspace = &mut self.keyspaces[keyspace_index as usize];
-        keyspace.highest_seq = keyspace.highest_seq.max(key.1.0);
-        let (chunk, chunk_pos) = keyspace.entry_mut(key.1.0);
-        let old = std::mem::replace(&mut chunk.locations[chunk_pos], location);
-        if old.is_none() {
-            chunk.records += 1;
-            keyspace.records += 1;
-            self.live_records += 1;
-            return;
+        let segment = &mut self.segments[slot as usize];
+        segment.live_records += live.len();
+        segment.usage.bytes += bytes;
+        if page.layer == Layer::Records {
+            keyspace.highest_seq = keyspace.highest_seq.max(page.seq(last).0);
+            keyspace.records += live.len();
+            self.live_records += live.len();
         }
-        let update = chunk.take_meta_update(chunk_pos);
-        let Self { segments, segment_emptied, write_seq, .. } = self;
-        Self::mark_dead(segments, segment_emptied, *write_seq, location.slot(), old);
-        if !update.is_none() {
-            Self::mark_dead(segments, segment_emptied, *write_seq, update.slot(), update);
-        }
-    }
-
-    /// Indexes a put, replacing any older record with the same key and its metadata update.
-    /// `length` may or may not include padding.
-    pub(crate) fn insert_put(&mut self, key: Key, slot: Slot, offset: u32, length: usize) {
-        let length = padded(length) as u64;
-        self.set(key, Location::new(slot, offset, length, false), length);
-    }
-
-    /// Registers a shared body for later calls to [`Index::insert_ref`].
-    pub(crate) fn insert_body(&mut self, slot: Slot, offset: u32, length: usize) {
-        let length = u32::try_from(padded(length)).expect("records stay below 1 GiB");
-        let shared = &mut self.segments[slot as usize].shared_bodies;
-        if let Err(pos) = shared.binary_search_by_key(&offset, |body| body.offset) {
-            shared.insert(pos, SharedBody { offset, length, ref_count: 0 });
+        let (pages, key) = (&mut keyspace.layers[page.layer as usize], (page.number, slot));
+        match pages.last_entry() {
+            Some(mut last) if *last.key() == key => *last.get_mut() = *last.get() | live,
+            _ if live.is_empty() => {}
+            _ => drop(pages.entry(key).and_modify(|old| *old = *old | live).or_insert(live)),
         }
     }
 
-    /// Indexes a ref. Returns `false` if there is no body at `body_offset`.
-    pub(crate) fn insert_ref(&mut self, key: Key, slot: Slot, body_offset: u32) -> bool {
-        let Some(body) = self.segments[slot as usize].body_mut(body_offset) else { return false };
-        let length = u64::from(body.length);
-        self.set(key, Location::new(slot, body_offset, length, true), length);
-        true
-    }
-
-    /// Indexes a metadata update. Returns `false` and changes nothing if the record does not exist.
-    pub(crate) fn insert_meta_update(
+    /// Removes the positions `mask` of the pages `numbers` because of a tombstone in
+    /// `tombstone_slot`, and returns the number of records. A record takes its update with it.
+    fn remove(
         &mut self,
-        key: Key,
-        slot: Slot,
-        offset: u32,
-        length: usize,
-    ) -> bool {
-        let Some(keyspace_index) = self.find_keyspace(key.0) else { return false };
+        keyspace_index: u32,
+        from_layer: Layer,
+        numbers: RangeInclusive<u64>,
+        mask: impl Fn(u64) -> Bitmap,
+        tombstone_slot: Slot,
+    ) -> u64 {
         let keyspace = &mut self.keyspaces[keyspace_index as usize];
-        let Ok(pos) = keyspace.find_chunk(key.1.0 / CHUNK_LEN) else { return false };
-        let chunk = &mut keyspace.chunks[pos];
-        let chunk_pos = (key.1.0 % CHUNK_LEN) as usize;
-        if chunk.locations[chunk_pos].is_none() {
-            return false;
+        let mut records = 0;
+        for layer in [Layer::Records, Layer::Updates].into_iter().filter(|it| *it >= from_layer) {
+            let clear = |&(number, slot): &(u64, Slot), live: &mut Bitmap| {
+                let dead = *live & mask(number);
+                if dead.is_empty() {
+                    return false;
+                }
+                let segment = &mut self.segments[slot as usize];
+                segment.live_records -= dead.len();
+                segment.scale_usage(segment.usage.bytes, segment.live_records + dead.len());
+                segment.retire_after = self.write_seq;
+                self.segment_emptied |= segment.live_records == 0;
+                // An update needs no tombstone: on replay, a stale one either finds no record or
+                // precedes its replacement.
+                if layer == Layer::Records {
+                    records += dead.len();
+                    if slot != tombstone_slot {
+                        self.segments[tombstone_slot as usize].add_tombstone_for(slot);
+                    }
+                }
+                *live = *live - dead;
+                live.is_empty()
+            };
+            keyspace.layers[layer as usize]
+                .extract_if(keys_of_pages(numbers.clone()), clear)
+                .for_each(drop);
         }
-        let length = padded(length) as u64;
-        let location = Location::new(slot, offset, length, false);
-        let meta_updates = chunk
-            .meta_updates
-            .get_or_insert_with(|| Box::new([Location::NONE; CHUNK_LEN as usize]));
-        let old = std::mem::replace(&mut meta_updates[chunk_pos], location);
-        self.segments[slot as usize].add(location, length);
-        if !old.is_none() {
-            let Self { segments, segment_emptied, write_seq, .. } = self;
-            Self::mark_dead(segments, segment_emptied, *write_seq, old.slot(), old);
-        }
-        true
+        keyspace.records -= records;
+        self.live_records -= records;
+        records
     }
 
     /// Removes the records in `first..=last` and returns their count.
@@ -523,42 +384,9 @@ impl Index {
         tombstone_slot: Slot,
     ) -> u64 {
         let Some(keyspace_index) = self.find_keyspace(keyspace) else { return 0 };
-        let keyspace = &mut self.keyspaces[keyspace_index as usize];
-        let Self { segments, segment_emptied, write_seq, .. } = self;
-        let mut released = 0;
-        let (Ok(mut pos) | Err(mut pos)) = keyspace.find_chunk(first.0 / CHUNK_LEN);
-        while let Some(chunk) = keyspace.chunks.get_mut(pos) {
-            let start = chunk.number * CHUNK_LEN;
-            if start > last.0 {
-                break;
-            }
-            let from = first.0.saturating_sub(start) as usize;
-            let to = (last.0 - start).min(CHUNK_LEN - 1) as usize;
-            for chunk_pos in from..=to {
-                let location = std::mem::take(&mut chunk.locations[chunk_pos]);
-                if location.is_none() {
-                    continue;
-                }
-                Self::mark_dead(segments, segment_emptied, *write_seq, tombstone_slot, location);
-                let update = chunk.take_meta_update(chunk_pos);
-                if !update.is_none() {
-                    Self::mark_dead(segments, segment_emptied, *write_seq, update.slot(), update);
-                }
-                chunk.records -= 1;
-                released += 1;
-            }
-            if chunk.records == 0 {
-                keyspace.chunks.remove(pos);
-            } else {
-                pos += 1;
-            }
-        }
-        if keyspace.chunks.is_empty() && keyspace.chunks.capacity() > 64 {
-            keyspace.chunks = VecDeque::new();
-        }
-        keyspace.records -= released;
-        self.live_records -= released;
-        released
+        let (numbers, seqs) = (first.0 / PAGE_LEN..=last.0 / PAGE_LEN, first..=last);
+        let mask = |number| Bitmap::within(number, &seqs);
+        self.remove(keyspace_index, Layer::Records, numbers, mask, tombstone_slot)
     }
 
     /// Removes a keyspace and returns its record count.
@@ -573,6 +401,24 @@ impl Index {
         released
     }
 
+    /// Encodes the summary of a segment whose tables are in memory.
+    pub(crate) fn summarize(&self, slot: Slot) -> Summary {
+        let segment = &self.segments[slot as usize];
+        let Tables::InMemory(builder) = &segment.tables else { panic!("it has a summary already") };
+        builder.finish(segment.seed, segment.usage, |page, last| {
+            let live = self.live_in(page, slot);
+            let highest_seq = self.keyspace(*self.by_id.get(&page.keyspace)?).highest_seq;
+            // Recovery must find the highest sequence number even if its record is dead.
+            (!live.is_empty() || page.layer == Layer::Records && page.seq(last).0 == highest_seq)
+                .then_some(live)
+        })
+    }
+
+    pub(crate) fn mark_damaged(&mut self, slot: Slot) {
+        let damaged = &mut self.segments[slot as usize].damaged;
+        self.damaged_segments += u64::from(!std::mem::replace(damaged, true));
+    }
+
     /// Clears the accounting for a segment whose file has been freed.
     pub(crate) fn on_retired(&mut self, slot: Slot) {
         for segment in &mut self.segments {
@@ -581,19 +427,18 @@ impl Index {
         let segment = &mut self.segments[slot as usize];
         assert_eq!(segment.live_records, 0, "a segment with live records was freed");
         segment.tombstones_for = Vec::new();
-        segment.large_records = Vec::new();
-        segment.shared_bodies = Vec::new();
-        segment.retire_after = 0;
-        segment.live_bytes = 0;
+        (segment.tables, segment.partial_scan) = (Tables::default(), None);
+        (segment.retire_after, segment.usage, segment.last_body) = (0, Usage::default(), 0);
     }
 
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.segments.iter().map(|segment| segment.live_bytes).sum()
+        self.segments.iter().map(|segment| segment.usage.bytes).sum()
     }
 
     /// Estimated heap usage of the index.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.keyspaces.iter().map(IndexedKeyspace::heap_bytes).sum::<usize>()
+        let layers = self.keyspaces.iter().flat_map(|keyspace| &keyspace.layers);
+        layers.map(Pages::len).sum::<usize>() * BITMAP_BYTES
             + self.keyspaces.capacity() * size_of::<IndexedKeyspace>()
             + self.by_id.capacity() * 24
             + self.segments.iter().map(Segment::heap_bytes).sum::<usize>()

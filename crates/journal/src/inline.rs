@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,13 +13,14 @@ use parking_lot::Mutex;
 use crate::disk::{Disk, LockGuard};
 use crate::error::{OpenError, ReadError};
 use crate::index::Index;
-use crate::op::{Lsn, Op};
+use crate::op::{Listing, Lsn, Op};
 use crate::options::Options;
-use crate::read;
+use crate::read::{self, ReadStats};
 use crate::recovery::{self, JournalParts, Recovery};
 use crate::segment_worker::{Job, JobResult, SegmentWorker};
 use crate::stats::Stats;
 use crate::submit_queue::SubmitQueue;
+use crate::table;
 use crate::writer::Writer;
 
 /// Runs the production writer and segment worker step by step, on the caller's thread and clock.
@@ -163,6 +165,20 @@ impl InlineJournal {
         out: &mut Vec<Result<Bytes, ReadError>>,
     ) {
         read::read(&self.index, keyspace, seqs, out);
+    }
+
+    /// See [`Journal::read_parts`](crate::journal::Journal::read_parts).
+    pub fn read_parts(
+        &self,
+        keyspace: KeyspaceId,
+        requests: &[(Seq, Vec<u32>)],
+    ) -> Vec<Option<Vec<Bytes>>> {
+        read::read_parts(&self.index, keyspace, requests, &mut ReadStats::default())
+    }
+
+    /// See [`Journal::list`](crate::journal::Journal::list).
+    pub fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        table::list(&self.index, keyspace, seqs, &mut ReadStats::default())
     }
 
     pub fn stats(&self) -> Stats {

@@ -3,17 +3,20 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::format::{Entry, RecordFields, VERSION};
+use crate::format::{Entry, VERSION};
 use crate::index::{IndexedKeyspace, SegmentState};
 use crate::loss::SegmentLoss;
 use crate::recovery::replay::{Directory, ReplayResult};
 use crate::recovery::{CorruptRange, IDENTITY_FILE, RecoveryReport};
-use crate::scan::check_segment;
+use crate::scan::{is_summary_intact, scan_segment};
 use crate::segment_worker::file_name;
+use crate::summary::{Layer, PageId, Row};
+use crate::table;
 
 /// A summary of a journal's contents.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -50,8 +53,8 @@ pub struct SegmentReport {
     /// Number of live records, including metadata updates.
     pub live_records: u64,
     pub live_bytes: u64,
-    /// Whether recovery can use an index instead of reading the records.
-    pub indexed: bool,
+    /// Whether recovery can use a summary instead of reading the records.
+    pub summarized: bool,
     /// Older segments that must be recycled before this segment.
     pub waits_for: Vec<String>,
 }
@@ -79,8 +82,8 @@ pub struct Verification {
     pub losses: Vec<SegmentLoss>,
     /// Corrupt byte ranges.
     pub damage: Vec<CorruptRange>,
-    /// Segments whose index is damaged; their records are read one by one instead.
-    pub indexes_damaged: Vec<String>,
+    /// Segments whose summary is damaged; their records are read one by one instead.
+    pub summaries_damaged: Vec<String>,
 }
 
 impl Verification {
@@ -88,19 +91,24 @@ impl Verification {
     pub fn is_intact(&self) -> bool {
         self.losses.is_empty()
             && self.damage.is_empty()
-            && self.indexes_damaged.is_empty()
+            && self.summaries_damaged.is_empty()
             && self.live_damaged == 0
     }
 }
 
-/// Summarizes the journal in `dir` from its segment indexes.
+/// Describes the journal in `dir` from the summaries of its segments.
 ///
 /// # Errors
 /// Fails for the same reasons as opening the journal. Returns [`OpenError::Locked`] if the journal
 /// is in use, unless `even_if_locked` is set.
 pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Inspection, OpenError> {
     let (uid, holder, replayed) = replay_read_only(disk, dir, even_if_locked)?;
-    let index = &replayed.index;
+    let index = Mutex::new(replayed.index);
+    for source in &replayed.sources {
+        let measured = table::measure_live(&index, source.slot, |_, _| {});
+        measured.map_err(Directory { disk, dir }.io_error("measuring the live records"))?;
+    }
+    let index = index.into_inner();
     let mut segments: Vec<SegmentReport> = Vec::new();
     for (slot, segment) in (0..).zip(&index.segments) {
         if segment.state == SegmentState::Absent {
@@ -118,8 +126,8 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
             generation: segment.generation,
             bytes: segment.bytes,
             live_records: segment.live_records,
-            live_bytes: segment.live_bytes,
-            indexed: scan.is_some_and(|scan| scan.indexed),
+            live_bytes: segment.usage.bytes,
+            summarized: scan.is_some_and(|scan| scan.summarized),
             waits_for: segment.tombstones_for.iter().map(|&slot| file_name(slot)).collect(),
         });
     }
@@ -152,42 +160,33 @@ pub fn verify(
     even_if_locked: bool,
 ) -> Result<Verification, OpenError> {
     let (_, _, replayed) = replay_read_only(disk, dir, even_if_locked)?;
-    let index = &replayed.index;
+    let (live, index) = (replayed.index.live_records, Mutex::new(replayed.index));
     let losses = Directory { disk, dir }.find_losses()?;
-    let mut result = Verification { live: index.live_records, losses, ..Verification::default() };
+    let mut result = Verification { live, losses, ..Verification::default() };
     let mut live_intact = 0;
     // Segments without a readable header appear only in the recovery report.
     let is_whole_file = |found: &&CorruptRange| found.offset == 0;
     result.damage.extend(replayed.report.quarantined.iter().filter(is_whole_file).cloned());
     for (pos, source) in replayed.sources.iter().enumerate() {
         let last = pos + 1 == replayed.sources.len();
-        let mut bodies = BTreeSet::new();
-        let mut intact = 0;
-        let mut on_entry = |entry: Entry<'_>| {
-            intact += 1;
-            let (key, offset) = match entry.fields {
-                RecordFields::Put { key, .. } => (key, entry.offset),
-                RecordFields::Ref { key, body_offset, .. } if bodies.contains(&body_offset) => {
-                    (key, body_offset)
-                }
-                RecordFields::Body { .. } => {
-                    bodies.insert(entry.offset);
-                    return;
-                }
-                _ => return,
-            };
-            live_intact += u64::from(index.location(key).is_at(source.slot, offset));
-        };
-        let reader = source.tolerant_reader();
-        let checked = check_segment(&reader, &source.header, source.seed, last, &mut on_entry);
-        let file = file_name(source.slot);
+        let (reader, file) = (source.tolerant_reader(), file_name(source.slot));
         let directory = Directory { disk, dir };
-        let (scanned, index_is_intact) =
-            checked.map_err(directory.io_error(format!("reading {file}")))?;
-        result.intact += intact;
+        let read_error = directory.io_error(format!("reading {file}"));
+        let mut intact = BTreeSet::new();
+        let mut on_entry = |entry: Entry<'_>| _ = intact.insert(entry.offset);
+        let scanned = scan_segment(&reader, &source.header, source.seed, last, &mut on_entry);
+        let scanned = scanned.map_err(&read_error)?;
+        let count_intact = |page: PageId, row: Row| {
+            live_intact += u64::from(page.layer == Layer::Records && intact.contains(&row.offset));
+        };
+        table::measure_live(&index, source.slot, count_intact).map_err(&read_error)?;
+        let is_intact =
+            is_summary_intact(&reader, &source.header, source.seed).map_err(&read_error)?;
+        drop(read_error);
+        result.intact += intact.len() as u64;
         result.damage.extend(scanned.corruptions.iter().map(|found| found.in_file(&file)));
-        if !index_is_intact {
-            result.indexes_damaged.push(file);
+        if !is_intact {
+            result.summaries_damaged.push(file);
         }
     }
     result.live_damaged = result.live.saturating_sub(live_intact);

@@ -3,6 +3,7 @@
 mod stall;
 mod task;
 
+use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -19,13 +20,15 @@ use crate::disk::{Disk, LockGuard};
 use crate::error::{OpenError, ReadError};
 use crate::index::Index;
 use crate::listener::Listener;
-use crate::op::{Lsn, Op};
+use crate::op::{Listing, Lsn, Op};
 use crate::options::Options;
-use crate::read;
+use crate::read::{self, ReadStats};
 use crate::recovery::{self, JournalParts, Recovery};
 use crate::segment_worker::{Job, JobResult, SegmentWorker};
 use crate::stats::Stats;
 use crate::submit_queue::{ShutdownMode, SubmitQueue};
+use crate::summary::Layer;
+use crate::table;
 use crate::writer::{StepOutput, Writer};
 
 /// An open journal, with a writer thread and a segment worker thread.
@@ -67,7 +70,7 @@ impl fmt::Debug for Journal {
 }
 
 impl Journal {
-    /// Opens or creates the journal in `options.dir`. Blocks while reading the segment indexes and
+    /// Opens or creates the journal in `options.dir`. Blocks while reading the segment summaries and
     /// the last segment.
     pub fn open(
         options: Options,
@@ -165,11 +168,7 @@ impl Journal {
         seqs: &[Seq],
         out: &mut Vec<Result<Bytes, ReadError>>,
     ) {
-        let started = Instant::now();
-        let read_stats = read::read(&self.shared.index, keyspace, seqs, out);
-        self.shared.read_us.fetch_add(started.elapsed().as_micros() as u64, Ordering::Relaxed);
-        self.shared.reads.fetch_add(read_stats.preads, Ordering::Relaxed);
-        self.shared.read_bytes.fetch_add(read_stats.bytes, Ordering::Relaxed);
+        self.count_reads(|stats| *stats = read::read(&self.shared.index, keyspace, seqs, out));
         for (seq, result) in seqs.iter().zip(&out[out.len() - seqs.len()..]) {
             if result.as_ref().is_err_and(ReadError::is_damage) {
                 self.shared.index.lock().damaged_records.insert((keyspace, *seq));
@@ -178,8 +177,36 @@ impl Journal {
         }
     }
 
+    /// For each record, reads the [parts](crate::op::DividedBytes) with the given zero-based numbers.
+    /// Blocks on disk I/O.
+    ///
+    /// The result is `None` if the record has no such parts or one cannot be read. [`Journal::read`]
+    /// then returns the whole record, or the reason.
+    pub fn read_parts(
+        &self,
+        keyspace: KeyspaceId,
+        requests: &[(Seq, Vec<u32>)],
+    ) -> Vec<Option<Vec<Bytes>>> {
+        self.count_reads(|stats| read::read_parts(&self.shared.index, keyspace, requests, stats))
+    }
+
+    /// Lists the live records among `seqs` in ascending order, with their latest metadata. That is
+    /// an error if neither the record nor the summary of its segment can be read. Blocks on disk I/O.
+    pub fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
+        self.count_reads(|stats| table::list(&self.shared.index, keyspace, seqs, stats))
+    }
+
+    fn count_reads<T>(&self, read: impl FnOnce(&mut ReadStats) -> T) -> T {
+        let (started, mut stats) = (Instant::now(), ReadStats::default());
+        let result = read(&mut stats);
+        self.shared.read_us.fetch_add(started.elapsed().as_micros() as u64, Ordering::Relaxed);
+        self.shared.reads.fetch_add(stats.preads, Ordering::Relaxed);
+        self.shared.read_bytes.fetch_add(stats.bytes, Ordering::Relaxed);
+        result
+    }
+
     pub(crate) fn has_record(&self, keyspace: KeyspaceId, seq: Seq) -> bool {
-        !self.shared.index.lock().location((keyspace, seq)).is_none()
+        self.shared.index.lock().slot_of((keyspace, seq), Layer::Records).is_some()
     }
 
     /// Whether writes have been waiting for three seconds without progress. Updated every second.

@@ -31,6 +31,7 @@ mod index;
 mod read;
 mod release_batch;
 mod submit_queue;
+mod table;
 mod writer;
 
 // On-disk format and recovery.
@@ -39,6 +40,7 @@ mod format;
 pub mod loss;
 pub mod recovery;
 mod scan;
+mod summary;
 
 // File management.
 pub mod atomic_file;

@@ -46,7 +46,7 @@ pub enum LossKind {
         /// Length according to the header.
         expected: u64,
     },
-    /// Synced records are corrupt, and the segment has no index that identifies them.
+    /// Synced records are corrupt, and the segment has no summary that identifies them.
     Corrupt,
     /// The manifest is lost, so segments may be missing unnoticed.
     Manifest,
@@ -168,11 +168,12 @@ fn seal_truncated(file: &dyn File) -> io::Result<()> {
     let header = read_header(&readable)?.map_err(|_| io::ErrorKind::InvalidData)?;
     let SegmentHeader { generation, bytes, uid, .. } = header;
     let mut records_end = RECORDS_OFFSET;
-    read_segment(&readable, &header, checksum_seed(uid, generation), false, &mut |entry| {
+    let seed = checksum_seed(uid, generation);
+    let (scanned, _) = read_segment(&readable, &header, seed, false, &mut |entry| {
         records_end = entry.offset + padded(entry.length as usize) as u32;
     })?;
-    let trailer =
-        Trailer { generation, records_end, index_bytes: 0, index_crc: 0, entries: 0, clean: false };
+    let records_end = if scanned.summarized { scanned.records_end } else { records_end };
+    let trailer = Trailer::new(generation, records_end);
     let trailer_offset = bytes - TRAILER_SPACE;
     fill_with_zeros(file, file.length()?, trailer_offset)?;
     file.write_at(&trailer.encode(), trailer_offset)?;
@@ -209,7 +210,7 @@ impl Directory<'_> {
             let scan = self.disk.open(&self.dir.join(&name), Access::Read).and_then(|file| {
                 read_segment(&TolerantReader::new(&*file), header, seed, is_last, &mut |_| {})
             });
-            let scan = scan.map_err(self.io_error(format!("reading {name}")))?;
+            let (scan, _) = scan.map_err(self.io_error(format!("reading {name}")))?;
             let entry = ManifestEntry::scanned(generation, &scan);
             if entry.has_new_loss(listed.as_ref()) {
                 corrupt.push((*slot, entry));

@@ -1,6 +1,7 @@
 //! Journal operations and their payloads.
 
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
 use model::id::{KeyspaceId, Seq};
@@ -14,11 +15,16 @@ use parking_lot::Mutex;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
+use crate::error::ReadError;
+
 /// Identifies a record.
 pub(crate) type Key = (KeyspaceId, Seq);
 
-/// Up to 24 opaque bytes stored with a payload. Recovery returns them so that the caller can
+/// Up to 24 bytes stored with a payload. Recovery returns them so that the caller can
 /// rebuild its state without reading payloads.
+///
+/// Bytes 0 to 2 are the record's *tag*, and bytes 4 to 7 its *weight*, a little-endian `u32`. Recovery
+/// can report records with the same tag together, as a [`RecordRun`](crate::recovery::RecordRun).
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordMeta {
     length: u8,
@@ -41,6 +47,19 @@ impl RecordMeta {
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes[..self.length as usize]
     }
+
+    /// The bytes with trailing zeros, as little-endian words.
+    pub(crate) fn words(&self) -> [u32; Self::MAX_LEN / 4] {
+        std::array::from_fn(|word| crate::format::u32_at(&self.bytes, 4 * word))
+    }
+
+    pub(crate) fn tag(&self) -> u32 {
+        self.words()[0] & 0xff_ffff
+    }
+
+    pub(crate) fn weight(&self) -> u32 {
+        self.words()[1]
+    }
 }
 
 impl fmt::Debug for RecordMeta {
@@ -48,6 +67,9 @@ impl fmt::Debug for RecordMeta {
         write!(f, "RecordMeta({:02x?})", self.as_slice())
     }
 }
+
+/// The result of [`Journal::list`](crate::journal::Journal::list).
+pub type Listing = Vec<(Seq, Result<RecordMeta, ReadError>)>;
 
 /// The data stored by a put.
 #[derive(Debug, Clone)]
@@ -57,6 +79,16 @@ pub enum Payload {
     Bytes(Bytes),
     /// A message that several puts store. It is written once per segment.
     Shared(std::sync::Arc<SharedMessage>),
+    Divided(Box<DividedBytes>),
+}
+
+/// Bytes with parts that [`Journal::read_parts`](crate::journal::Journal::read_parts) can read
+/// without the rest. Each part takes 12 more bytes on disk.
+#[derive(Debug, Clone)]
+pub struct DividedBytes {
+    pub bytes: Bytes,
+    /// Non-empty ranges of `bytes`.
+    pub parts: Vec<Range<u32>>,
 }
 
 impl Payload {
@@ -66,6 +98,7 @@ impl Payload {
             Self::Message(message) => message.encoded_len(),
             Self::Bytes(bytes) => bytes.len(),
             Self::Shared(shared) => shared.message.encoded_len(),
+            Self::Divided(divided) => divided.bytes.len(),
         }
     }
 

@@ -12,10 +12,11 @@ use crate::error::{OpenError, ReadError};
 use crate::format::RecordFields;
 use crate::index::Index;
 use crate::op::{Key, RecordMeta};
-use crate::read;
+use crate::read::{self, ReadStats};
 use crate::recovery::replay::{Directory, SegmentSource};
-use crate::recovery::visit_live;
 use crate::scan::read_segment;
+use crate::summary::Summary;
+use crate::table;
 
 /// The records that remain in a closed journal, which may be damaged or incomplete.
 #[derive(Debug)]
@@ -49,34 +50,34 @@ impl ReadOnlyJournal {
     /// Lists the live records. Sequence numbers ascend within a keyspace. Blocks.
     pub fn records(&self) -> io::Result<Vec<(KeyspaceId, Seq, RecordMeta)>> {
         let mut records = Vec::new();
-        visit_live(&self.index, &self.sources, None, |keyspace, seq, meta, _| {
-            records.push((keyspace, seq, RecordMeta::new(meta)));
-        })?;
+        let keyspaces: Vec<_> =
+            self.index.lock().sorted_keyspaces().iter().map(|it| it.id).collect();
+        for keyspace in keyspaces {
+            let seqs = Seq(0)..=Seq(u64::MAX);
+            for (seq, meta) in table::list(&self.index, keyspace, &seqs, &mut ReadStats::default())?
+            {
+                records.extend(meta.map(|meta| (keyspace, seq, meta)));
+            }
+        }
         Ok(records)
     }
 
     /// Reads the releases and drops whose segments have not been reclaimed. Blocks.
     pub fn released(&self) -> io::Result<ReleasedKeys> {
         let mut keys: Vec<(Key, Key)> = Vec::new();
-        for source in &self.sources {
+        let mut add = |fields: RecordFields<'_>| match fields {
+            RecordFields::Release { keyspace, ranges } => {
+                keys.extend(ranges.map(|(first, last)| ((keyspace, first), (keyspace, last))));
+            }
+            RecordFields::Drop { keyspace } => {
+                keys.push(((keyspace, Seq(0)), (keyspace, Seq(u64::MAX))));
+            }
+            _ => {}
+        };
+        for source @ SegmentSource { header, seed, .. } in &self.sources {
             let file = source.tolerant_reader();
-            read_segment(
-                &file,
-                &source.header,
-                source.seed,
-                false,
-                &mut |entry| match entry.fields {
-                    RecordFields::Release { keyspace, ranges } => {
-                        keys.extend(
-                            ranges.map(|(first, last)| ((keyspace, first), (keyspace, last))),
-                        );
-                    }
-                    RecordFields::Drop { keyspace } => {
-                        keys.push(((keyspace, Seq(0)), (keyspace, Seq(u64::MAX))));
-                    }
-                    _ => {}
-                },
-            )?;
+            let (_, summary) = read_segment(&file, header, *seed, false, &mut |it| add(it.fields))?;
+            summary.iter().flat_map(Summary::tombstones).for_each(&mut add);
         }
         keys.sort_unstable();
         keys.dedup_by(|next, kept| {

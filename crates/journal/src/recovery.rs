@@ -2,9 +2,9 @@
 //!
 //! 1. Acquire the lock and read the journal ID. Fail if segments are missing or truncated.
 //! 2. Read the segment headers and sort the segments in use by generation (log order).
-//! 3. Replay their records into the index (keys and metadata, not payloads). Fail if synced
-//!    records are lost.
-//! 4. After a crash, seal the last segment: discard the torn tail, sync and write its index.
+//! 3. Replay their summaries into the index, and scan those that have none. Fail if synced records
+//!    are lost.
+//! 4. After a crash, seal the last segment: discard the torn tail, sync and write its summary.
 //!    If free segments are scarce, resume appending to that segment instead.
 //! 5. Let the caller iterate over the live records.
 
@@ -20,23 +20,23 @@ use serde::Serialize;
 
 use crate::disk::{Access, Disk, LockGuard};
 use crate::error::OpenError;
-use crate::format::Entry;
 use crate::index::{Index, IndexedKeyspace, Slot};
 use crate::loss::{LossKind, SegmentLoss};
 use crate::manifest::ManifestEntry;
+use crate::op::RecordMeta;
 use crate::options::Options;
-use crate::recovery::replay::{Directory, SegmentSource};
-use crate::recovery::walk::RecordWalker;
-use crate::scan::read_segment;
+use crate::read::ReadStats;
+use crate::recovery::replay::{Directory, Runs};
 use crate::scrub::Scrubber;
 use crate::segment_worker::SegmentWorker;
 use crate::stats::Stats;
 use crate::submit_queue::SubmitQueue;
+use crate::summary::{Bitmap, Layer, PAGE_LEN, PageId};
+use crate::table::read_page;
 use crate::writer::reclaim::free_count;
 use crate::writer::{Writer, WriterParams};
 
 pub(crate) mod replay;
-mod walk;
 
 /// The file that holds the journal ID and the manifest.
 pub(crate) const IDENTITY_FILE: &str = "JOURNAL";
@@ -52,7 +52,7 @@ pub struct RecoveryReport {
     pub records: u64,
     /// Number of segments in use.
     pub segments: u64,
-    /// Number of segments that were scanned because they have no usable index.
+    /// Number of segments that were scanned because they have no usable summary.
     pub scanned: u64,
     /// The discarded torn tail, if any.
     pub torn: Option<TornTail>,
@@ -96,14 +96,45 @@ pub struct RecoveredKeyspace {
     pub highest_seq: Seq,
 }
 
+/// All live records from `first` to `last`, which have the same [tag](RecordMeta).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecordRun {
+    pub first: Seq,
+    pub last: Seq,
+    /// At most 256.
+    pub count: u64,
+    /// The total [weight](RecordMeta).
+    pub weight: u64,
+    /// The metadata of the record that was written first.
+    pub meta: RecordMeta,
+}
+
+/// Receives the live records of a keyspace in ascending order.
+pub trait RecordVisitor {
+    /// Offers several records at once, which spares reading them. If this returns `false`, each is
+    /// passed to [`Self::on_record`] instead.
+    fn on_run(&mut self, _run: &RecordRun) -> bool {
+        false
+    }
+
+    /// Receives the latest metadata and the payload length of a record.
+    fn on_record(&mut self, seq: Seq, meta: &[u8], payload_len: u32);
+}
+
+impl<F: FnMut(Seq, &[u8], u32)> RecordVisitor for F {
+    fn on_record(&mut self, seq: Seq, meta: &[u8], payload_len: u32) {
+        self(seq, meta, payload_len);
+    }
+}
+
 /// Access to the records of a newly opened journal. Compaction is suspended until this value is
 /// dropped.
 pub struct Recovery {
     report: RecoveryReport,
     keyspaces: Vec<RecoveredKeyspace>,
-    sources: Vec<SegmentSource>,
-    /// The slot and offset at which the writer resumed appending, if any.
-    pub(crate) resumed: Option<(Slot, u32)>,
+    runs: Runs,
+    /// The segment in which the writer resumed appending, if any.
+    pub(crate) resumed: Option<Slot>,
     index: Arc<Mutex<Index>>,
     recovering: Arc<AtomicBool>,
     submit_queue: Arc<SubmitQueue>,
@@ -138,61 +169,65 @@ impl Recovery {
     }
 
     /// Calls `visit` with the keyspace, sequence number, latest metadata and payload length of each
-    /// live record.
-    ///
-    /// Sequence numbers ascend within a keyspace, and keyspaces are interleaved. Only a few buffers
-    /// are kept in memory. Records released concurrently may or may not be visited.
-    pub fn for_each(self, visit: impl FnMut(KeyspaceId, Seq, &[u8], u32)) -> io::Result<()> {
-        self.visit(visit)
-    }
-
-    /// Like [`Recovery::for_each`], but visits one keyspace and does not consume `self`. Costs as
-    /// much as visiting all keyspaces.
-    pub fn for_each_in_keyspace(
-        &self,
-        keyspace: KeyspaceId,
-        mut visit: impl FnMut(Seq, &[u8], u32),
-    ) -> io::Result<()> {
-        self.visit(|record_keyspace, seq, meta, bytes| {
-            if record_keyspace == keyspace {
-                visit(seq, meta, bytes);
-            }
+    /// live record, in ascending order. Records released concurrently may or may not be visited.
+    pub fn for_each(self, mut visit: impl FnMut(KeyspaceId, Seq, &[u8], u32)) -> io::Result<()> {
+        self.keyspaces.iter().try_for_each(|&RecoveredKeyspace { keyspace, .. }| {
+            self.visit(keyspace, &mut |seq, meta: &[u8], bytes| visit(keyspace, seq, meta, bytes))
         })
     }
 
-    /// Like [`Recovery::for_each`], but can be repeated.
-    pub fn visit(&self, visit: impl FnMut(KeyspaceId, Seq, &[u8], u32)) -> io::Result<()> {
-        visit_live(&self.index, &self.sources, self.resumed, visit)
-    }
-}
-
-/// Visits the live records of `sources`; see [`Recovery::for_each`].
-pub(crate) fn visit_live(
-    index: &Mutex<Index>,
-    sources: &[SegmentSource],
-    resumed: Option<(Slot, u32)>,
-    mut visit: impl FnMut(KeyspaceId, Seq, &[u8], u32),
-) -> io::Result<()> {
-    let mut walker = RecordWalker::new(index, sources);
-    for source in sources {
-        let mut failure = None;
-        // Skip records appended since the journal was opened.
-        let end = resumed.filter(|&(slot, _)| slot == source.slot).map(|(_, end)| end);
-        let mut on_entry = |entry: Entry<'_>| {
-            if failure.is_none()
-                && end.is_none_or(|end| entry.offset < end)
-                && let Err(error) = walker.on_entry(source, &entry, &mut visit)
-            {
-                failure = Some(error);
-            }
+    /// Like [`Recovery::for_each`], but visits one keyspace and can be repeated.
+    pub fn visit(&self, keyspace: KeyspaceId, visitor: &mut dyn RecordVisitor) -> io::Result<()> {
+        let Ok(found) = self.keyspaces.binary_search_by_key(&keyspace, |it| it.keyspace) else {
+            return Ok(());
         };
-        let file = source.tolerant_reader();
-        read_segment(&file, &source.header, source.seed, false, &mut on_entry)?;
-        if let Some(error) = failure {
-            return Err(error);
+        // Records above this have been appended since the journal was opened.
+        let seqs = Seq(0)..=self.keyspaces[found].highest_seq;
+        let mut from = 0;
+        while let Some(number) = self.next_page(keyspace, from)
+            && number <= seqs.end().0 / PAGE_LEN
+        {
+            let page = PageId { keyspace, layer: Layer::Records, number };
+            let mut remaining = Bitmap::within(number, &seqs);
+            for run in self.runs_of(page).iter().take_while(|run| visitor.on_run(run)) {
+                remaining = remaining - Bitmap::within(number, &(run.first..=run.last));
+            }
+            for (seq, row) in read_page(&self.index, page, remaining, &mut ReadStats::default())? {
+                let row = row.map_err(|_| {
+                    io::Error::other(format!(
+                        "record {seq} of keyspace {} was damaged during recovery; check the disk \
+                         and start again",
+                        keyspace.0
+                    ))
+                })?;
+                visitor.on_record(seq, row.meta.as_slice(), row.payload_len);
+            }
+            from = number + 1;
         }
+        Ok(())
     }
-    Ok(())
+
+    fn next_page(&self, keyspace: KeyspaceId, from: u64) -> Option<u64> {
+        self.index.lock().next_page(keyspace, from)
+    }
+
+    /// The runs of a page in ascending order, if they describe all its live records.
+    fn runs_of(&self, page: PageId) -> Vec<RecordRun> {
+        let index = self.index.lock();
+        let run_in = |(slot, live): (Slot, Bitmap)| {
+            let runs = self.runs.get(&slot).filter(|_| self.resumed != Some(slot))?;
+            let (_, run) = runs[runs.binary_search_by_key(&page, |(page, _)| *page).ok()?];
+            (run.count == live.len()).then_some(run)
+        };
+        let runs: Option<Vec<RecordRun>> = index.bitmaps(page).map(run_in).collect();
+        let mut runs = runs.unwrap_or_default();
+        runs.sort_unstable_by_key(|run| run.first);
+        let has_updates = index.bitmaps(PageId { layer: Layer::Updates, ..page }).next().is_some();
+        if has_updates || !runs.is_sorted_by(|run, next| run.last < next.first) {
+            runs.clear();
+        }
+        runs
+    }
 }
 
 /// The components created by [`open`].
@@ -234,11 +269,13 @@ pub(crate) fn open(
         let segment_size = options.segment_bytes;
         let is_low_on_segments =
             free_count(&replayed.index, segment_size) <= options.total_reserve();
-        if is_low_on_segments && tail.can_resume() {
-            resumed =
-                Some(tail.reopen().map_err(directory.io_error("reopening the last segment"))?);
-        } else {
-            tail.seal().map_err(directory.io_error("sealing the last segment"))?;
+        if is_low_on_segments {
+            let reopened = tail.reopen(&mut replayed.index);
+            resumed = reopened.map_err(directory.io_error("reopening the last segment"))?;
+        }
+        if resumed.is_none() {
+            tail.seal(&mut replayed.index)
+                .map_err(directory.io_error("sealing the last segment"))?;
         }
     }
     // Only now is the last segment known to be durable.
@@ -261,8 +298,8 @@ pub(crate) fn open(
     let recovery = Recovery {
         report: replayed.report,
         keyspaces,
-        sources: replayed.sources,
-        resumed: resumed.as_ref().map(|resumed| (resumed.slot, resumed.records_end)),
+        runs: replayed.runs,
+        resumed,
         index: Arc::clone(&index),
         recovering: Arc::clone(&recovering),
         submit_queue: Arc::clone(submit_queue),
@@ -270,6 +307,7 @@ pub(crate) fn open(
     let instance = disk.random();
     let worker = SegmentWorker {
         failed: false,
+        last_measured: 0,
         scrubber: Scrubber::new(&options),
         disk: Arc::clone(&disk),
         dir: options.dir.clone(),

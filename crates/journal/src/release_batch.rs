@@ -92,20 +92,12 @@ impl ReleaseBatch {
         self.bytes += padded(RELEASE_PREFIX_LEN + MAX_RANGE_LEN + 8);
     }
 
-    /// Encodes and clears the batch. Calls `on_record` with the buffer and each record's start
-    /// offset.
-    pub(crate) fn write(
-        &mut self,
-        index: &mut Index,
-        encoder: &mut Encoder<'_>,
-        mut on_record: impl FnMut(&mut Vec<u8>, usize),
-    ) {
+    /// Encodes and clears the batch.
+    pub(crate) fn write(&mut self, index: &mut Index, encoder: &mut Encoder<'_>) {
         for releases in &mut self.keyspaces[..self.used] {
             releases.close_range();
             index.keyspace_mut(releases.keyspace_index).release_batch_pos = 0;
-            let start = encoder.out.len();
             encoder.write_release(releases.keyspace, releases.count, &releases.ranges);
-            on_record(encoder.out, start);
         }
         self.used = 0;
         self.bytes = 0;

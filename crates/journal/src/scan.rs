@@ -1,4 +1,4 @@
-//! Reads the records of a segment, from its index if present and by scanning otherwise.
+//! Reads the records of a segment, from its summary if present and by scanning otherwise.
 //!
 //! When a scan finds invalid bytes, it determines whether they were ever synced. Each write starts
 //! with a sync mark that records the synced offset at that time. If a later mark covers the bytes,
@@ -13,10 +13,11 @@ use crate::disk::File;
 use crate::format::{
     BLOCK_LEN, BlockError, Entry, PREFIX_LEN, RECORDS_OFFSET, RecordFields, RecordKind,
     RecordPrefix, SECOND_HEADER_OFFSET, SYNC_MARK_LEN, SegmentHeader, TRAILER_SPACE, Trailer,
-    checksum, is_intact, padded,
+    is_intact, padded,
 };
 use crate::options::Options;
 use crate::recovery::CorruptRange;
+use crate::summary::Summary;
 
 /// Read size for scans.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -46,11 +47,17 @@ pub(crate) struct ScanResult {
     pub(crate) sealed: bool,
     /// The trailer records a clean shutdown.
     pub(crate) clean: bool,
-    /// The records were read from the index.
-    pub(crate) indexed: bool,
+    /// The summary was read instead of the records.
+    pub(crate) summarized: bool,
     /// A torn tail follows `records_end`.
     pub(crate) torn: bool,
     pub(crate) corruptions: Vec<Corruption>,
+}
+
+impl ScanResult {
+    fn sealed(&Trailer { records_end, clean, .. }: &Trailer) -> Self {
+        Self { records_end, sealed: true, clean, ..Self::default() }
+    }
 }
 
 /// Reads the header of a segment file.
@@ -92,8 +99,8 @@ impl ReadWindow<'_> {
     }
 }
 
-/// Visits the records of a segment in log order, skipping sync marks. Corruption is reported in
-/// the result, not as an error.
+/// Returns the summary of a segment. If it has no intact one, visits its records in log order
+/// instead, skipping sync marks. Corruption is reported in the result, not as an error.
 ///
 /// `is_last` is set for the newest segment, whose tail may be torn.
 pub(crate) fn read_segment(
@@ -102,34 +109,26 @@ pub(crate) fn read_segment(
     seed: u32,
     is_last: bool,
     visit: &mut dyn FnMut(Entry<'_>),
-) -> io::Result<ScanResult> {
-    read_records(file, header, seed, is_last, true, visit)
+) -> io::Result<(ScanResult, Option<Summary>)> {
+    if let Some(trailer) = read_trailer(file, header)?
+        && let Some(summary) = Summary::read(file, seed, &trailer)?
+    {
+        return Ok((
+            ScanResult { summarized: true, ..ScanResult::sealed(&trailer) },
+            Some(summary),
+        ));
+    }
+    Ok((scan_segment(file, header, seed, is_last, visit)?, None))
 }
 
-/// Like [`read_segment`], but reads and checksums every record even if there is an index. The
-/// returned flag is `false` if the index is corrupt.
-pub(crate) fn check_segment(
-    file: &dyn File,
-    header: &SegmentHeader,
-    seed: u32,
-    is_last: bool,
-    visit: &mut dyn FnMut(Entry<'_>),
-) -> io::Result<(ScanResult, bool)> {
-    let index_is_intact = is_index_intact(file, header, seed)?;
-    Ok((read_records(file, header, seed, is_last, false, visit)?, index_is_intact))
-}
-
-/// Whether the index matches its checksum. Returns `true` if the segment has no index.
-pub(crate) fn is_index_intact(
+/// Whether the summary matches its checksum. Returns `true` if the segment has no summary.
+pub(crate) fn is_summary_intact(
     file: &dyn File,
     header: &SegmentHeader,
     seed: u32,
 ) -> io::Result<bool> {
-    let trailer = read_trailer(file, header)?.filter(|trailer| trailer.index_bytes > 0);
-    let Some(trailer) = trailer else { return Ok(true) };
-    let mut bytes = vec![0; trailer.index_bytes as usize];
-    let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
-    Ok(read == bytes.len() && checksum(seed, &bytes) == trailer.index_crc)
+    let trailer = read_trailer(file, header)?.filter(|trailer| trailer.summary_bytes > 0);
+    trailer.map_or(Ok(true), |trailer| Ok(Summary::read(file, seed, &trailer)?.is_some()))
 }
 
 /// Checksums the records of a segment that is known to be written up to `end`.
@@ -144,25 +143,16 @@ pub(crate) fn find_corruptions(
     Ok(scanned.corruptions)
 }
 
-fn read_records(
+/// Like [`read_segment`], but reads and checksums every record even if there is a summary.
+pub(crate) fn scan_segment(
     file: &dyn File,
     header: &SegmentHeader,
     seed: u32,
     is_last: bool,
-    use_index: bool,
     visit: &mut dyn FnMut(Entry<'_>),
 ) -> io::Result<ScanResult> {
     if let Some(trailer) = read_trailer(file, header)? {
-        let mut scanned = ScanResult {
-            records_end: trailer.records_end,
-            sealed: true,
-            clean: trailer.clean,
-            ..ScanResult::default()
-        };
-        let has_index = use_index && trailer.index_bytes > 0;
-        if has_index && read_index(file, seed, &trailer, &mut scanned, visit)? {
-            return Ok(scanned);
-        }
+        let mut scanned = ScanResult::sealed(&trailer);
         let tail = TailState::Synced;
         scan(file, u64::from(trailer.records_end), seed, tail, &mut scanned, visit)?;
         scanned.records_end = trailer.records_end;
@@ -189,46 +179,9 @@ pub(crate) fn read_trailer(file: &dyn File, header: &SegmentHeader) -> io::Resul
     let is_plausible = |trailer: &Trailer| {
         trailer.generation == header.generation
             && trailer.records_end >= RECORDS_OFFSET
-            && u64::from(trailer.records_end) + u64::from(trailer.index_bytes) <= pos
+            && u64::from(trailer.records_end) + u64::from(trailer.summary_bytes) <= pos
     };
     Ok(Trailer::decode(&block).filter(is_plausible))
-}
-
-/// Visits the index entries. Returns `false` without visiting any if the index is corrupt.
-fn read_index(
-    file: &dyn File,
-    seed: u32,
-    trailer: &Trailer,
-    scanned: &mut ScanResult,
-    visit: &mut dyn FnMut(Entry<'_>),
-) -> io::Result<bool> {
-    let mut bytes = vec![0; trailer.index_bytes as usize];
-    let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
-    if read < bytes.len() || checksum(seed, &bytes) != trailer.index_crc {
-        return Ok(false);
-    }
-    scanned.indexed = true;
-    let mut rest = &bytes[..];
-    let mut pos = RECORDS_OFFSET;
-    while !rest.is_empty() {
-        let entry = RecordPrefix::decode(rest).and_then(|prefix| {
-            let offset = prefix.crc_or_offset;
-            let end = u64::from(offset) + u64::from(prefix.length);
-            let in_bounds = offset >= pos && offset % 8 == 0 && end <= trailer.records_end.into();
-            let entry = Entry::decode(offset, &prefix, rest).filter(|_| in_bounds)?;
-            Some((entry, prefix.index_length()))
-        });
-        let Some((entry, length)) = entry else {
-            // The index checksum is valid, so a buggy writer produced this entry.
-            let bytes = trailer.records_end - pos.min(trailer.records_end);
-            scanned.corruptions.push(Corruption { offset: pos, bytes, keyspace: None });
-            break;
-        };
-        pos = entry.offset + PREFIX_LEN as u32;
-        visit(entry);
-        rest = &rest[length..];
-    }
-    Ok(true)
 }
 
 /// Whether the tail of a segment is known to have been synced.

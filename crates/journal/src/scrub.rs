@@ -3,7 +3,7 @@
 //! Every few seconds it checks that the files exist and have their length. A *pass* verifies the
 //! checksums of one segment after another, at a limited rate.
 //!
-//! The in-memory index identifies the live records in a damaged range, which the writer reports to
+//! The segment's tables identify the live records in a damaged range, which the writer reports to
 //! the listener. The writer also compacts the segment and removes it. A deleted file loses no
 //! record that way, because it is still open.
 
@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use crate::disk::tolerant::TolerantReader;
 use crate::disk::{File, is_out_of_descriptors};
-use crate::format::{RECORDS_OFFSET, RecordFields, SegmentHeader};
+use crate::format::{RECORDS_OFFSET, SegmentHeader};
 use crate::index::{Segment, SegmentState, Slot};
 use crate::options::Options;
-use crate::scan::{find_corruptions, is_index_intact, read_header};
+use crate::scan::{find_corruptions, is_summary_intact, read_header};
 use crate::segment_worker::{SegmentWorker, is_disk_full, parse_slot};
+use crate::table;
 
 /// Maximum time between two checks of the files.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -121,7 +122,7 @@ impl SegmentWorker {
             if !present.contains(&slot) || file.length().is_ok_and(|length| length < bytes) {
                 outcome.has_lost_file |= has_records(&self.index.lock().segments[slot as usize]);
                 drop(self.verify_segment(slot, outcome));
-                self.mark_damaged(slot, outcome);
+                self.index.lock().mark_damaged(slot);
             }
         }
         outcome.damaged_files += u64::from(self.manifest.scrub(&*self.disk, &self.dir)?);
@@ -140,36 +141,24 @@ impl SegmentWorker {
         let header = SegmentHeader { free: false, generation, bytes, uid: self.uid };
         let file = TolerantReader::new(&*file);
         outcome.bytes += u64::from(written);
-        // Payloads that compaction found corrupt have valid checksums.
-        let mut lost = BTreeSet::new();
-        let corruptions =
-            find_corruptions(&file, written, seed, &mut |entry| match entry.fields {
-                RecordFields::Put { lost: true, .. } => _ = lost.insert(entry.offset),
-                RecordFields::Ref { lost: true, body_offset, .. } => _ = lost.insert(body_offset),
-                _ => {}
-            })?;
-        if !corruptions.is_empty() || !lost.is_empty() {
-            let is_damaged = |offset| {
-                let next =
-                    corruptions.partition_point(|found| found.offset + found.bytes <= offset);
-                corruptions.get(next).is_some_and(|found| found.offset <= offset)
-                    || lost.contains(&offset)
-            };
-            let mut index = self.index.lock();
-            index
-                .report_damage(|location| location.slot() == slot && is_damaged(location.offset()));
-        }
+        let corruptions = find_corruptions(&file, written, seed, &mut |_| {})?;
+        let is_corrupt = |offset| {
+            let next = corruptions.partition_point(|found| found.offset + found.bytes <= offset);
+            corruptions.get(next).is_some_and(|found| found.offset <= offset)
+        };
+        let unreadable = table::measure_live(&self.index, slot, |page, row| {
+            // Payloads that compaction found corrupt have valid checksums.
+            if row.is_lost || is_corrupt(row.offset) {
+                self.index.lock().damaged_records.insert((page.keyspace, row.seq));
+            }
+        })?;
+        self.index.lock().damaged_records.extend(unreadable);
         if !corruptions.is_empty()
             || read_header(&file)? != Ok(header)
-            || state == SegmentState::Sealed && !is_index_intact(&file, &header, seed)?
+            || state == SegmentState::Sealed && !is_summary_intact(&file, &header, seed)?
         {
-            self.mark_damaged(slot, outcome);
+            self.index.lock().mark_damaged(slot);
         }
         Ok(())
-    }
-
-    fn mark_damaged(&self, slot: Slot, outcome: &mut ScrubOutcome) {
-        let damaged = &mut self.index.lock().segments[slot as usize].damaged;
-        outcome.damaged_files += u64::from(!std::mem::replace(damaged, true));
     }
 }

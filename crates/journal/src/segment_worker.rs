@@ -16,18 +16,27 @@ use model::id::KeyspaceId;
 use parking_lot::Mutex;
 
 use crate::disk::{Access, Disk, File, is_out_of_descriptors};
-use crate::format::{
-    self, PUT_PREFIX_LEN, REF_PREFIX_LEN, RecordFields, SECOND_HEADER_OFFSET, SegmentHeader,
-    checksum_seed, is_intact,
-};
-use crate::index::{Index, Location, Slot};
+use crate::error::ReadError;
+use crate::format::{self, REF_PREFIX_LEN, SECOND_HEADER_OFFSET, SegmentHeader, is_intact};
+use crate::index::{Index, Slot};
 use crate::manifest::Manifest;
 use crate::op::{Key, RecordMeta};
-use crate::scan::read_segment;
+use crate::options::Options;
+use crate::read::ReadStats;
 use crate::scrub::{ScrubOutcome, Scrubber};
+use crate::summary::{Bitmap, Layer, PageId, Row};
+use crate::table::{self, Table};
 
-/// Write size for zero-filling a file.
-const ZERO_FILL_BYTES: usize = 1 << 20;
+/// Write size for zero-filling a file. Larger writes make the kernel cache the file in large pages,
+/// which slow down every later write and sync of a small record.
+const ZERO_FILL_BYTES: usize = 64 << 10;
+/// A new segment is synced in steps of this size, because the writer's syncs wait behind each.
+const PREPARE_STEP_BYTES: usize = 1 << 20;
+/// A [`Job::Measure`] starts no further segment after this many records.
+const MAX_MEASURED_RECORDS: u64 = 200_000;
+/// The work for any segment, and for reading one table, as a number of records.
+const WORK_PER_SEGMENT: u64 = 2000;
+const WORK_PER_TABLE: u64 = 32;
 /// Byte limit of a [`Job::CollectLive`]. The last record may exceed the limit.
 const MAX_COLLECT_BYTES: usize = 1 << 20;
 /// Record limit of a [`Job::CollectLive`].
@@ -45,9 +54,11 @@ pub(crate) enum Job {
     /// Sync a segment that was just sealed.
     Sync { file: Arc<dyn File> },
     /// Read a batch of live records from a sealed segment, for compaction.
-    CollectLive { slot: Slot, file: Arc<dyn File>, header: SegmentHeader },
+    CollectLive { slot: Slot },
     /// List the keys of the dead records in a sealed segment, so that they can be released again.
-    CollectDead { slot: Slot, file: Arc<dyn File>, header: SegmentHeader },
+    CollectDead { slot: Slot },
+    /// Measure the live bytes of some segments for which they are an estimate.
+    Measure,
     /// Query the free space of the file system.
     CheckSpace,
     /// Run the part of the scrub that is due at `now`, on the writer's clock.
@@ -74,6 +85,7 @@ pub(crate) enum JobResult {
         slot: Slot,
     },
     Synced,
+    Measured,
     Scrubbed(ScrubOutcome),
     LiveCollected(LiveRecords),
     DeadCollected(DeadRecords),
@@ -97,8 +109,6 @@ pub(crate) struct LiveRecords {
     pub(crate) payloads: Vec<u8>,
     /// The number of records found corrupt.
     pub(crate) corrupt: u64,
-    /// Records were skipped because their latest metadata update is not written yet.
-    pub(crate) has_deferred: bool,
 }
 
 /// A unit of compaction: a payload with the records that use it, or a metadata update.
@@ -110,8 +120,9 @@ pub(crate) struct Relocation {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RelocationKind {
-    /// A range of [`LiveRecords::payloads`], used by one put or shared by several refs.
-    Payload { start: usize, end: usize, shared: bool, lost: bool },
+    /// A range of [`LiveRecords::payloads`], used by one put or shared by several refs. It
+    /// starts with the descriptions of its `parts`.
+    Payload { start: usize, end: usize, parts: usize, shared: bool, lost: bool },
     /// A metadata update whose put is in another segment.
     MetaUpdate,
 }
@@ -120,10 +131,9 @@ pub(crate) enum RelocationKind {
 pub(crate) struct LiveRecord {
     pub(crate) key: Key,
     pub(crate) meta: RecordMeta,
-    /// The location at collection time. The record is relocated only if this is still current.
-    pub(crate) location: Location,
-    /// Location of the update merged into `meta`, if any. Must also still be current.
-    pub(crate) meta_update: Location,
+    pub(crate) layer: Layer,
+    /// The sealed segment with the metadata update that `meta` reflects, if any.
+    pub(crate) update: Option<Slot>,
 }
 
 /// The keys of the dead records in a segment.
@@ -181,6 +191,7 @@ pub(crate) struct SegmentWorker {
     /// Once set, all further jobs fail.
     pub(crate) failed: bool,
     pub(crate) scrubber: Scrubber,
+    pub(crate) last_measured: Slot,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) uid: u64,
@@ -224,12 +235,16 @@ impl SegmentWorker {
             }
             // Read errors are not fatal: they may be transient, and durability does not depend on
             // these jobs.
-            Job::CollectLive { slot, file, header } => Ok(self
-                .collect_live(slot, &*file, &header)
-                .unwrap_or(JobResult::Unreadable { slot })),
-            Job::CollectDead { slot, file, header } => Ok(self
-                .collect_dead(slot, &*file, &header)
-                .unwrap_or(JobResult::Unreadable { slot })),
+            Job::CollectLive { slot } => {
+                Ok(self.collect_live(slot).unwrap_or(JobResult::Unreadable { slot }))
+            }
+            Job::CollectDead { slot } => {
+                Ok(self.collect_dead(slot).unwrap_or(JobResult::Unreadable { slot }))
+            }
+            Job::Measure => {
+                drop(self.measure());
+                Ok(JobResult::Measured)
+            }
             Job::Scrub { now } => self.scrub(now).map(JobResult::Scrubbed),
             Job::CheckSpace => Ok(JobResult::FreeSpace { free: self.disk.free_bytes(&self.dir)? }),
         }
@@ -277,213 +292,157 @@ impl SegmentWorker {
 
     fn create_segment(&self, temp_path: &Path, bytes: u64) -> io::Result<Arc<dyn File>> {
         let file = self.disk.create(temp_path)?;
-        fill_with_zeros(&*file, 0, bytes)?;
+        for from in (0..bytes).step_by(PREPARE_STEP_BYTES) {
+            if from > 0 {
+                file.sync()?;
+            }
+            fill_with_zeros(&*file, from, bytes.min(from + PREPARE_STEP_BYTES as u64))?;
+        }
         write_header(&*file, &SegmentHeader { free: true, generation: 0, bytes, uid: self.uid })?;
         file.sync()?;
         Ok(file)
     }
 
-    fn collect_live(
-        &self,
-        slot: Slot,
-        file: &dyn File,
-        header: &SegmentHeader,
-    ) -> io::Result<JobResult> {
-        let seed = checksum_seed(self.uid, header.generation);
-        let mut pending: Vec<PendingRead> = Vec::new();
-        let mut bodies: BTreeMap<u32, usize> = BTreeMap::new();
-        let mut bytes = 0;
-        let mut records = 0;
-        let mut has_deferred = false;
-        read_segment(file, header, seed, false, &mut |entry| {
-            // The lock is taken per record so that the writer never waits for the disk here.
-            let index = self.index.lock();
-            // A shared body moves with all of its refs, so refs are exempt from the budget.
-            let has_budget = bytes < MAX_COLLECT_BYTES && records < MAX_COLLECT_RECORDS;
-            let mut add_read = |records, kind, lost| {
-                let (offset, length) = (entry.offset, entry.length);
-                pending.push(PendingRead { records, offset, length, kind, lost });
-            };
-            match entry.fields {
-                RecordFields::Put { key, meta, lost, .. } if has_budget => {
-                    let location = index.location(key);
-                    if location.is_at(slot, entry.offset) && !location.is_shared() {
-                        let Some(record) = live_record(&index, key, meta, location) else {
-                            has_deferred = true;
-                            return;
-                        };
-                        bytes += entry.length as usize;
-                        records += 1;
-                        add_read(vec![record], ReadKind::Put { meta_len: meta.len() }, lost);
-                    }
-                }
-                RecordFields::Body { .. } if has_budget => {
-                    add_read(Vec::new(), ReadKind::Body, false);
-                    bodies.insert(entry.offset, pending.len() - 1);
-                }
-                RecordFields::Ref { key, meta, body_offset, lost, .. } => {
-                    let Some(&read_index) = bodies.get(&body_offset) else { return };
-                    let body = &mut pending[read_index];
-                    body.lost |= lost;
-                    let location = index.location(key);
-                    if location.is_at(slot, body_offset) && location.is_shared() {
-                        let Some(record) = live_record(&index, key, meta, location) else {
-                            has_deferred = true;
-                            return;
-                        };
-                        if body.records.is_empty() {
-                            bytes += body.length as usize;
-                        }
-                        // A ref that was written twice counts once.
-                        if body.records.iter().all(|other| other.key != key) {
-                            body.records.push(record);
-                        }
-                        bytes += REF_PREFIX_LEN;
-                        records += 1;
-                    }
-                }
-                RecordFields::MetaUpdate { key, meta } if has_budget => {
-                    let meta_update = index.meta_update_location(key);
-                    let location = index.location(key);
-                    // If the put is in this segment too, the update is merged into its copy.
-                    if meta_update.is_at(slot, entry.offset) && location.slot() != slot {
-                        records += 1;
-                        let meta = RecordMeta::new(meta);
-                        let record = LiveRecord { key, meta, location, meta_update };
-                        add_read(vec![record], ReadKind::MetaUpdate, false);
-                    }
-                }
-                _ => {}
+    /// Measures segments in turn, so that none waits for others that change all the time.
+    fn measure(&mut self) -> io::Result<()> {
+        let mut stale: Vec<(Slot, u64)> = (0..)
+            .zip(&self.index.lock().segments)
+            .filter(|(_, segment)| segment.usage.is_estimate)
+            .map(|(slot, segment)| (slot, segment.live_records))
+            .collect();
+        stale.sort_by_key(|(slot, _)| *slot <= self.last_measured);
+        let mut work = 0;
+        for (slot, records) in stale {
+            if work >= MAX_MEASURED_RECORDS {
+                break;
             }
+            let tables = self.index.lock().segments[slot as usize].pages().len() as u64;
+            work += WORK_PER_SEGMENT + tables * WORK_PER_TABLE + records;
+            self.last_measured = slot;
+            table::measure_live(&self.index, slot, |_, _| {})?;
+        }
+        Ok(())
+    }
+
+    fn collect_live(&self, slot: Slot) -> io::Result<JobResult> {
+        // By layer and offset, so that the records are read in the order of the file.
+        let mut pending: BTreeMap<(Layer, u32), (Row, Vec<LiveRecord>)> = BTreeMap::new();
+        let (mut bytes, mut records) = (0, 0);
+        table::measure_live(&self.index, slot, |page, row| {
+            let (key, layer) = ((page.keyspace, row.seq), page.layer);
+            // A shared body moves with all of its refs, so they are exempt from the budget.
+            let is_new = !(row.is_shared && pending.contains_key(&(layer, row.offset)));
+            if is_new && (bytes >= MAX_COLLECT_BYTES || records >= MAX_COLLECT_RECORDS) {
+                return;
+            }
+            // If the put is in this segment too, the update is merged into its copy.
+            let is_merged = || self.index.lock().slot_of(key, Layer::Records) == Some(slot);
+            if layer == Layer::Updates && is_merged() {
+                return;
+            }
+            bytes += if is_new { row.record_len() } else { REF_PREFIX_LEN };
+            records += 1;
+            let update = (layer == Layer::Updates).then_some(slot);
+            let (_, users) = pending.entry((layer, row.offset)).or_insert((row, Vec::new()));
+            users.push(LiveRecord { key, meta: row.meta, layer, update });
         })?;
-        // Merge in the latest metadata updates, which may be in any segment.
-        let index = self.index.lock();
-        let mut meta_updates = Vec::new();
-        for read in pending.iter_mut().filter(|read| read.kind != ReadKind::MetaUpdate) {
-            for record in read.records.iter_mut().filter(|record| !record.meta_update.is_none()) {
-                let segment = &index.segments[record.meta_update.slot() as usize];
-                meta_updates.push((record, segment.seed, segment.file.clone()));
-            }
-        }
-        drop(index);
-        for (record, seed, file) in meta_updates {
-            let file = file.expect("a segment with a live metadata update has a file");
-            if let Some(meta) = read_meta_update(&*file, record.meta_update.offset(), seed)? {
-                record.meta = meta;
-            }
-        }
-        let mut collected = LiveRecords { slot, has_deferred, ..LiveRecords::default() };
-        for pending in pending {
-            if !pending.records.is_empty() {
-                pending.read(file, seed, &mut collected)?;
-            }
+        self.merge_updates(pending.values_mut().flat_map(|(_, records)| records))?;
+        let (file, seed) = {
+            let segment = &self.index.lock().segments[slot as usize];
+            (segment.file.clone().ok_or(io::ErrorKind::NotFound)?, segment.seed)
+        };
+        let mut collected = LiveRecords { slot, ..LiveRecords::default() };
+        for ((layer, _), (row, records)) in pending {
+            let kind = match layer {
+                Layer::Records => collected.read_payload(&*file, seed, &row)?,
+                Layer::Updates => RelocationKind::MetaUpdate,
+            };
+            collected.relocations.push(Relocation { records, kind });
         }
         Ok(JobResult::LiveCollected(collected))
     }
 
-    fn collect_dead(
+    /// Applies the metadata updates in sealed segments. The writer applies later ones.
+    fn merge_updates<'a>(
         &self,
-        slot: Slot,
-        file: &dyn File,
-        header: &SegmentHeader,
-    ) -> io::Result<JobResult> {
-        let start_generation = {
+        records: impl Iterator<Item = &'a mut LiveRecord>,
+    ) -> io::Result<()> {
+        let mut pages: BTreeMap<PageId, Vec<&mut LiveRecord>> = BTreeMap::new();
+        for record in records.filter(|record| record.layer == Layer::Records) {
+            pages.entry(PageId::of(record.key, Layer::Updates)).or_default().push(record);
+        }
+        for (page, mut records) in pages {
             let index = self.index.lock();
-            index.segments.iter().map(|segment| segment.generation).max().unwrap_or(0)
+            let mut tables = Table::of_page(&index, page, Bitmap::ALL);
+            tables.retain(|table| index.segments[table.slot as usize].is_sealed());
+            drop(index);
+            for table in tables {
+                let rows = table.read(&self.index, &mut ReadStats::default())?.unwrap_or_default();
+                for record in
+                    records.iter_mut().filter(|it| table.wanted.contains(it.key.1.0 as u8))
+                {
+                    record.update = Some(table.slot);
+                    match rows.get(record.key.1) {
+                        Ok(update) => record.meta = update.meta,
+                        Err(ReadError::Corrupt) => {}
+                        Err(error) => return Err(io::Error::other(error)),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn collect_dead(&self, slot: Slot) -> io::Result<JobResult> {
+        let (start_generation, pages) = {
+            let index = self.index.lock();
+            let generations = index.segments.iter().map(|segment| segment.generation);
+            (generations.max().unwrap_or(0), index.segments[slot as usize].pages())
         };
         let mut dead: BTreeMap<KeyspaceId, Vec<(u64, u64)>> = BTreeMap::new();
         let mut moved = Vec::new();
-        let seed = checksum_seed(self.uid, header.generation);
-        read_segment(file, header, seed, false, &mut |entry| {
-            let ((keyspace, seq), offset) = match entry.fields {
-                RecordFields::Put { key, .. } => (key, entry.offset),
-                RecordFields::Ref { key, body_offset, .. } => (key, body_offset),
-                _ => return,
-            };
-            let location = self.index.lock().location((keyspace, seq));
-            if location.is_none() {
-                let ranges = dead.entry(keyspace).or_default();
-                match ranges.last_mut() {
-                    Some((_, last)) if *last + 1 == seq.0 => *last = seq.0,
-                    _ => ranges.push((seq.0, seq.0)),
-                }
-            } else if !location.is_at(slot, offset) {
-                moved.push((keyspace, seq));
+        for page in pages.into_iter().filter(|page| page.layer == Layer::Records) {
+            let table = Table::new(&self.index.lock(), page, slot, Bitmap::ALL);
+            let rows = table.read(&self.index, &mut ReadStats::default())?.unwrap_or_default();
+            // A dead record that is overlooked would return with the next restart.
+            if rows.is_partial {
+                return Ok(JobResult::Unreadable { slot });
             }
-        })?;
+            let index = self.index.lock();
+            for Row { seq, .. } in rows.found {
+                match index.slot_of((page.keyspace, seq), Layer::Records) {
+                    Some(other) => moved.extend((other != slot).then_some((page.keyspace, seq))),
+                    None => match dead.entry(page.keyspace).or_default() {
+                        ranges if ranges.last().is_some_and(|(_, last)| last + 1 == seq.0) => {
+                            ranges.last_mut().expect("it is not empty").1 = seq.0;
+                        }
+                        ranges => ranges.push((seq.0, seq.0)),
+                    },
+                }
+            }
+        }
         Ok(JobResult::DeadCollected(DeadRecords { slot, dead, moved, start_generation }))
     }
 }
 
-/// Returns `None` if the record's latest metadata update is not written yet. A later job collects
-/// the record.
-fn live_record(index: &Index, key: Key, meta: &[u8], location: Location) -> Option<LiveRecord> {
-    let meta_update = index.meta_update_location(key);
-    let is_readable = meta_update.is_none() || index.is_written(meta_update);
-    is_readable.then(|| LiveRecord { key, meta: RecordMeta::new(meta), location, meta_update })
-}
-
-/// Reads the metadata update at `offset`. Returns `None` if the record is corrupt.
-pub(crate) fn read_meta_update(
-    file: &dyn File,
-    offset: u32,
-    seed: u32,
-) -> io::Result<Option<RecordMeta>> {
-    let mut bytes = [0; PUT_PREFIX_LEN + RecordMeta::MAX_LEN];
-    let read = file.read_at(&mut bytes, offset.into())?;
-    let Some(prefix) = format::RecordPrefix::decode(&bytes[..read]) else { return Ok(None) };
-    let Some(record) = bytes[..read].get(..prefix.length as usize) else { return Ok(None) };
-    if !is_intact(seed, record) {
-        return Ok(None);
-    }
-    match format::Entry::decode(offset, &prefix, record).map(|entry| entry.fields) {
-        Some(RecordFields::MetaUpdate { meta, .. }) => Ok(Some(RecordMeta::new(meta))),
-        _ => Ok(None),
-    }
-}
-
-/// A live record selected for relocation whose payload has not been read yet.
-struct PendingRead {
-    records: Vec<LiveRecord>,
-    offset: u32,
-    length: u32,
-    kind: ReadKind,
-    lost: bool,
-}
-
-#[derive(PartialEq)]
-enum ReadKind {
-    Put { meta_len: usize },
-    Body,
-    MetaUpdate,
-}
-
-impl PendingRead {
-    fn read(self, file: &dyn File, seed: u32, collected: &mut LiveRecords) -> io::Result<()> {
-        let payload_start = match self.kind {
-            ReadKind::Put { meta_len } => PUT_PREFIX_LEN + meta_len,
-            ReadKind::Body => format::PREFIX_LEN,
-            ReadKind::MetaUpdate => {
-                let kind = RelocationKind::MetaUpdate;
-                collected.relocations.push(Relocation { records: self.records, kind });
-                return Ok(());
-            }
-        };
-        let mut record = vec![0; self.length as usize];
-        let read = file.read_at(&mut record, self.offset.into())?;
+impl LiveRecords {
+    /// Appends the parts and the payload of a record, unless it is corrupt.
+    fn read_payload(
+        &mut self,
+        file: &dyn File,
+        seed: u32,
+        row: &Row,
+    ) -> io::Result<RelocationKind> {
+        let mut record = vec![0; row.record_len().min(Options::MAX_SEGMENT_BYTES as usize)];
+        let read = file.read_at(&mut record, row.offset.into())?;
         let intact = read == record.len() && is_intact(seed, &record);
-        if !intact && !self.lost {
-            collected.corrupt += 1;
-        }
-        let lost = self.lost || !intact;
-        let start = collected.payloads.len();
+        self.corrupt += u64::from(!intact && !row.is_lost);
+        let (lost, start) = (row.is_lost || !intact, self.payloads.len());
         if !lost {
-            collected.payloads.extend_from_slice(&record[payload_start..]);
+            self.payloads.extend_from_slice(&record[row.header_len()..]);
         }
-        let (end, shared) = (collected.payloads.len(), self.kind == ReadKind::Body);
-        let kind = RelocationKind::Payload { start, end, shared, lost };
-        collected.relocations.push(Relocation { records: self.records, kind });
-        Ok(())
+        let (end, parts) = (self.payloads.len(), if lost { 0 } else { row.parts as usize });
+        Ok(RelocationKind::Payload { start, end, parts, shared: row.is_shared, lost })
     }
 }
 

@@ -298,6 +298,11 @@ impl SimDisk {
         inode.bad_sectors.insert(offset / SECTOR_BYTES);
     }
 
+    /// Makes all sectors readable again, with their contents intact.
+    pub fn clear_bad_sectors(&self) {
+        self.state.lock().inodes.values_mut().for_each(|inode| inode.bad_sectors.clear());
+    }
+
     /// The paths of all files.
     pub fn paths(&self) -> Vec<PathBuf> {
         self.state.lock().names.keys().cloned().collect()

@@ -13,7 +13,8 @@ pub struct Stats {
     pub segments_free: u64,
     /// Total size of the segment files.
     pub disk_bytes: u64,
-    /// Total size of the live records, including headers.
+    /// Total size of the live records, including headers. Records of unequal size that were
+    /// released in the last seconds make it an estimate.
     pub live_bytes: u64,
     /// Records that were put and not released.
     pub live_records: u64,
@@ -75,6 +76,7 @@ impl Stats {
         self.live_bytes = index.live_bytes();
         self.live_records = index.live_records;
         self.quarantined = index.quarantined;
+        self.damaged_files += index.damaged_segments;
         self.index_bytes = index.heap_bytes() as u64;
         self
     }

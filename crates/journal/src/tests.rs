@@ -8,5 +8,6 @@ mod golden;
 mod losses;
 mod open_errors;
 mod scrub;
+mod summaries;
 mod support;
 mod threads;

@@ -22,6 +22,7 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
@@ -34,8 +35,8 @@ use crate::blocked_puts::{BlockedPut, BlockedPuts};
 use crate::blocked_reserved::BlockedReserved;
 use crate::disk::Disk;
 use crate::format::{
-    Encoder, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SYNC_MARK_LEN,
-    SegmentHeader, TRAILER_SPACE, checksum_seed, padded,
+    Encoder, Entry, PART_LEN, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN,
+    RecordPrefix, SYNC_MARK_LEN, SegmentHeader, TRAILER_SPACE, Trailer, checksum_seed, padded,
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::{Manifest, ManifestEntry};
@@ -45,7 +46,8 @@ use crate::release_batch::ReleaseBatch;
 use crate::scrub::Scrubber;
 use crate::segment_worker::{Job, JobResult};
 use crate::stats::Stats;
-use crate::writer::current_segment::{CurrentSegment, ResumedSegment};
+use crate::summary::{EMPTY_SUMMARY_BYTES, Layer, MAX_BYTES_PER_RECORD, Row};
+use crate::writer::current_segment::CurrentSegment;
 
 pub(crate) mod current_segment;
 pub(crate) mod reclaim;
@@ -183,7 +185,7 @@ pub(crate) struct WriterParams {
     /// Whether the last segment records a clean shutdown.
     pub(crate) clean: bool,
     /// The segment to continue appending to.
-    pub(crate) resumed: Option<ResumedSegment>,
+    pub(crate) resumed: Option<Slot>,
 }
 
 /// The reason why a record cannot be appended yet.
@@ -498,7 +500,7 @@ impl Writer {
             ),
             Op::UpdateMeta { meta, .. } => {
                 let length = PUT_PREFIX_LEN + meta.as_slice().len();
-                self.check_space((padded(length), length), WriteClass::Release)
+                self.check_space((padded(length), MAX_BYTES_PER_RECORD), WriteClass::Release)
             }
             Op::Drop { .. } => {
                 self.check_space((PREFIX_LEN + 8, PREFIX_LEN + 8), WriteClass::Release)
@@ -510,8 +512,8 @@ impl Writer {
         self.check_space(space_for_put(&put.meta, &put.payload), put.class.into())
     }
 
-    /// Returns `None` if a record fits. `needed` is its padded length and the length of its index
-    /// entry.
+    /// Returns `None` if a record fits. `needed` is its padded length and what it adds to the
+    /// summary.
     fn check_space(&self, needed: (usize, usize), write_class: WriteClass) -> Option<Stall> {
         let buffered = self.buffer.len();
         if buffered > 0 && buffered + needed.0 > MAX_BUFFER_BYTES || self.releases.should_flush() {
@@ -520,7 +522,8 @@ impl Writer {
         let (record, entry) = (needed.0 as u64, needed.1 as u64);
         let full = || {
             let mark = SYNC_MARK_LEN as u64;
-            let overhead = u64::from(RECORDS_OFFSET) + mark + TRAILER_SPACE;
+            let overhead =
+                u64::from(RECORDS_OFFSET) + mark + EMPTY_SUMMARY_BYTES as u64 + TRAILER_SPACE;
             Some(Stall::SegmentFull { needed: record + entry + overhead, write_class })
         };
         let Some(current) = &self.current else { return full() };
@@ -536,10 +539,7 @@ impl Writer {
         let release_bytes = self.releases.max_bytes() as u64;
         let mark = if buffered == 0 { SYNC_MARK_LEN as u64 } else { 0 };
         let records = u64::from(current.end) + buffered as u64 + mark + record + release_bytes;
-        let entries = match &current.index {
-            Some(entries) => entries.len() as u64 + entry + release_bytes,
-            None => 0,
-        };
+        let summary = current.summary_bytes + entry + release_bytes;
         let bytes = current.header.bytes;
         let uses_reserve =
             current.from_reserve && self.free_segments < self.options.reserve_segments as usize;
@@ -548,7 +548,7 @@ impl Writer {
         } else {
             0
         };
-        if records + entries + TRAILER_SPACE + headroom > bytes {
+        if records + summary + TRAILER_SPACE + headroom > bytes {
             return full();
         }
         None
@@ -574,20 +574,43 @@ impl Writer {
         self.current.as_ref().expect("the space check ensures a current segment").slot
     }
 
-    /// Adds the record that begins at `start` of the buffer to the segment's index.
-    fn add_entry(&mut self, start: usize, entry_length: usize) {
-        let current = self.current.as_mut().expect("the space check ensures a current segment");
-        current.add_entry(&self.buffer, start, entry_length);
+    /// Decodes the record that begins at `start` of the buffer.
+    fn entry_at(&self, start: usize) -> Entry<'_> {
+        let current = self.current.as_ref().expect("the space check ensures a current segment");
+        let (offset, bytes) = (current.end + start as u32, &self.buffer[start..]);
+        let entry = RecordPrefix::decode(bytes).and_then(|it| Entry::decode(offset, &it, bytes));
+        entry.expect("the record was just encoded")
+    }
+
+    /// Adds the record that begins at `start` of the buffer to the summary and, unless it is a
+    /// tombstone, to the index.
+    fn index_record(&mut self, index: &mut Index, start: usize) {
+        let (entry, slot) = (self.entry_at(start), self.slot());
+        match Row::from_entry(&entry) {
+            Some((page, row)) => index.insert(slot, page, &row),
+            None => index.segments[slot as usize].builder().add_tombstone(&entry.fields),
+        }
+        self.measure_summary(index);
+    }
+
+    fn measure_summary(&mut self, index: &mut Index) {
+        if let Some(current) = &mut self.current {
+            current.summary_bytes = index.segments[current.slot as usize].builder().max_len();
+        }
     }
 
     fn put(&mut self, index: &mut Index, key: Key, meta: RecordMeta, payload: Payload) {
         self.urgent = true;
         match payload {
             Payload::Message(message) => {
-                self.put_plain(index, key, meta, |out| message.encode_into(out));
+                self.put_plain(index, key, meta, &[], |out| message.encode_into(out));
             }
             Payload::Bytes(bytes) => {
-                self.put_plain(index, key, meta, |out| out.extend_from_slice(&bytes));
+                self.put_plain(index, key, meta, &[], |out| out.extend_from_slice(&bytes));
+            }
+            Payload::Divided(divided) => {
+                let write = |out: &mut Vec<u8>| out.extend_from_slice(&divided.bytes);
+                self.put_plain(index, key, meta, &divided.parts, write);
             }
             Payload::Shared(shared) => {
                 let message = shared.message();
@@ -596,15 +619,14 @@ impl Writer {
                     self.current.as_ref().expect("the space check ensures a current segment");
                 let (instance, generation) = (self.instance, current.header.generation);
                 if (location.instance, location.generation) != (instance, generation) {
-                    let offset = self.put_body(index, |out| message.encode_into(out));
+                    let (_, offset) = self.begin_record();
+                    self.encoder().write_body(|out| message.encode_into(out));
                     *location = BodyLocation { instance, generation, offset };
                 }
                 let (start, _) = self.begin_record();
                 let length = message.encoded_len() as u64;
                 self.encoder().write_ref(key, &meta, 0, location.offset, length);
-                self.add_entry(start, REF_PREFIX_LEN + meta.as_slice().len());
-                let inserted = index.insert_ref(key, self.slot(), location.offset);
-                assert!(inserted, "a ref follows its body");
+                self.index_record(index, start);
             }
         }
     }
@@ -615,36 +637,23 @@ impl Writer {
         index: &mut Index,
         key: Key,
         meta: RecordMeta,
+        parts: &[Range<u32>],
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
-        let (start, offset) = self.begin_record();
-        self.encoder().write_put(key, &meta, 0, payload);
-        let length = self.buffer.len() - start;
-        self.add_entry(start, PUT_PREFIX_LEN + meta.as_slice().len());
-        index.insert_put(key, self.slot(), offset, length);
-    }
-
-    fn put_body(&mut self, index: &mut Index, payload: impl FnOnce(&mut Vec<u8>)) -> u32 {
-        let (start, offset) = self.begin_record();
-        self.encoder().write_body(payload);
-        self.add_entry(start, PREFIX_LEN);
-        index.insert_body(self.slot(), offset, self.buffer.len() - start);
-        offset
+        let (start, _) = self.begin_record();
+        self.encoder().write_put(key, &meta, 0, parts, payload);
+        self.index_record(index, start);
     }
 
     fn update_meta(&mut self, index: &mut Index, key: Key, meta: RecordMeta) {
         for blocked in &mut self.blocked_puts {
             blocked.update_meta(key, meta);
         }
-        if index.location(key).is_none() {
-            return;
+        if index.slot_of(key, Layer::Records).is_some() {
+            let (start, _) = self.begin_record();
+            self.encoder().write_meta_update(key, &meta);
+            self.index_record(index, start);
         }
-        let (start, offset) = self.begin_record();
-        self.encoder().write_meta_update(key, &meta);
-        self.add_entry(start, PUT_PREFIX_LEN + meta.as_slice().len());
-        let inserted =
-            index.insert_meta_update(key, self.slot(), offset, self.buffer.len() - start);
-        assert!(inserted, "the record was just looked up");
     }
 
     fn release(&mut self, index: &mut Index, keyspace: KeyspaceId, first: Seq, last: Seq) {
@@ -667,7 +676,7 @@ impl Writer {
         if index.drop_keyspace(keyspace, self.slot()) > 0 {
             let (start, _) = self.begin_record();
             self.encoder().write_drop(keyspace);
-            self.add_entry(start, PREFIX_LEN + 8);
+            self.index_record(index, start);
         }
     }
 
@@ -675,13 +684,13 @@ impl Writer {
         if self.releases.is_empty() {
             return;
         }
-        self.begin_record();
-        let current = self.current.as_mut().expect("the space check ensures a current segment");
-        let mut encoder = Encoder { out: &mut self.buffer, seed: current.seed };
-        self.releases.write(index, &mut encoder, |buffer, start| {
-            let length = crate::format::u32_at(buffer, start + 4) as usize;
-            current.add_entry(buffer, start, length);
-        });
+        let (mut start, _) = self.begin_record();
+        let seed = self.encoder().seed;
+        self.releases.write(index, &mut Encoder { out: &mut self.buffer, seed });
+        while start < self.buffer.len() {
+            self.index_record(index, start);
+            start += padded(self.entry_at(start).length as usize);
+        }
     }
 
     // ---- disk I/O ----
@@ -727,6 +736,7 @@ impl Writer {
         current.file.sync()?;
         let entry = ManifestEntry::synced(current.header.generation, current.end);
         self.manifest.write(current.slot, Some(entry))?;
+        tracing::trace!(target: "message_path", "sync");
         current.synced = current.end;
         self.synced = self.written;
         self.unsynced_since = None;
@@ -769,15 +779,14 @@ impl Writer {
             seed: segment.seed,
             end: RECORDS_OFFSET,
             synced: RECORDS_OFFSET,
-            index: Some(Vec::new()),
-            entry_count: 0,
+            summary_bytes: segment.builder().max_len(),
         });
         drop(index);
         self.check_next_segment_fits(step)?;
         Ok(true)
     }
 
-    /// Syncs the current segment and writes its index and trailer.
+    /// Syncs the current segment and writes its summary and trailer.
     fn seal(&mut self, clean: bool, step: &mut StepOutput) -> io::Result<()> {
         assert!(self.buffer.is_empty(), "everything is written before a segment is sealed");
         // The records must be durable before the trailer declares them valid.
@@ -785,7 +794,10 @@ impl Writer {
         let Some(mut current) = self.current.take() else { return Ok(()) };
         current.ensure_header(&self.manifest)?;
         let started = Instant::now();
-        let trailer = current.seal(clean)?;
+        let summary = self.index.lock().summarize(current.slot);
+        let trailer = Trailer { clean, ..Trailer::new(current.header.generation, current.end) };
+        let is_stored = summary.write(&*current.file, &current.header, current.seed, trailer)?;
+        debug_assert!(is_stored, "each record reserves room for its part of the summary");
         let micros = started.elapsed().as_micros() as u64;
         if clean {
             current.file.sync()?;
@@ -793,13 +805,19 @@ impl Writer {
         } else {
             self.submit_job(Job::Sync { file: Arc::clone(&current.file) }, step);
         }
-        self.index.lock().segments[current.slot as usize].state = SegmentState::Sealed;
+        let mut index = self.index.lock();
+        let segment = &mut index.segments[current.slot as usize];
+        segment.state = SegmentState::Sealed;
+        if is_stored {
+            segment.use_stored(&summary);
+        }
+        drop(index);
         let mut stats = self.stats.lock();
         stats.writes += 1;
         stats.write_us += micros;
-        stats.written_bytes += u64::from(trailer.index_bytes);
+        stats.written_bytes += summary.len();
         drop(stats);
-        self.reclaim.mark_changed();
+        self.reclaim.on_sealed();
         Ok(())
     }
 
@@ -892,7 +910,7 @@ impl Writer {
         let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
         let count = reclaim::free_count(index, segment_size);
         let is_sparse = |current: &CurrentSegment| {
-            index.segments[current.slot as usize].live_bytes <= segment_size / RESERVED_PUT_DIVISOR
+            index.segments[current.slot as usize].usage.bytes <= segment_size / RESERVED_PUT_DIVISOR
         };
         let headroom = match self.segments_to_keep(write_class, needed) {
             keep @ 1.. => keep,
@@ -924,14 +942,14 @@ impl Writer {
     }
 }
 
-/// The padded length of a put's records and the length of their index entries.
+/// The padded length of a put's records and the most that they add to the summary.
 fn space_for_put(meta: &RecordMeta, payload: &Payload) -> (usize, usize) {
     let (meta_len, payload_len) = (meta.as_slice().len(), payload.len());
-    if let Payload::Shared(_) = payload {
+    let length = match payload {
         // The body may have to be written again.
-        let reference = REF_PREFIX_LEN + meta_len;
-        (padded(PREFIX_LEN + payload_len) + padded(reference), PREFIX_LEN + reference)
-    } else {
-        (padded(PUT_PREFIX_LEN + meta_len + payload_len), PUT_PREFIX_LEN + meta_len)
-    }
+        Payload::Shared(_) => padded(PREFIX_LEN + payload_len) + REF_PREFIX_LEN,
+        Payload::Divided(divided) => PUT_PREFIX_LEN + divided.parts.len() * PART_LEN + payload_len,
+        Payload::Message(_) | Payload::Bytes(_) => PUT_PREFIX_LEN + payload_len,
+    };
+    (padded(length + meta_len), MAX_BYTES_PER_RECORD)
 }

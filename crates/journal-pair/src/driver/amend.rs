@@ -6,12 +6,12 @@
 use std::io;
 use std::sync::Arc;
 
-use admin_api::view::copy::{CopyAmendment, JournalState};
 use bytes::Bytes;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::{CopyAmendment, JournalState};
 use queue_shard::command;
 use runtime::task;
 use tokio::sync::oneshot;

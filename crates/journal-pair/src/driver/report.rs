@@ -1,11 +1,11 @@
 //! Status reports, counters and log messages about the local copy of a journal.
 
-use admin_api::view::copy::{CopyCounters, JournalCopy, JournalState, StateFileStatus};
 use journal_activation::class::CopyClass;
 use journal_activation::copy_state::CopyState;
 use journal_activation::diagnostic::{Diagnostic, IncrementCause};
 use journal_activation::machine::{ActiveMode, IncrementReason, PairingStep, PassivePhase, Phase};
 use journal_activation::sequence::ActivationSequence;
+use journal_activation::status::{CopyCounters, JournalCopy, JournalState, StateFileStatus};
 use model::time::Millis;
 
 use crate::driver::Driver;

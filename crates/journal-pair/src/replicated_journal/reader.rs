@@ -12,8 +12,7 @@ use journal_activation::replication::message::{ActiveMessage, Lookup, LookupResu
 use journal_activation::replication::sender::LossReason;
 use model::id::{KeyspaceId, QueueId, Seq};
 use queue_classic::local_queues::{ClassicEvent, ScanCallback};
-use queue_classic::persistence::MessageScan;
-use queue_core::meta::MessageMeta;
+use queue_classic::persistence::{MessageScan, StoredMeta};
 use queue_shard::command::{Batch, Command};
 use runtime::task;
 use tokio::sync::{oneshot, watch};
@@ -306,10 +305,9 @@ pub(super) fn records_in_next_chunk(records: &[(Seq, RecordMeta)]) -> usize {
     let mut bytes = 0;
     let fits = |(_, meta): &&(Seq, RecordMeta)| {
         let is_first = bytes == 0;
-        let header = meta.as_slice().get(..MessageMeta::LEN);
-        let header = header.and_then(|encoded| MessageMeta::decode(encoded).ok());
+        let header = StoredMeta::decode(meta.as_slice());
         // Assume that a record of unknown size is large.
-        bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.size());
+        bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.meta.size());
         is_first || bytes <= TARGET_CHUNK_BYTES
     };
     records.iter().take_while(fits).count()

@@ -1,5 +1,6 @@
 //! Access to the journal directory, and replay of its segments into an index.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::io;
 use std::path::Path;
@@ -9,16 +10,18 @@ use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File, LockGuard, LockResult};
 use crate::error::OpenError;
 use crate::format::{
-    BLOCK_LEN, BlockError, Entry, Identity, MAX_INDEX_DIVISOR, RecordFields, SegmentHeader,
-    TRAILER_SPACE, Trailer, VERSION, checksum, checksum_seed,
+    BLOCK_LEN, BlockError, Entry, Identity, RecordFields, SegmentHeader, TRAILER_SPACE, Trailer,
+    VERSION, checksum_seed,
 };
-use crate::index::{Index, Segment, SegmentState, Slot};
+use crate::index::{Index, Segment, SegmentState, Slot, Tables};
 use crate::loss::{LossKind, SegmentLoss};
 use crate::manifest::{self, Manifest};
-use crate::recovery::{CorruptRange, IDENTITY_FILE, LOCK_FILE, RecoveryReport, TornTail};
+use crate::recovery::{
+    CorruptRange, IDENTITY_FILE, LOCK_FILE, RecordRun, RecoveryReport, TornTail,
+};
 use crate::scan::{Corruption, ScanResult, read_header, read_segment};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
-use crate::writer::current_segment::ResumedSegment;
+use crate::summary::{PageId, Row, Summary};
 
 /// An in-use segment to recover records from.
 #[derive(Debug, Clone)]
@@ -44,9 +47,13 @@ pub(crate) struct ReplayResult {
     pub(crate) sources: Vec<SegmentSource>,
     /// The scan result for each entry of `sources`.
     pub(crate) scans: Vec<ScanResult>,
+    pub(crate) runs: Runs,
     pub(crate) max_generation: u64,
     pub(crate) tail: Option<TailSegment>,
 }
+
+/// By slot, the pages that had one tag and were entirely live when their segment was sealed.
+pub(crate) type Runs = HashMap<Slot, Vec<(PageId, RecordRun)>>;
 
 /// The last segment in log order, sealed or not.
 pub(crate) struct TailSegment {
@@ -54,55 +61,47 @@ pub(crate) struct TailSegment {
     sealed: bool,
     is_corrupt: bool,
     records_end: u32,
-    entries: Vec<u8>,
-    entry_count: u32,
+    summary: Option<Summary>,
 }
 
 impl TailSegment {
-    /// Whether appends can resume: the segment is fully readable and at least an eighth is unused.
-    pub(super) fn can_resume(&self) -> bool {
-        let bytes = self.source.header.bytes;
-        let used = u64::from(self.records_end) + self.entries.len() as u64 + TRAILER_SPACE;
-        let has_full_length = self.source.file.length().is_ok_and(|length| length == bytes);
-        has_full_length && !self.is_corrupt && used + bytes / 8 <= bytes
-    }
-
-    /// Prepares the segment for further appends. Syncs the recovered records, then zeroes the
-    /// index, the trailer and any torn tail, which must not reappear.
-    pub(super) fn reopen(self) -> io::Result<ResumedSegment> {
-        let SegmentSource { slot, file, header, .. } = self.source;
+    /// Prepares the segment for further appends if it is fully readable and at least an eighth is
+    /// unused, and returns its slot. Syncs the recovered records, then zeroes the summary, the
+    /// trailer and any torn tail, which must not reappear.
+    pub(super) fn reopen(&self, index: &mut Index) -> io::Result<Option<Slot>> {
+        let SegmentSource { slot, file, header: SegmentHeader { bytes, .. }, .. } = &self.source;
+        let segment = &mut index.segments[*slot as usize];
+        if let Some(summary) = &self.summary {
+            segment.tables = Tables::InMemory(summary.reopen());
+        }
+        let used = u64::from(self.records_end) + segment.builder().max_len() + TRAILER_SPACE;
+        let has_full_length = file.length().is_ok_and(|length| length == *bytes);
+        if !has_full_length || self.is_corrupt || used + bytes / 8 > *bytes {
+            return Ok(None);
+        }
         file.sync()?;
-        fill_with_zeros(&*file, self.records_end.into(), header.bytes)?;
+        fill_with_zeros(&**file, self.records_end.into(), *bytes)?;
         file.sync()?;
-        let Self { records_end, entries, entry_count, .. } = self;
-        Ok(ResumedSegment { slot, records_end, entries, entry_count })
+        Ok(Some(*slot))
     }
 
     /// Makes the recovered records durable and writes a trailer that excludes any later bytes.
-    pub(super) fn seal(self) -> io::Result<()> {
-        let file = self.source.file;
+    pub(super) fn seal(self, index: &mut Index) -> io::Result<()> {
+        let SegmentSource { slot, file, header, seed } = self.source;
         // The recovered records, or an existing trailer, may exist only in the page cache.
         file.sync()?;
         if self.sealed {
             return Ok(());
         }
-        let bytes = self.source.header.bytes;
-        let end = u64::from(self.records_end) + self.entries.len() as u64;
-        let fits =
-            end + TRAILER_SPACE <= bytes && self.entries.len() as u64 <= bytes / MAX_INDEX_DIVISOR;
-        let entries = if fits { &self.entries[..] } else { &[] };
-        let trailer = Trailer {
-            generation: self.source.header.generation,
-            records_end: self.records_end,
-            index_bytes: entries.len() as u32,
-            index_crc: checksum(self.source.seed, entries),
-            entries: self.entry_count,
-            clean: false,
-        };
-        if !entries.is_empty() {
-            file.write_at(entries, self.records_end.into())?;
+        let summary = index.summarize(slot);
+        if summary.write(
+            &*file,
+            &header,
+            seed,
+            Trailer::new(header.generation, self.records_end),
+        )? {
+            index.segments[slot as usize].use_stored(&summary);
         }
-        file.write_at(&trailer.encode(), bytes - TRAILER_SPACE)?;
         file.sync()
     }
 }
@@ -343,43 +342,30 @@ impl Directory<'_> {
     ) -> Result<(), OpenError> {
         let index = &mut replayed.index;
         let slot = source.slot;
-        let mut orphans = Vec::new();
-        let (mut entries, mut entry_count) = (Vec::new(), 0);
-        let mut on_entry = |entry: Entry<'_>| {
-            if last {
-                entries.extend_from_slice(&entry.offset.to_le_bytes());
-                entries.extend_from_slice(&entry.raw[4..]);
-                entry_count += 1;
+        let (mut bodies, mut orphans) = (Vec::new(), Vec::new());
+        let mut on_entry = |entry: Entry<'_>| match entry.fields {
+            RecordFields::Body { .. } => bodies.push(entry.offset),
+            RecordFields::Ref { key, body_offset, .. }
+                if bodies.binary_search(&body_offset).is_err() =>
+            {
+                orphans.push((entry.offset, entry.length, key.0));
             }
-            let length = entry.length as usize;
-            match entry.fields {
-                RecordFields::Put { key, .. } => {
-                    index.insert_put(key, slot, entry.offset, length);
+            fields => {
+                if let Some((page, row)) = Row::from_entry(&entry) {
+                    return index.insert(slot, page, &row);
                 }
-                RecordFields::Body { .. } => index.insert_body(slot, entry.offset, length),
-                RecordFields::Ref { key, body_offset, .. } => {
-                    if !index.insert_ref(key, slot, body_offset) {
-                        orphans.push((entry.offset, entry.length, key.0));
-                    }
-                }
-                RecordFields::MetaUpdate { key, .. } => {
-                    index.insert_meta_update(key, slot, entry.offset, length);
-                }
-                RecordFields::Release { keyspace, ranges } => {
-                    for (first, last) in ranges {
-                        index.release(keyspace, first, last, slot);
-                    }
-                }
-                RecordFields::Drop { keyspace } => {
-                    index.drop_keyspace(keyspace, slot);
-                }
-                RecordFields::SyncMark { .. } => {}
+                index.segments[slot as usize].builder().add_tombstone(&fields);
+                apply_tombstone(index, slot, fields);
             }
         };
         let tolerant_reader = source.tolerant_reader();
-        let scanned =
+        let (scanned, summary) =
             read_segment(&tolerant_reader, &source.header, source.seed, last, &mut on_entry)
                 .map_err(self.io_error(format!("reading {}", file_name(slot))))?;
+        index.segments[slot as usize].written = scanned.records_end;
+        if let Some(summary) = &summary {
+            replayed.runs.insert(slot, apply_summary(index, slot, summary));
+        }
         let file = file_name(slot);
         let report = &mut replayed.report;
         report.quarantined.extend(scanned.corruptions.iter().map(|found| found.in_file(&file)));
@@ -398,7 +384,7 @@ impl Directory<'_> {
             let (offset, bytes, keyspace) = (offset.into(), length.into(), Some(keyspace.0));
             report.quarantined.push(CorruptRange { file: file.clone(), offset, bytes, keyspace });
         }
-        report.scanned += u64::from(!scanned.indexed);
+        report.scanned += u64::from(!scanned.summarized);
         if last {
             report.clean = scanned.sealed && scanned.clean;
             if scanned.torn {
@@ -409,14 +395,46 @@ impl Directory<'_> {
                 sealed: scanned.sealed,
                 is_corrupt: !scanned.corruptions.is_empty() || !unreadable.is_empty(),
                 records_end: scanned.records_end,
-                entries,
-                entry_count,
+                summary,
             });
         }
-        replayed.index.segments[slot as usize].written = scanned.records_end;
         replayed.scans.push(scanned);
         Ok(())
     }
+}
+
+fn apply_tombstone(index: &mut Index, slot: Slot, fields: RecordFields<'_>) {
+    match fields {
+        RecordFields::Release { keyspace, ranges } => {
+            for (first, last) in ranges {
+                index.release(keyspace, first, last, slot);
+            }
+        }
+        RecordFields::Drop { keyspace } => _ = index.drop_keyspace(keyspace, slot),
+        _ => {}
+    }
+}
+
+/// Adds the records of a summary to the index without decoding its tables, and returns its runs.
+fn apply_summary(index: &mut Index, slot: Slot, summary: &Summary) -> Vec<(PageId, RecordRun)> {
+    summary.tombstones().for_each(|tombstone| apply_tombstone(index, slot, tombstone));
+    let (mut runs, mut records) = (Vec::new(), 0);
+    for (page, first) in summary.directory.pages.iter().zip(summary.first_rows()) {
+        index.insert_page(slot, page.id, page.live, page.last, 0);
+        records += page.live.len();
+        if let (Some(weight), Some(Row { meta, .. })) = (page.weight, first)
+            && let Some(first) = page.live.iter().next()
+        {
+            let (first, last, count) =
+                (page.id.seq(first), page.id.seq(page.last), page.live.len());
+            runs.push((page.id, RecordRun { first, last, count, weight, meta }));
+        }
+    }
+    let segment = &mut index.segments[slot as usize];
+    segment.use_stored(summary);
+    segment.usage = summary.directory.usage;
+    segment.scale_usage(segment.usage.bytes, records);
+    runs
 }
 
 fn has_extension(name: &str, extension: &str) -> bool {

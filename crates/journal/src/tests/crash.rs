@@ -73,6 +73,7 @@ impl Oracle {
             Op::Put { keyspace, seq, class, meta, payload } => {
                 let payload = match payload {
                     Payload::Bytes(bytes) => bytes.clone(),
+                    Payload::Divided(divided) => divided.bytes.clone(),
                     Payload::Message(message) => encode_message(message),
                     Payload::Shared(shared) => encode_message(shared.message()),
                 };

@@ -389,9 +389,8 @@ fn bad_sector_does_not_stop_compaction() {
     assert_eq!(read(&journal, 1, 10).unwrap(), payload(10));
 }
 
-/// A segment of tiny records has no index, so compaction cannot find the key of a corrupt record.
 #[test]
-fn corruption_in_unindexed_segment_does_not_stop_compaction() {
+fn corruption_among_tiny_records_does_not_stop_compaction() {
     let sim = SimDisk::new(1);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;
@@ -406,7 +405,8 @@ fn corruption_in_unindexed_segment_does_not_stop_compaction() {
     assert!(matches!(read(&journal, 4, 1), Err(ReadError::Corrupt)));
     // Compaction must not keep retrying.
     let steps = sim.steps();
-    now = journal.run_until_idle(now, 50).unwrap();
+    // By then, the live bytes have been measured.
+    now = journal.run_until_idle(now + Duration::from_secs(1), 50).unwrap();
     for _ in 0..100 {
         now += Duration::from_millis(11);
         journal.step(now, false).unwrap();
@@ -528,13 +528,13 @@ fn segment_with_newer_version_is_rejected() {
     let file = disk.open(&path, crate::disk::Access::Write).unwrap();
     let mut block = [0; crate::format::BLOCK_LEN];
     file.read_at(&mut block, 0).unwrap();
-    block[8] = 3;
+    block[8] = 4;
     let crc = crc32fast::hash(&block[..60]);
     block[60..].copy_from_slice(&crc.to_le_bytes());
     file.write_at(&block, 512).unwrap();
     let before = sim.paths();
     let error = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk)).err().unwrap();
-    let text = "journal /journal has format version 3; this program reads only version 2";
+    let text = "journal /journal has format version 4; this program reads only version 3";
     assert_eq!(error.to_string(), text);
     assert_eq!(sim.paths(), before);
 }

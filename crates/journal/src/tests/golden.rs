@@ -1,6 +1,6 @@
-//! Checks that journals in format version 2 stay readable.
+//! Checks that journals in format version 3 stay readable.
 //!
-//! `testdata/v2-closed` was closed cleanly and `testdata/v2-killed` was not. `write_golden`
+//! `testdata/v3-closed` was closed cleanly and `testdata/v3-killed` was not. `write_golden`
 //! generated both fixtures; do not regenerate them.
 
 use std::path::{Path, PathBuf};
@@ -58,15 +58,15 @@ fn write_fixture(dir: &Path, close: bool) {
 #[test]
 #[ignore = "generates the fixtures; run only for a new format version"]
 fn write_golden() {
-    for (name, close) in [("v2-closed", true), ("v2-killed", false)] {
+    for (name, close) in [("v3-closed", true), ("v3-killed", false)] {
         write_fixture(&testdata(name), close);
         RealDisk.remove(&testdata(name).join("LOCK")).unwrap();
     }
 }
 
 #[test]
-fn journals_of_version_2_are_readable() {
-    for (name, clean) in [("v2-closed", true), ("v2-killed", false)] {
+fn journals_of_version_3_are_readable() {
+    for (name, clean) in [("v3-closed", true), ("v3-killed", false)] {
         let scratch = tempfile::tempdir().unwrap();
         for entry in std::fs::read_dir(testdata(name)).unwrap() {
             let entry = entry.unwrap();

@@ -68,7 +68,7 @@ fn older_format_is_rejected() {
     block[60..].copy_from_slice(&crc.to_le_bytes());
     file.write_at(&block, 0).unwrap();
     let error = open_error(&disk, options(dir));
-    let expected = "journal /journal has format version 1; this program reads only version 2";
+    let expected = "journal /journal has format version 1; this program reads only version 3";
     assert_eq!(error.to_string(), expected);
     file.write_at(&[1], 20).unwrap();
     let error = open_error(&disk, options(dir));
@@ -145,7 +145,7 @@ fn inspect_reports_segments_and_keyspaces() {
         let inspection = inspect(&**disk, dir, false).unwrap();
         assert_eq!(
             (inspection.version, inspection.report.clean, inspection.report.records),
-            (2, true, 71)
+            (3, true, 71)
         );
         let keyspaces: Vec<_> =
             inspection.keyspaces.iter().map(|s| (s.keyspace, s.records, s.highest)).collect();
@@ -154,7 +154,7 @@ fn inspect_reports_segments_and_keyspaces() {
         assert_eq!(states, ["free", "free", "free", "sealed", "sealed"]);
         assert_eq!(inspection.segments[4].waits_for, [inspection.segments[3].file.clone()]);
         let json = serde_json::to_value(&inspection).unwrap();
-        assert_eq!(json["segments"][3]["indexed"], true);
+        assert_eq!(json["segments"][3]["summarized"], true);
         let verified = verify(&**disk, dir, false).unwrap();
         assert!(verified.is_intact());
         assert_eq!((verified.live, verified.intact), (71, 102));

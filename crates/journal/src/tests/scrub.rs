@@ -49,7 +49,6 @@ fn scrub_reports_only_unreadable_records_and_preserves_the_others() {
         let (scratch, mut rng) = (tempfile::tempdir().unwrap(), SimRng(seed));
         let (dir, mut now) = (scratch.path(), Duration::ZERO);
         let mut journal = open_scrubbed(&disk, dir, u64::MAX);
-        // Segments with small records have no index.
         let (count, size) = if seed < 24 { (100, 1500) } else { (1000, 100) };
         apply(&mut journal, &mut now, (1..=count).map(|seq| put(1, seq, &vec![7; size])).collect());
         apply(&mut journal, &mut now, vec![release(1, 1, 5)]);

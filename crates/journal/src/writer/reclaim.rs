@@ -10,6 +10,7 @@
 //! current segment, the reserve and one segment in preparation, disk usage stays below 3 x live
 //! bytes + 4 segments + the reserves.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,16 +19,23 @@ use std::time::Duration;
 use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
 use crate::blocked_puts::BlockedPuts;
 use crate::format::{
-    PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
+    PART_LEN, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SegmentHeader,
+    decode_part, padded, push_range,
 };
 use crate::index::{Index, MAX_SLOT, Segment, SegmentState, Slot};
-use crate::op::{Key, RecordMeta};
+use crate::op::RecordMeta;
 use crate::segment_worker::{
     DeadRecords, Job, JobResult, LiveRecord, LiveRecords, Relocation, RelocationKind,
 };
+use crate::summary::{Bitmap, Layer, MAX_BYTES_PER_RECORD, PageId, Row, decode_table};
 
 /// Minimum interval between planning passes if no segment has changed state.
 const PLAN_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a skipped pass waits for the next write, which saves a wake-up per write at low rates.
+const IDLE_PLAN_DELAY: Duration = Duration::from_millis(50);
+/// Minimum interval between measurements of the live bytes, and that while space is short.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
+const SHORT_MEASURE_INTERVAL: Duration = Duration::from_millis(50);
 /// Free segments beyond this are removed.
 const MAX_FREE_SEGMENTS: usize = 16;
 /// Size limit for the encoded ranges in one record of a tombstone rewrite.
@@ -59,15 +67,20 @@ pub(crate) struct ReclaimState {
     prepare_deferred_since: Option<Duration>,
     changed: bool,
     planned_at: Duration,
-    /// A planning pass was skipped and is due after [`PLAN_INTERVAL`].
+    /// A planning pass was skipped and is still due.
     plan_pending: bool,
     /// End of the backoff after compaction ran out of space.
     compact_after: Duration,
+    measuring: bool,
+    /// The time of the last measurement; `None` if a segment has been sealed since.
+    measured_at: Option<Duration>,
+    /// Time of the next measurement, if one is needed.
+    measure_at: Option<Duration>,
 }
 
 impl ReclaimState {
-    pub(crate) fn mark_changed(&mut self) {
-        self.changed = true;
+    pub(crate) fn on_sealed(&mut self) {
+        (self.changed, self.measured_at) = (true, None);
     }
 
     /// Whether collected records are waiting to be written.
@@ -91,10 +104,13 @@ impl ReclaimState {
     pub(crate) fn wake_at(&self, now: Duration) -> Option<Duration> {
         let next_plan =
             (self.has_collected() || self.changed).then_some(now + Duration::from_millis(1));
-        let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + PLAN_INTERVAL));
-        let next_plan =
-            next_plan.or(self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL));
-        [next_plan, self.retry_at, self.space_check_at].into_iter().flatten().min()
+        let delay = if self.reported_full { PLAN_INTERVAL } else { IDLE_PLAN_DELAY };
+        let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + delay));
+        let prepare = self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL);
+        [next_plan, prepare, self.retry_at, self.space_check_at, self.measure_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -113,6 +129,10 @@ impl Writer {
         match result {
             JobResult::Failed(error) => return Err(error),
             JobResult::Synced => {}
+            JobResult::Measured => {
+                self.reclaim.measuring = false;
+                self.reclaim.measured_at = self.reclaim.measured_at.map(|_| now);
+            }
             JobResult::Prepared { slot, bytes, file } => {
                 let mut segment = Segment::absent();
                 segment.state = SegmentState::Free;
@@ -215,6 +235,7 @@ impl Writer {
         // Clear expired deadlines even if this pass cannot act on them, or the writer would spin.
         let retry = self.reclaim.retry_at.take_if(|at| now >= *at).is_some();
         self.reclaim.space_check_at.take_if(|at| now >= *at);
+        self.reclaim.measure_at.take_if(|at| now >= *at);
         if !changed && !retry && now < self.reclaim.planned_at + PLAN_INTERVAL {
             self.reclaim.plan_pending = true;
             return;
@@ -231,11 +252,16 @@ impl Writer {
             self.reclaim.space_check_at = Some(now + DISK_FULL_RETRY_DELAY);
             self.submit_job(Job::CheckSpace, step);
         }
-        if !self.recovering.load(Ordering::Acquire) {
+        let has_recovered = !self.recovering.load(Ordering::Acquire);
+        if has_recovered {
             self.plan_retire(&mut index, step);
             self.plan_compaction(now, &index, step);
         }
         self.plan_prepare(now, &mut index, step);
+        // Puts may soon wait for the new segment, so its job goes first.
+        if has_recovered {
+            self.plan_measurement(now, &index, step);
+        }
         self.plan_trim(&mut index, step);
         let mut stats = self.stats.lock();
         let files = index.segments.iter().filter(|segment| segment.state != SegmentState::Absent);
@@ -302,6 +328,23 @@ impl Writer {
         }
     }
 
+    fn is_short(&self, index: &Index) -> bool {
+        index.is_space_short || self.reclaim.is_full() || self.has_blocked_puts()
+    }
+
+    /// Corrects the estimates of live bytes, which are wrong if large records die before small ones.
+    fn plan_measurement(&mut self, now: Duration, index: &Index, step: &mut StepOutput) {
+        let is_urgent = self.is_short(index) || self.is_reserve_low();
+        let interval = if is_urgent { SHORT_MEASURE_INTERVAL } else { MEASURE_INTERVAL };
+        let is_needed = index.segments.iter().any(|segment| segment.usage.is_estimate);
+        let due = self.reclaim.measured_at.map_or(now, |at| at + interval);
+        self.reclaim.measure_at = Some(due).filter(|_| is_needed && !self.reclaim.measuring);
+        if self.reclaim.measure_at.take_if(|at| now >= *at).is_some() {
+            (self.reclaim.measuring, self.reclaim.measured_at) = (true, Some(now));
+            self.submit_job(Job::Measure, step);
+        }
+    }
+
     /// Selects a segment for compaction or a tombstone rewrite if there is too much dead data, or
     /// a damaged segment to remove.
     fn plan_compaction(&mut self, now: Duration, index: &Index, step: &mut StepOutput) {
@@ -309,7 +352,7 @@ impl Writer {
         let sealed = || index.segments.iter().filter(|segment| segment.is_sealed());
         let sealed_bytes: u64 = sealed().map(|segment| segment.bytes).sum();
         let target_bytes = 2 * index.live_bytes() + self.options.segment_bytes;
-        let is_short = index.is_space_short || self.reclaim.is_full() || self.has_blocked_puts();
+        let is_short = self.is_short(index);
         let needs_space = sealed_bytes > target_bytes || is_short;
         // Compacting a damaged segment may free no space, so it must not use up the reserve.
         let has_damage = sealed().any(|segment| segment.damaged) && !self.is_reserve_low();
@@ -323,7 +366,7 @@ impl Writer {
         let damaged = live.clone().find(|(_, segment)| has_damage && segment.damaged);
         let sparsest = live
             .filter(|(_, segment)| is_worth_compacting(segment))
-            .map(|(slot, segment): (Slot, _)| (segment.live_bytes * 1000 / segment.bytes, slot))
+            .map(|(slot, segment): (Slot, _)| (segment.usage.bytes * 1000 / segment.bytes, slot))
             .min();
         let is_live = |&&slot: &&Slot| {
             let segment = &index.segments[slot as usize];
@@ -352,14 +395,8 @@ impl Writer {
             (.., Some(slot)) if must_unpin => (slot, true),
             _ => return,
         };
-        let segment = &index.segments[slot as usize];
-        let file = segment.file.clone().expect("a sealed segment has a file");
-        let header = self.header(segment);
-        let job = if rewrite_tombstones {
-            Job::CollectDead { slot, file, header }
-        } else {
-            Job::CollectLive { slot, file, header }
-        };
+        let job =
+            if rewrite_tombstones { Job::CollectDead { slot } } else { Job::CollectLive { slot } };
         self.reclaim.collecting = true;
         self.submit_job(job, step);
     }
@@ -473,14 +510,16 @@ impl Writer {
         now: Duration,
         needed: (usize, usize),
         step: &mut StepOutput,
-        updates: &mut Vec<IndexUpdate>,
+        updates: &mut Vec<(PageId, Row)>,
     ) -> io::Result<bool> {
         loop {
             match self.check_space(needed, WriteClass::Compaction) {
                 None => return Ok(true),
-                Some(Stall::BufferFull) => self.flush_and_update_index(now, updates)?,
+                // The summary has grown by less than the updates reserved.
+                Some(_) if !updates.is_empty() => self.flush_and_update_index(now, updates)?,
+                Some(Stall::BufferFull) => self.flush(now)?,
                 Some(Stall::SegmentFull { needed, write_class }) => {
-                    self.flush_and_update_index(now, updates)?;
+                    self.flush(now)?;
                     if !self.roll_segment(needed, write_class, step)? {
                         self.reclaim.compact_after = now + 10 * PLAN_INTERVAL;
                         return Ok(false);
@@ -495,30 +534,17 @@ impl Writer {
     fn flush_and_update_index(
         &mut self,
         now: Duration,
-        updates: &mut Vec<IndexUpdate>,
+        updates: &mut Vec<(PageId, Row)>,
     ) -> io::Result<()> {
         self.flush(now)?;
-        let mut index = self.index.lock();
+        let index = Arc::clone(&self.index);
+        let mut index = index.lock();
         index.write_seq = self.written;
-        for update in updates.drain(..) {
-            match update {
-                IndexUpdate::Put { key, slot, offset, length } => {
-                    index.insert_put(key, slot, offset, length);
-                }
-                IndexUpdate::Body { slot, offset, length } => {
-                    index.insert_body(slot, offset, length);
-                }
-                IndexUpdate::Ref { key, slot, body_offset } => {
-                    let inserted = index.insert_ref(key, slot, body_offset);
-                    assert!(inserted, "a ref follows its body");
-                }
-                IndexUpdate::MetaUpdate { key, slot, offset, length } => {
-                    let inserted = index.insert_meta_update(key, slot, offset, length);
-                    assert!(inserted, "a relocated metadata update belongs to a live record");
-                }
-            }
+        for (page, row) in updates.drain(..) {
+            index.insert(self.slot(), page, &row);
         }
         index.write_seq = self.written + 1;
+        self.measure_summary(&mut index);
         Ok(())
     }
 
@@ -528,11 +554,13 @@ impl Writer {
         batch: &LiveRecords,
         step: &mut StepOutput,
     ) -> io::Result<()> {
-        let mut updates = Vec::new();
+        let (mut updates, mut recent) = (Vec::new(), RecentUpdates::new());
         let (mut records, mut bytes) = (0, 0);
         for relocation in &batch.relocations {
             let needed = space_for_relocation(relocation);
-            if needed.0 as u64 > self.options.segment_bytes / 2 && relocation.records.len() > 1 {
+            if (needed.0 + needed.1) as u64 > self.options.segment_bytes / 2
+                && relocation.records.len() > 1
+            {
                 // The body and its refs are too large to move together, so give each ref its own
                 // copy of the body.
                 for record in &relocation.records {
@@ -541,7 +569,7 @@ impl Writer {
                     if !self.ensure_space(now, space_for_relocation(&single), step, &mut updates)? {
                         return self.flush_and_update_index(now, &mut updates);
                     }
-                    self.encode_relocation(&single, &batch.payloads, &mut updates);
+                    self.encode_relocation(&single, batch, &mut recent, &mut updates);
                 }
                 continue;
             }
@@ -553,11 +581,11 @@ impl Writer {
             }
             records += relocation.records.len() as u64;
             bytes += needed.0 as u64;
-            self.encode_relocation(relocation, &batch.payloads, &mut updates);
+            self.encode_relocation(relocation, batch, &mut recent, &mut updates);
         }
         self.flush_and_update_index(now, &mut updates)?;
-        if batch.relocations.is_empty() && !batch.has_deferred {
-            // The remaining live records are corrupt, so the scan could not find their keys.
+        if batch.relocations.is_empty() {
+            // Damage has destroyed the rows of the remaining live records.
             let segment = &mut self.index.lock().segments[batch.slot as usize];
             segment.skip_compaction |= segment.is_sealed();
         }
@@ -569,57 +597,68 @@ impl Writer {
         Ok(())
     }
 
-    /// Encodes the records of `relocation` that have not changed since they were collected.
+    /// Returns the latest metadata of a collected record, or `None` if it has changed in a way that
+    /// needs another collection.
+    fn latest_meta(
+        &self,
+        index: &mut Index,
+        (record, source): (&LiveRecord, Slot),
+        recent: &mut RecentUpdates,
+    ) -> Option<RecordMeta> {
+        let (page, slot) = (PageId::of(record.key, Layer::Updates), self.slot());
+        let update = index.slot_of(record.key, Layer::Updates);
+        if index.slot_of(record.key, record.layer) != Some(source) {
+            return None;
+        }
+        if update != Some(slot) {
+            return (update == record.update).then_some(record.meta);
+        }
+        // A record that is updated all the time would otherwise never be relocated.
+        let table = index.segments[slot as usize].builder().table(page);
+        let rows =
+            recent.entry((slot, page)).or_insert_with(|| decode_table(page, table, Bitmap::ALL));
+        Some(rows[rows.binary_search_by_key(&record.key.1, |row| row.seq).ok()?].meta)
+    }
+
+    /// Encodes the records of `relocation` that are still live.
     fn encode_relocation(
         &mut self,
         relocation: &Relocation,
-        payloads: &[u8],
-        updates: &mut Vec<IndexUpdate>,
+        batch: &LiveRecords,
+        recent: &mut RecentUpdates,
+        updates: &mut Vec<(PageId, Row)>,
     ) {
-        let index = self.index.lock();
-        let is_unchanged = |record: &&LiveRecord| {
-            index.location(record.key) == record.location
-                && index.meta_update_location(record.key) == record.meta_update
+        let mut index = self.index.lock();
+        let with_meta = |record: &LiveRecord| {
+            Some((record.key, self.latest_meta(&mut index, (record, batch.slot), recent)?))
         };
-        let unchanged: Vec<_> = relocation.records.iter().filter(is_unchanged).collect();
+        let records: Vec<_> = relocation.records.iter().filter_map(with_meta).collect();
         drop(index);
-        if unchanged.is_empty() {
-            return;
-        }
-        let slot = self.slot();
-        let (start, offset) = self.begin_record();
-        match relocation.kind {
-            RelocationKind::MetaUpdate => {
-                let record = unchanged[0];
-                self.encoder().write_meta_update(record.key, &record.meta);
-                self.add_entry(start, PUT_PREFIX_LEN + record.meta.as_slice().len());
-                let length = self.buffer.len() - start;
-                updates.push(IndexUpdate::MetaUpdate { key: record.key, slot, offset, length });
-            }
-            RelocationKind::Payload { start: from, end, shared: false, lost } => {
-                let record = unchanged[0];
-                let payload = &payloads[from..end];
-                let flags = record_flags(lost);
-                self.encoder().write_put(record.key, &record.meta, flags, |out| {
-                    out.extend_from_slice(payload);
-                });
-                self.add_entry(start, PUT_PREFIX_LEN + record.meta.as_slice().len());
-                let length = self.buffer.len() - start;
-                updates.push(IndexUpdate::Put { key: record.key, slot, offset, length });
-            }
-            RelocationKind::Payload { start: from, end, shared: true, lost } => {
-                let payload = &payloads[from..end];
-                self.encoder().write_body(|out| out.extend_from_slice(payload));
-                self.add_entry(start, PREFIX_LEN);
-                updates.push(IndexUpdate::Body { slot, offset, length: self.buffer.len() - start });
-                for record in unchanged {
-                    let (start, _) = self.begin_record();
-                    let length = payload.len() as u64;
-                    let flags = record_flags(lost);
-                    self.encoder().write_ref(record.key, &record.meta, flags, offset, length);
-                    self.add_entry(start, REF_PREFIX_LEN + record.meta.as_slice().len());
-                    updates.push(IndexUpdate::Ref { key: record.key, slot, body_offset: offset });
+        let mut body = None;
+        for (key, meta) in records {
+            let (mut start, offset) = self.begin_record();
+            match relocation.kind {
+                RelocationKind::MetaUpdate => self.encoder().write_meta_update(key, &meta),
+                RelocationKind::Payload { start: from, end, parts, shared: false, lost } => {
+                    let (parts, payload) = batch.payloads[from..end].split_at(parts * PART_LEN);
+                    let parts: Vec<_> =
+                        parts.chunks(PART_LEN).map(|it| decode_part(it).0).collect();
+                    let write = |out: &mut Vec<u8>| out.extend_from_slice(payload);
+                    self.encoder().write_put(key, &meta, record_flags(lost), &parts, write);
                 }
+                RelocationKind::Payload { start: from, end, shared: true, lost, .. } => {
+                    let payload = &batch.payloads[from..end];
+                    if body.is_none() {
+                        self.encoder().write_body(|out| out.extend_from_slice(payload));
+                        start = self.buffer.len();
+                    }
+                    let (body, length) = (*body.get_or_insert(offset), payload.len() as u64);
+                    self.encoder().write_ref(key, &meta, record_flags(lost), body, length);
+                }
+            }
+            updates.extend(Row::from_entry(&self.entry_at(start)));
+            if let Some(current) = &mut self.current {
+                current.summary_bytes += MAX_BYTES_PER_RECORD as u64;
             }
         }
     }
@@ -651,7 +690,7 @@ impl Writer {
                 }
                 let (start, _) = self.begin_record();
                 self.encoder().write_release(*keyspace, count, &bytes);
-                self.add_entry(start, length);
+                self.index_record(&mut Arc::clone(&self.index).lock(), start);
                 tombstone_slots.push(self.slot());
             }
         }
@@ -659,13 +698,12 @@ impl Writer {
         self.urgent = true;
         let mut index = self.index.lock();
         for &key in &scan.moved {
-            let location = index.location(key);
-            if location.is_none() {
+            let Some(slot) = index.slot_of(key, Layer::Records) else {
                 // The record was released after the scan. The segment with its tombstone is unknown
                 // here, so keep all existing dependencies.
                 return Ok(());
-            }
-            tombstone_slots.push(location.slot());
+            };
+            tombstone_slots.push(slot);
         }
         for segment in &mut index.segments {
             if segment.generation < scan.start_generation
@@ -686,43 +724,34 @@ impl Writer {
     }
 }
 
-/// The new location of a relocated record, applied to the index after the write.
-enum IndexUpdate {
-    Put { key: Key, slot: Slot, offset: u32, length: usize },
-    Body { slot: Slot, offset: u32, length: usize },
-    Ref { key: Key, slot: Slot, body_offset: u32 },
-    MetaUpdate { key: Key, slot: Slot, offset: u32, length: usize },
-}
+/// The metadata updates of the current segment that a relocation has decoded.
+type RecentUpdates = BTreeMap<(Slot, PageId), Vec<Row>>;
 
 /// Whether relocating the live records makes progress. A segment without dead records can be half
 /// empty because the next record did not fit, and its copy would then be just as empty.
 fn is_worth_compacting(segment: &Segment) -> bool {
     let used_bytes = u64::from(segment.written.saturating_sub(RECORDS_OFFSET));
-    let dead_bytes = used_bytes.saturating_sub(segment.live_bytes);
-    dead_bytes >= segment.bytes / 16 || segment.live_bytes <= segment.bytes * 2 / 5
+    let dead_bytes = used_bytes.saturating_sub(segment.usage.bytes);
+    dead_bytes >= segment.bytes / 16 || segment.usage.bytes <= segment.bytes * 2 / 5
 }
 
 fn record_flags(lost: bool) -> u16 {
     if lost { crate::format::FLAG_LOST } else { 0 }
 }
 
-/// Returns upper bounds for the padded length of the records and the length of their index entries.
+/// Returns upper bounds for the padded length of the records and for what they add to the summary.
 fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
-    let meta_len = RecordMeta::MAX_LEN;
-    match relocation.kind {
-        RelocationKind::MetaUpdate => {
-            (padded(PUT_PREFIX_LEN + meta_len), PUT_PREFIX_LEN + meta_len)
-        }
+    let (meta_len, records) = (RecordMeta::MAX_LEN, relocation.records.len());
+    let length = match relocation.kind {
+        RelocationKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
         RelocationKind::Payload { start, end, shared: false, .. } => {
-            (padded(PUT_PREFIX_LEN + meta_len + end - start), PUT_PREFIX_LEN + meta_len)
+            PUT_PREFIX_LEN + meta_len + end - start
         }
         RelocationKind::Payload { start, end, shared: true, .. } => {
-            let refs = relocation.records.len();
-            let body = padded(PREFIX_LEN + end - start);
-            let ref_len = REF_PREFIX_LEN + meta_len;
-            (body + refs * padded(ref_len), PREFIX_LEN + refs * ref_len)
+            PREFIX_LEN + end - start + records * padded(REF_PREFIX_LEN + meta_len)
         }
-    }
+    };
+    (padded(length), records * MAX_BYTES_PER_RECORD)
 }
 
 /// Counts the free segments of the configured size.
