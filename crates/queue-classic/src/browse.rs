@@ -11,9 +11,13 @@ use queue_shard::context::ShardContext;
 use queue_shard::unacknowledged::{Holder, UnacknowledgedRequest};
 
 use super::ClassicQueue;
+use crate::paging::Request;
 
 impl ClassicQueue {
-    pub(crate) fn browse(&self, cx: &ShardContext, request: BrowseRequest) {
+    pub(crate) fn browse(&mut self, cx: &ShardContext, request: BrowseRequest) {
+        if !self.pages_for_cursor(request.cursor).is_empty() {
+            return self.paging.waiting.push(Request::Browse(request));
+        }
         let messages = browse::queue_messages(&self.state_machine, request.cursor);
         let last_seq = self.state_machine.last_seq().unwrap_or(Seq(0));
         let mut batch = request.select(messages, last_seq, &self.bodies, cx.now);

@@ -152,24 +152,14 @@ impl ClassicQueue {
                 bytes += self.state_machine.message_meta(seq).map_or(0, |meta| meta.size());
             }
         }
-        // Read ahead: the next ready messages are usually adjacent in the journal.
         let read_ahead_bytes = cx.cache_free_bytes().min(MAX_READ_BYTES);
-        if let Some(next) = self.state_machine.oldest_ready() {
-            let ahead = next.0..self.next_seq.0.min(next.0 + MAX_READ_MESSAGES as u64);
-            for seq in ahead.map(Seq) {
-                if seqs.len() >= MAX_READ_MESSAGES || bytes >= read_ahead_bytes {
-                    break;
-                }
-                if self.bodies.get(seq).is_none()
-                    && let Some(meta) = self.state_machine.message_meta(seq)
-                    && !seqs.contains(&seq)
-                {
-                    if bytes + meta.size() > read_ahead_bytes {
-                        break;
-                    }
-                    seqs.push(seq);
-                    bytes += meta.size();
-                }
+        for (seq, meta) in self.state_machine.upcoming().take(MAX_READ_MESSAGES) {
+            if seqs.len() >= MAX_READ_MESSAGES || bytes + meta.size() > read_ahead_bytes {
+                break;
+            }
+            if self.bodies.get(seq).is_none() {
+                seqs.push(seq);
+                bytes += meta.size();
             }
         }
         if seqs.is_empty() {

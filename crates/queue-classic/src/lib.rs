@@ -23,6 +23,7 @@ mod gaps;
 pub mod local_queues;
 mod moves;
 pub mod outgoing;
+pub mod paging;
 pub mod persistence;
 mod remote_clients;
 pub mod remote_queue;
@@ -44,7 +45,7 @@ use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Content, DeleteConditions, DeleteResult, Enqueue, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::forwarder::{Cause, Forwarder};
+use queue_shard::forwarder::Forwarder;
 use queue_shard::head_timestamp::{self, HeadTimestamp};
 use queue_shard::read_retry::ReadFailures;
 use queue_shard::rpc::command::SeqRange;
@@ -56,7 +57,8 @@ use queue_shard::view::QueueView;
 
 use crate::gaps::SeqGaps;
 use crate::outgoing::{DeliveryQueue, PendingDelivery};
-use crate::persistence::{decode_record_meta, encode_record_meta};
+use crate::paging::{Paging, Request};
+use crate::persistence::encode_record_meta;
 use crate::spilled::SpilledSet;
 use crate::subscriptions::Consumer;
 
@@ -98,6 +100,7 @@ pub struct ClassicQueue {
     /// The highest sequence number that a previous boot may have delivered.
     delivered_before_restart: Option<Seq>,
     outgoing: DeliveryQueue,
+    paging: Paging,
     forwarder: Forwarder,
     /// Dead letters that are not yet marked as such in the journal.
     unmarked_dead_letters: Vec<Seq>,
@@ -149,6 +152,7 @@ impl ClassicQueue {
             active_consumer: None,
             delivered_before_restart: None,
             outgoing: DeliveryQueue::default(),
+            paging: Paging::default(),
             forwarder: Forwarder::default(),
             unmarked_dead_letters: Vec::new(),
             unreadable: 0,
@@ -170,7 +174,7 @@ impl ClassicQueue {
         }
     }
 
-    /// Creates a queue to be filled by [`ClassicQueue::restore_message`].
+    /// Creates a queue to be filled by [`ClassicQueue::recover`].
     ///
     /// Messages up to `highest_delivered` may have been delivered before the restart. With `None`,
     /// any message may have been.
@@ -182,6 +186,7 @@ impl ClassicQueue {
     ) -> Self {
         let mut queue = Self { next_seq, in_journal: true, ..Self::new(spec, now) };
         queue.delivered_before_restart = Some(highest_delivered.unwrap_or(Seq(next_seq.0 - 1)));
+        queue.paging.last_recovered = Some(Seq(next_seq.0 - 1));
         queue.bodies.mark_durable(Seq(next_seq.0 - 1));
         queue
     }
@@ -192,28 +197,6 @@ impl ClassicQueue {
             self.gaps.mark_used(seq);
             self.next_seq = seq.next();
         }
-    }
-
-    /// Restores a message from its journal metadata. Returns `false` if the message was only
-    /// spilled or its header is corrupt; the caller must then release the record.
-    pub fn restore_message(&mut self, seq: Seq, header: &[u8]) -> bool {
-        self.gaps.mark_used(seq);
-        let maybe_delivered = Some(seq) <= self.delivered_before_restart;
-        let Some((header, spilled, arrived_at)) = decode_record_meta(header) else { return false };
-        if spilled {
-            return false;
-        }
-        if let Err(error) = self.state_machine.restore_message(seq, header, maybe_delivered) {
-            self.unreadable += 1;
-            tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq, ?error,
-                "dropping stored message with a corrupt header");
-            return false;
-        }
-        if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
-            self.forwarder.push(seq, Cause::DeadLetter(reason));
-        }
-        self.state_machine.record_arrival(seq, arrived_at);
-        true
     }
 
     fn keyspace(&self) -> KeyspaceId {
@@ -257,7 +240,11 @@ impl ClassicQueue {
         let spilled = !durable && cx.should_spill();
         let journalled = durable || spilled;
         if journalled {
-            let meta = self.state_machine.initial_meta(cx.now, &entry);
+            let mut meta = self.state_machine.initial_meta(cx.now, &entry);
+            if !accepted {
+                // Otherwise it would be loaded with the page that surrounds it.
+                meta.dead_letter_reason = self.state_machine.dead_letter_reason(seq);
+            }
             let payload = match &enqueue.content {
                 Content::Owned(message) => Payload::Message(message.clone()),
                 Content::Shared(shared) => Payload::Shared(Arc::clone(shared)),
@@ -312,6 +299,10 @@ impl ClassicQueue {
     ) {
         self.last_used_at = cx.now;
         let size = self.state_machine.next_size(cx.now, &mut cx.effects);
+        if self.state_machine.is_head_paged() {
+            self.paging.waiting.push(Request::Get { connection, no_ack, max_bytes, reply_to });
+            return self.apply_effects(cx, None);
+        }
         if size > max_bytes {
             reply_to.send(Reply::TooLarge(size));
             return self.apply_effects(cx, None);
@@ -392,6 +383,7 @@ impl ClassicQueue {
                     reply_to.send(Reply::Empty);
                 }
             }
+            self.paging.cancel(|_| true);
             for consumer in std::mem::take(&mut self.consumers) {
                 cx.outboxes.release(consumer.outbox);
                 if let Some(reply_to) = consumer.cancel_reply {

@@ -24,6 +24,7 @@ use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 
 use crate::ClassicQueue;
+use crate::paging::PagesRead;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
 
@@ -34,9 +35,18 @@ const REMOVAL_TIMEOUT: Millis = Millis(5000);
 #[derive(Debug)]
 pub enum ClassicEvent {
     /// A journal read has completed.
-    BodiesRead { bodies: Vec<(Seq, Result<Bytes, ReadError>)> },
-    /// Lists the stored messages starting at `from`. Runs at the end of the batch.
-    Scan { from: Seq, max_records: usize, callback: ScanCallback },
+    BodiesRead {
+        bodies: Vec<(Seq, Result<Bytes, ReadError>)>,
+    },
+    PagesRead(PagesRead),
+    /// The delay after a failed read of pages has passed.
+    RetryPages,
+    /// Lists the stored messages starting at `from`. Runs at the end of a batch.
+    Scan {
+        from: Seq,
+        max_records: usize,
+        callback: ScanCallback,
+    },
 }
 
 impl InternalEvent for ClassicEvent {}
@@ -66,7 +76,7 @@ pub struct ClassicQueues {
     /// Whether the shard serves a journal pair. Such a shard ignores remote commands for unknown
     /// queues instead of treating the queues as deleted.
     pub(super) is_paired: bool,
-    /// Scans deferred until the batch has been submitted to the journal.
+    /// Scans deferred until the batch has been submitted to the journal, and their pages are loaded.
     pending_scans: Vec<(QueueId, Seq, usize, ScanCallback)>,
 }
 
@@ -125,6 +135,12 @@ impl ClassicQueues {
         }
     }
 
+    /// The starts of a queue's pending scans.
+    fn scans_of(&self, id: QueueId) -> Vec<Seq> {
+        let scans = self.pending_scans.iter().filter(|(queue, ..)| *queue == id);
+        scans.map(|(_, from, ..)| *from).collect()
+    }
+
     /// Applies a command from this node or another.
     pub(super) fn on_request(
         &mut self,
@@ -164,7 +180,7 @@ impl ClassicQueues {
             QueueCommand::Get { connection, acks, max_bytes } => {
                 queue.get(cx, connection, acks.no_ack(), max_bytes, reply_to);
             }
-            QueueCommand::Move(step) => reply_to.send(Reply::Moved(queue.apply_move(cx, step))),
+            QueueCommand::Move(step) => queue.apply_move(cx, step, reply_to),
             QueueCommand::Purge => reply_to.send(Reply::Purged(queue.purge(cx))),
             QueueCommand::Touch => queue.touch(cx),
             QueueCommand::Count => reply_to.send(Reply::Counted(QueueCounts {
@@ -280,7 +296,7 @@ impl QueueType for ClassicQueues {
             }
             QueueOp::View { reply_tx } => send_reply(reply_tx, self.view(cx, id)),
             QueueOp::Browse(request) => {
-                if let Some(queue) = self.queues.get(&id) {
+                if let Some(queue) = self.mark_dirty(cx, id) {
                     queue.browse(cx, *request);
                 }
             }
@@ -299,7 +315,14 @@ impl QueueType for ClassicQueues {
                 }
                 None => self.tick_deleted(cx, id),
             },
-            QueueOp::Resume => self.with_live_or_deleted(cx, id, ClassicQueue::resume),
+            QueueOp::Resume => {
+                // The queue's turn to reserve memory ends with this operation.
+                let scans = self.scans_of(id);
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.load_pages(cx, &scans);
+                }
+                self.with_live_or_deleted(cx, id, ClassicQueue::resume);
+            }
             QueueOp::Unpin => {
                 if let Some(queue) = self.queues.get_mut(&id) {
                     queue.bodies.detach_oldest();
@@ -310,7 +333,18 @@ impl QueueType for ClassicQueues {
                     cx.bodies_loaded = true;
                     self.with_live_or_deleted(cx, id, |queue, cx| queue.on_read(cx, bodies));
                 }
+                Ok(ClassicEvent::PagesRead(read)) => {
+                    if let Some(queue) = self.mark_dirty(cx, id) {
+                        queue.on_pages_read(cx, read);
+                    }
+                }
+                Ok(ClassicEvent::RetryPages) => {
+                    if let Some(queue) = self.mark_dirty(cx, id) {
+                        queue.paging.is_reading = false;
+                    }
+                }
                 Ok(ClassicEvent::Scan { from, max_records, callback }) => {
+                    self.mark_dirty(cx, id);
                     self.pending_scans.push((id, from, max_records, callback));
                 }
                 // The event is for a removed queue of another type.
@@ -334,24 +368,31 @@ impl QueueType for ClassicQueues {
     }
 
     fn on_submitted(&mut self, cx: &mut ShardContext, id: QueueId, lsn: Lsn) {
+        let scans = self.scans_of(id);
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.dirty = false;
         queue.on_submitted(lsn, cx.durable_lsn);
+        queue.update_pages(cx, &scans);
         queue.report_stats(cx);
         let deadline = queue.next_deadline();
         cx.set_deadline(id, &mut queue.deadline, deadline);
     }
 
     fn on_batch_end(&mut self) {
-        for (id, from, max_records, callback) in self.pending_scans.drain(..) {
-            (callback.0)(match self.queues.get(&id) {
-                Some(queue) => queue.scan(from, max_records),
-                None => MessageScan {
-                    records: Vec::new(),
-                    last_scanned: Seq(from.0 - 1),
-                    is_last: true,
-                },
-            });
+        for (id, from, max_records, callback) in std::mem::take(&mut self.pending_scans) {
+            let empty = || MessageScan {
+                records: Vec::new(),
+                last_scanned: Seq(from.0 - 1),
+                is_last: true,
+            };
+            match self
+                .queues
+                .get(&id)
+                .map_or_else(|| Some(empty()), |it| it.scan(from, max_records))
+            {
+                Some(scan) => (callback.0)(scan),
+                None => self.pending_scans.push((id, from, max_records, callback)),
+            }
         }
     }
 

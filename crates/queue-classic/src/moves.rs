@@ -1,15 +1,25 @@
 //! Acquires and removes the messages that are moved out of a classic queue.
 
-use model::id::Seq;
 use queue_core::command::{Command as CoreCommand, Reply};
 use queue_shard::command::{MoveCommand, MoveStep};
 use queue_shard::context::ShardContext;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response;
 
 use super::ClassicQueue;
+use crate::paging::Request;
 
 impl ClassicQueue {
-    /// Returns the listed messages that the connection now holds, or that were removed.
-    pub(crate) fn apply_move(&mut self, cx: &mut ShardContext, command: MoveCommand) -> Vec<Seq> {
+    /// Replies with the listed messages that the connection now holds, or that were removed.
+    pub(crate) fn apply_move(
+        &mut self,
+        cx: &mut ShardContext,
+        command: MoveCommand,
+        reply_to: ReplyTo,
+    ) {
+        if !self.pages_for_move(&command).is_empty() {
+            return self.paging.waiting.push(Request::Move(command, reply_to));
+        }
         let MoveCommand { connection, step, mut seqs } = command;
         self.last_used_at = cx.now;
         seqs.retain(|&seq| {
@@ -33,6 +43,6 @@ impl ClassicQueue {
             }
         });
         self.apply_effects(cx, None);
-        seqs
+        reply_to.send(response::Reply::Moved(seqs));
     }
 }

@@ -1,22 +1,33 @@
 //! The journal records of a classic queue: writes, releases, scans and the record metadata format.
 
+use std::io;
+
 use journal::op::{Lsn, Op, PutClass, RecordMeta};
+use journal::recovery::{RecordRun, RecordVisitor, Recovery};
 use model::id::Seq;
 use model::time::Timestamp;
 use queue_core::meta::MessageMeta;
+use queue_core::queue::paging::Page;
+use queue_shard::forwarder::Cause;
 
 use super::ClassicQueue;
 
-/// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`. Bit 0
-/// marks a spilled message, which a restart drops. The other bits are the arrival time in seconds
-/// since [`ARRIVAL_EPOCH`].
+/// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`, the arrival
+/// time in seconds since [`ARRIVAL_EPOCH`].
+///
+/// The flags and the priority are where [`RecordMeta`] has its tag, and the body size is its weight.
 const RECORD_META_LEN: usize = MessageMeta::LEN + 4;
+/// Set in the first byte for a spilled message, which a restart drops.
+const SPILLED: u8 = 1 << 7;
 
-/// 2025-01-01 in Unix seconds; 31 bits last from then until 2093.
+/// 2025-01-01 in Unix seconds; 32 bits last from then until 2161.
 const ARRIVAL_EPOCH: u64 = 1_735_689_600;
 
 /// Limit on the sequence numbers examined by one scan.
 const MAX_SCAN_SPAN: u64 = 100_000;
+
+/// Recovery pages out after this many messages that it has restored one by one.
+const PAGE_OUT_INTERVAL: u64 = 1024;
 
 /// The result of scanning a queue's stored messages from a given sequence number.
 #[derive(Debug, Clone)]
@@ -29,7 +40,88 @@ pub struct MessageScan {
     pub is_last: bool,
 }
 
+/// Passes recovered records to a queue, and releases those that it drops.
+pub(crate) struct Restore<'a> {
+    pub(crate) queue: &'a mut ClassicQueue,
+    pub(crate) ops: &'a mut Vec<Op>,
+    pub(crate) count: u64,
+}
+
+impl Restore<'_> {
+    fn release(&mut self, first: Seq, last: Seq) {
+        let keyspace = self.queue.keyspace();
+        match self.ops.last_mut() {
+            Some(Op::Release { keyspace: other, last: end, .. })
+                if *other == keyspace && end.next() == first =>
+            {
+                *end = last;
+            }
+            _ => self.ops.push(Op::Release { keyspace, first, last }),
+        }
+    }
+}
+
+impl RecordVisitor for Restore<'_> {
+    fn on_run(&mut self, &RecordRun { first, last, count, weight, meta }: &RecordRun) -> bool {
+        let Some(StoredMeta { meta, is_spilled, arrived_at }) = StoredMeta::decode(meta.as_slice())
+        else {
+            return false;
+        };
+        let len = u16::try_from(count).expect("a run has at most 256 records");
+        let expiring = if meta.expires_at.is_some() { len } else { 0 };
+        let page = Page { first, last, bytes: weight, len, expiring, priority: meta.priority };
+        let queue = &mut *self.queue;
+        queue.gaps.mark_used(first);
+        queue.gaps.mark_used(last);
+        if is_spilled {
+            self.release(first, last);
+            return true;
+        }
+        if meta.dead_letter_reason.is_some() || queue.state_machine.restore_page(page).is_err() {
+            return false;
+        }
+        queue.state_machine.record_arrival(first, arrived_at);
+        true
+    }
+
+    fn on_record(&mut self, seq: Seq, meta: &[u8], _: u32) {
+        if !self.queue.restore_message(seq, meta) {
+            self.release(seq, seq);
+        }
+        self.count += 1;
+        if self.count.is_multiple_of(PAGE_OUT_INTERVAL) {
+            self.queue.state_machine.page_out(seq, |_| true);
+        }
+    }
+}
+
 impl ClassicQueue {
+    /// Restores the stored messages. Appends releases to `ops` for those that a restart drops.
+    pub fn recover(&mut self, recovery: &Recovery, ops: &mut Vec<Op>) -> io::Result<()> {
+        recovery.visit(self.keyspace(), &mut Restore { queue: self, ops, count: 0 })
+    }
+
+    /// Restores a message from its journal metadata. Returns `false` if the message was only
+    /// spilled or its header is corrupt; the caller must then release the record.
+    pub(crate) fn restore_message(&mut self, seq: Seq, header: &[u8]) -> bool {
+        self.gaps.mark_used(seq);
+        let Some(StoredMeta { meta, is_spilled, arrived_at }) = StoredMeta::decode(header) else {
+            self.unreadable += 1;
+            tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq,
+                "dropping stored message with a corrupt header");
+            return false;
+        };
+        let maybe_delivered = Some(seq) <= self.delivered_before_restart;
+        if is_spilled || self.state_machine.restore_message(seq, &meta, maybe_delivered).is_err() {
+            return false;
+        }
+        if let Some(reason) = meta.dead_letter_reason {
+            self.forwarder.push(seq, Cause::DeadLetter(reason));
+        }
+        self.state_machine.record_arrival(seq, arrived_at);
+        true
+    }
+
     /// Removes an inclusive range of messages from the cache, the pending puts and the journal.
     pub fn release(&mut self, first: Seq, last: Seq) {
         if !self.outgoing.has_retained() {
@@ -105,13 +197,17 @@ impl ClassicQueue {
 
     /// Lists up to `max_records` messages starting at `from`, including pending dead letters. The
     /// result may include messages that are not in the journal. Call only after the batch has been
-    /// flushed.
-    pub fn scan(&self, from: Seq, max_records: usize) -> MessageScan {
+    /// flushed. Returns `None` while `from` is paged out.
+    pub fn scan(&self, from: Seq, max_records: usize) -> Option<MessageScan> {
         let last = self.next_seq.0 - 1;
+        let end = self.state_machine.loaded_until(from).map_or(last + 1, |end| end.0);
+        if end == from.0 && from.0 <= last {
+            return None;
+        }
         let mut records = Vec::new();
         let mut cursor = from.0;
         let mut scanned = 0;
-        while cursor <= last && scanned <= MAX_SCAN_SPAN && records.len() < max_records {
+        while cursor < end && scanned <= MAX_SCAN_SPAN && records.len() < max_records {
             if let Some(after_gap) = self.gaps.next_after_gap(cursor) {
                 cursor = after_gap;
                 continue;
@@ -122,7 +218,7 @@ impl ClassicQueue {
             }
             cursor += 1;
         }
-        MessageScan { records, last_scanned: Seq(cursor - 1), is_last: cursor > last }
+        Some(MessageScan { records, last_scanned: Seq(cursor - 1), is_last: cursor > last })
     }
 
     fn record_meta(&self, seq: Seq, message_meta: MessageMeta) -> RecordMeta {
@@ -144,18 +240,31 @@ pub(super) fn encode_record_meta(
     arrived_at: Timestamp,
 ) -> RecordMeta {
     let seconds = (arrived_at.0 / 1000).saturating_sub(ARRIVAL_EPOCH);
-    let suffix = u32::try_from(seconds << 1).unwrap_or(!1) | u32::from(spilled);
     let mut bytes = [0; RECORD_META_LEN];
     bytes[..MessageMeta::LEN].copy_from_slice(&message_meta.encode());
-    bytes[MessageMeta::LEN..].copy_from_slice(&suffix.to_le_bytes());
+    bytes[MessageMeta::LEN..]
+        .copy_from_slice(&u32::try_from(seconds).unwrap_or(u32::MAX).to_le_bytes());
+    bytes[0] |= if spilled { SPILLED } else { 0 };
     RecordMeta::new(&bytes)
 }
 
-/// Splits record metadata into the `MessageMeta`, the spilled flag and the arrival time.
-pub(super) fn decode_record_meta(stored: &[u8]) -> Option<(&[u8], bool, Timestamp)> {
-    let (message_meta, suffix) = stored.split_last_chunk()?;
-    let suffix = u64::from(u32::from_le_bytes(*suffix));
-    Some((message_meta, suffix & 1 == 1, Timestamp(((suffix >> 1) + ARRIVAL_EPOCH) * 1000)))
+/// The contents of a record's metadata.
+#[derive(Debug)]
+pub struct StoredMeta {
+    pub meta: MessageMeta,
+    pub(crate) is_spilled: bool,
+    pub(crate) arrived_at: Timestamp,
+}
+
+impl StoredMeta {
+    pub fn decode(stored: &[u8]) -> Option<Self> {
+        let (&(mut meta), seconds) = stored.split_first_chunk::<{ MessageMeta::LEN }>()?;
+        let seconds = u64::from(u32::from_le_bytes(seconds.try_into().ok()?));
+        let is_spilled = meta[0] & SPILLED != 0;
+        meta[0] &= !SPILLED;
+        let arrived_at = Timestamp((seconds + ARRIVAL_EPOCH) * 1000);
+        Some(Self { meta: MessageMeta::decode(&meta).ok()?, is_spilled, arrived_at })
+    }
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use queue_shard::rpc::response::Reply;
 use queue_shard::view::ConsumerView;
 
 use super::ClassicQueue;
+use crate::paging::Request;
 
 /// A consumer of this queue.
 #[derive(Debug)]
@@ -120,6 +121,9 @@ impl ClassicQueue {
         connection: ConnectionId,
         mut detach: Detach,
     ) {
+        self.paging.cancel(|request| {
+            matches!(request, Request::Move(command, _) if command.connection == connection)
+        });
         // After a failover or a broken link another connection may have fetched the message.
         detach.gets.retain(|seq| self.get_holders.get(&seq.0) == Some(&connection));
         detach.acquired.retain(|seq| self.move_holders.get(seq) == Some(&connection));
@@ -184,6 +188,7 @@ impl ClassicQueue {
         is_closed: impl Fn(ConnectionId) -> bool,
         failed: bool,
     ) {
+        self.paging.cancel(|request| request.connection().is_some_and(&is_closed));
         let live =
             self.consumers.iter().map(|existing| (existing.view.id, existing.view.connection));
         let consumers = live.chain(self.cancelled_holders.iter().copied());

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::op::{Lsn, Op};
+use journal::recovery::{RecordRun, RecordVisitor};
 use journal_activation::file::JournalUid;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
@@ -38,6 +39,7 @@ use tokio::sync::oneshot;
 
 use super::ClassicQueue;
 use crate::local_queues::ClassicQueues;
+use crate::persistence::{Restore, StoredMeta};
 
 /// The length limit of the test queue.
 const MAX_LENGTH: u64 = 2;
@@ -137,6 +139,7 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
     let cx = ShardContext::new(ShardConfig {
         totals: Arc::default(),
         budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        resident_messages: 1024,
         consumer_window: 0,
         memory: runtime::memory::MemoryBudget::default(),
         journal: Arc::new(NoopBackend),
@@ -195,7 +198,26 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
 }
 
 fn scanned_seqs(queue: &ClassicQueue) -> Vec<u64> {
-    queue.scan(Seq(1), 100).records.iter().map(|(seq, _)| seq.0).collect()
+    queue.scan(Seq(1), 100).unwrap().records.iter().map(|(seq, _)| seq.0).collect()
+}
+
+#[test]
+fn scan_of_an_activated_queue_includes_a_recovered_run() {
+    let (mut cx, _inbox) = test_context();
+    let mut original = ClassicQueue::new(test_spec(""), cx.now);
+    publish(&mut original, &mut cx, 1);
+    let (_, meta) = original.scan(Seq(1), 1).unwrap().records[0];
+    let message = StoredMeta::decode(meta.as_slice()).unwrap().meta;
+
+    let mut queue = ClassicQueue::for_recovery(test_spec(""), Seq(3), None, cx.now);
+    let weight = 2 * u64::from(message.bytes);
+    let run = RecordRun { first: Seq(1), last: Seq(2), count: 2, weight, meta };
+    assert!(Restore { queue: &mut queue, ops: &mut Vec::new(), count: 0 }.on_run(&run));
+    queue.advance_seq_past(Seq(1 << 40));
+    assert!(queue.scan(Seq(1), 100).is_none(), "the scan waits for the page");
+    let page = queue.state_machine.page_at(0).unwrap();
+    queue.state_machine.page_in(page, &[(Seq(1), message), (Seq(2), message)], false);
+    assert_eq!(scanned_seqs(&queue), [1, 2]);
 }
 
 #[test]
@@ -211,7 +233,7 @@ fn scan_includes_pending_dead_letters() {
     assert_eq!(queue.ready(), MAX_LENGTH);
     // After a failover or restart, both messages are restored as pending dead letters.
     let mut copy = ClassicQueue::for_recovery(test_spec(""), Seq(5), None, cx.now);
-    for (seq, meta) in queue.scan(Seq(1), 100).records {
+    for (seq, meta) in queue.scan(Seq(1), 100).unwrap().records {
         assert!(copy.restore_message(seq, meta.as_slice()));
     }
     assert_eq!((copy.ready(), copy.view(&cx).dead_letters), (MAX_LENGTH, 2));

@@ -220,10 +220,10 @@ fn bench_backlog(name: &str, messages: u64) {
 
     let mut restored = Queue::new(settings, NOW);
     let Command::Enqueue(incoming) = enqueue_command(0) else { return };
-    let meta = restored.initial_meta(NOW, &incoming).encode();
+    let meta = restored.initial_meta(NOW, &incoming);
     let start = Instant::now();
     for seq in 0..messages {
-        restored.restore_message(Seq(seq), &meta, true).expect("the metadata was just encoded");
+        restored.restore_message(Seq(seq), &meta, true).expect("the sequence numbers ascend");
     }
     report(&format!("backlog of {name}: restore"), messages, start);
     let start = Instant::now();

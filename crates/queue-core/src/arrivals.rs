@@ -41,6 +41,16 @@ impl ArrivalIndex {
         }
     }
 
+    /// Adds a mark between others, if the one that covers `seq` is too early.
+    pub(crate) fn insert(&mut self, seq: Seq, at: Timestamp) {
+        if self.get(seq).is_some_and(|known| at.0.saturating_sub(known.0) >= RESOLUTION_MS) {
+            self.0.insert(self.0.partition_point(|(first, _)| *first <= seq), (seq, at));
+        }
+        if let Some(&(_, newest)) = self.0.back().filter(|_| self.0.len() >= MAX_MARKS) {
+            self.merge(newest);
+        }
+    }
+
     fn merge(&mut self, now: Timestamp) {
         let mut marks = std::mem::take(&mut self.0).into_iter().peekable();
         while let Some(mark) = marks.next() {

@@ -18,7 +18,7 @@ pub mod error;
 pub mod meta;
 pub mod queue;
 pub mod settings;
-pub mod varint;
+mod varint;
 
 mod arrivals;
 mod consumers;

@@ -28,6 +28,12 @@ impl TryFrom<u8> for SizeClass {
     }
 }
 
+impl From<SizeClass> for u8 {
+    fn from(class: SizeClass) -> Self {
+        class.0
+    }
+}
+
 impl SizeClass {
     pub fn from_len(bytes: usize) -> Self {
         let exponent = if bytes <= 256 { 0 } else { (bytes - 1).ilog2() + 1 };

@@ -25,11 +25,14 @@
 //! - With `DropHead`, the queue is within its length limits or no message is ready.
 //! - Every unsettled message is held by a known consumer, was fetched by `basic.get` or is
 //!   acquired for a move.
+//!
+//! The first three can be suspended while the head of a level is [paged out](paging).
 
 mod acquire;
 pub mod browse;
 mod flow;
 mod lifecycle;
+pub mod paging;
 mod settle;
 mod snapshot;
 
@@ -128,19 +131,18 @@ impl Queue {
     /// dropped before the first command.
     ///
     /// # Errors
-    /// Returns an error if `meta` is not an encoded [`MessageMeta`] or `seq` is out of order.
+    /// Returns an error if `seq` is out of order.
     pub fn restore_message(
         &mut self,
         seq: Seq,
-        meta: &[u8],
+        meta: &MessageMeta,
         redelivered: bool,
     ) -> Result<(), DecodeError> {
-        let meta = MessageMeta::decode(meta)?;
         if !self.is_new_seq(seq) {
             return Err(DecodeError::Value("messages are not in ascending order"));
         }
         self.last_seq = Some(seq);
-        let mut message = Message::from_meta(seq, &meta);
+        let mut message = Message::from_meta(seq, meta);
         message.delivered |= redelivered;
         match meta.dead_letter_reason {
             Some(reason) => self.dead_letters.push(message, reason),
@@ -209,7 +211,8 @@ impl Queue {
         self.message_meta(seq).map_or(u32::MAX, |meta| meta.bytes).into()
     }
 
-    /// Looks up a message in any state, including pending dead letters. May scan all consumers.
+    /// Looks up a message in any state, including pending dead letters, unless it is paged out. May
+    /// scan all consumers.
     pub fn message_meta(&self, seq: Seq) -> Option<MessageMeta> {
         let unsettled = || {
             let message = self.holders().find_map(|holder| holder.find(seq))?;
@@ -225,7 +228,9 @@ impl Queue {
     }
 
     pub fn ready_count(&self) -> u64 {
-        self.ready.len()
+        // Messages that are dropped as soon as their page is loaded do not count.
+        let is_dropping = self.settings.overflow == Overflow::DropHead && self.has_pages();
+        self.ready.len().min(self.settings.max_length.filter(|_| is_dropping).unwrap_or(u64::MAX))
     }
 
     /// Number of ready messages of each priority that has any, highest first. Excludes the requeued
@@ -357,6 +362,11 @@ impl Queue {
         }
     }
 
+    /// Like [`Queue::record_arrival`], for an older message whose arrival time was unknown.
+    pub fn correct_arrival(&mut self, seq: Seq, at: Timestamp) {
+        self.arrivals.insert(seq, at);
+    }
+
     /// When a message that is in the queue arrived. The result is too early by at most one
     /// second or one sixteenth of the message's age, whichever is more.
     pub fn arrived_at(&self, seq: Seq) -> Option<Timestamp> {
@@ -386,7 +396,12 @@ impl Queue {
 
     /// Returns the ready message at the zero-based `position` in delivery order.
     pub fn peek(&self, position: u64) -> Option<(Seq, MessageMeta)> {
-        self.ready.nth(position).map(|message| (message.seq, message.meta()))
+        self.ready.nth(position)?.ok().map(|message| (message.seq, message.meta()))
+    }
+
+    /// The ready messages in delivery order, as far as they are in memory.
+    pub fn upcoming(&self) -> impl Iterator<Item = (Seq, MessageMeta)> {
+        self.ready.upcoming().map(|message| (message.seq, message.meta()))
     }
 
     /// The highest sequence number delivered since this state machine was created. The driver
@@ -725,7 +740,7 @@ impl Queue {
 
     #[inline]
     fn signal_demand(&mut self, effects: &mut Vec<Effect>) {
-        if !self.ready.is_empty() {
+        if !self.ready.is_empty() && !self.ready.is_head_paged() {
             self.consumers.signal_demand(|consumer| effects.push(Effect::Demand { consumer }));
         }
     }

@@ -13,25 +13,22 @@
 //! of the backlog. Only a move removes messages from the middle of a backlog or puts them back
 //! there, which rewrites one chunk.
 //!
-//! A ready message takes 8 bytes. If any message in a chunk has a TTL or a delivery count, every
-//! message in that chunk takes 16 more.
+//! A classic queue keeps only the ends of a backlog in memory; see [`crate::queue::paging`].
 
+pub(crate) mod backlog;
 pub(crate) mod indexed_fifo;
 mod snapshot;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use model::id::Seq;
 use model::time::Timestamp;
 
 use crate::message::{Message, NEVER, SortedRun};
-use crate::meta::SizeClass;
+use crate::queue::paging::{DEFAULT_RESIDENT_MESSAGES, Page};
+use crate::ready::backlog::Backlog;
 use crate::ready::indexed_fifo::IndexedFifo;
 use crate::settings::Semantics;
-
-/// Messages per chunk. At 2 KiB of slots, small queues stay small and the chunk overhead is below
-/// half a byte per message.
-const CHUNK_LEN: usize = 256;
 
 /// All ready messages of a queue.
 #[derive(Debug, Clone)]
@@ -45,6 +42,9 @@ pub(crate) struct ReadyMessages {
     bytes: u64,
     /// Number of messages with a TTL.
     expiring: u64,
+    /// See [`Queue::set_resident_messages`](crate::queue::Queue::set_resident_messages). `None` for a
+    /// queue that cannot page.
+    pub(crate) resident: Option<usize>,
 }
 
 impl ReadyMessages {
@@ -56,6 +56,7 @@ impl ReadyMessages {
             len: 0,
             bytes: 0,
             expiring: 0,
+            resident: (semantics == Semantics::Classic).then_some(DEFAULT_RESIDENT_MESSAGES),
         }
     }
 
@@ -73,8 +74,8 @@ impl ReadyMessages {
 
     /// The non-empty levels and their lengths, highest priority first.
     pub(crate) fn level_lengths(&self) -> impl Iterator<Item = (u8, u64)> {
-        let levels = self.levels.iter().filter(|level| level.oldest().is_some());
-        levels.map(|level| (level.priority, level.requeued.len() as u64 + level.backlog.len))
+        let levels = self.levels.iter().filter(|level| !level.is_empty());
+        levels.map(|level| (level.priority, level.requeued.len() as u64 + level.backlog.len()))
     }
 
     /// Whether any message has a TTL.
@@ -85,7 +86,44 @@ impl ReadyMessages {
     /// Appends a message, which must be newer than every message ever pushed to its level.
     pub(crate) fn push(&mut self, message: Message) {
         self.track(&message);
-        self.level_mut(message.priority).backlog.push(&message);
+        let resident = self.resident;
+        self.level_mut(message.priority).backlog.push(&message, resident);
+    }
+
+    /// Like [`Self::push`], for the messages of a page.
+    pub(crate) fn push_page(&mut self, page: Page) {
+        self.len += u64::from(page.len);
+        self.bytes += page.bytes;
+        self.expiring += u64::from(page.expiring);
+        self.level_mut(page.priority).backlog.push_page(page);
+    }
+
+    /// Replaces a page with its messages, if the queue still has it. See [`Backlog::page_in`].
+    pub(crate) fn page_in(&mut self, page: Page, messages: &[Message], keep_loaded: bool) {
+        let level = self.levels.iter_mut().find(|level| level.priority == page.priority);
+        if level.is_some_and(|level| level.backlog.page_in(page, messages, keep_loaded)) {
+            self.len -= u64::from(page.len);
+            self.bytes -= page.bytes;
+            self.expiring -= u64::from(page.expiring);
+            for message in messages {
+                self.track(message);
+            }
+        }
+    }
+
+    pub(crate) fn backlogs(&self) -> impl Iterator<Item = &Backlog> {
+        self.levels.iter().map(|level| &level.backlog)
+    }
+
+    /// The backlogs with their priorities.
+    pub(crate) fn backlogs_mut(&mut self) -> impl Iterator<Item = (u8, &mut Backlog)> {
+        self.levels.iter_mut().map(|level| (level.priority, &mut level.backlog))
+    }
+
+    /// Whether the next message to deliver is paged out.
+    pub(crate) fn is_head_paged(&self) -> bool {
+        let level = self.levels.iter().find(|level| !level.is_empty());
+        level.is_some_and(|level| level.requeued.is_empty() && level.backlog.is_front_paged())
     }
 
     /// Requeues a popped message as the queue type prescribes.
@@ -120,11 +158,12 @@ impl ReadyMessages {
         debug_assert!(previous.is_none(), "message requeued twice");
     }
 
-    /// Removes the next message to deliver, without checking its TTL.
+    /// Removes the next message to deliver, without checking its TTL. Returns `None` while that is
+    /// paged out.
     pub(crate) fn pop(&mut self) -> Option<Message> {
         let message = match self.requeued.pop() {
             Some(message) => message,
-            None => self.levels.iter_mut().find_map(PriorityLevel::pop)?,
+            None => self.levels.iter_mut().find(|level| !level.is_empty())?.pop()?,
         };
         self.untrack(&message);
         Some(message)
@@ -159,7 +198,7 @@ impl ReadyMessages {
     pub(crate) fn drop_head(&mut self) -> Option<Message> {
         let message = match self.requeued.pop() {
             Some(message) => message,
-            None => self.levels.iter_mut().rev().find_map(PriorityLevel::pop)?,
+            None => self.levels.iter_mut().rfind(|level| !level.is_empty())?.pop()?,
         };
         self.untrack(&message);
         Some(message)
@@ -194,26 +233,35 @@ impl ReadyMessages {
         runs
     }
 
-    /// The message at the zero-based `position` in delivery order.
-    pub(crate) fn nth(&self, position: u64) -> Option<Message> {
+    /// The messages in delivery order. Ends at the first page.
+    pub(crate) fn upcoming(&self) -> impl Iterator<Item = Message> {
+        let levels = self.levels.iter().flat_map(|level| {
+            level.requeued.values().copied().map(Some).chain(level.backlog.in_order(level.priority))
+        });
+        self.requeued.iter().copied().chain(levels.map_while(|message| message))
+    }
+
+    /// The message at the zero-based `position` in delivery order, or the page that has it.
+    pub(crate) fn nth(&self, position: u64) -> Option<Result<Message, Page>> {
         let mut remaining = usize::try_from(position).ok()?;
         if let Some(message) = self.requeued.iter().nth(remaining) {
-            return Some(*message);
+            return Some(Ok(*message));
         }
         remaining -= self.requeued.len();
         for level in &self.levels {
             if let Some(message) = level.requeued.values().nth(remaining) {
-                return Some(*message);
+                return Some(Ok(*message));
             }
             remaining -= level.requeued.len();
-            if let Some(message) = level.backlog.nth(&mut remaining, level.priority) {
-                return Some(message);
+            if let Some(found) = level.backlog.nth(&mut remaining, level.priority) {
+                return Some(found);
             }
         }
         None
     }
 
-    /// Removes all messages, passing their sequence numbers to `on_removed` in ascending order.
+    /// Removes all messages, passing their sequence numbers to `on_removed` in ascending order,
+    /// except those that are paged out.
     pub(crate) fn clear(&mut self, mut on_removed: impl FnMut(Seq)) {
         if let [level] = &mut self.levels[..]
             && level.requeued.is_empty()
@@ -229,12 +277,12 @@ impl ReadyMessages {
             seqs.sort_unstable();
             seqs.into_iter().for_each(&mut on_removed);
         }
-        *self = Self::new(self.semantics);
+        *self = Self { resident: self.resident, ..Self::new(self.semantics) };
     }
 
     pub(crate) fn shrink(&mut self) {
         self.requeued.shrink();
-        self.levels.retain(|level| level.oldest().is_some());
+        self.levels.retain(|level| !level.is_empty());
         self.levels.shrink_to_fit();
         for level in &mut self.levels {
             level.backlog.shrink();
@@ -282,6 +330,10 @@ impl PriorityLevel {
         Self { priority, requeued: BTreeMap::new(), backlog: Backlog::default() }
     }
 
+    fn is_empty(&self) -> bool {
+        self.requeued.is_empty() && self.backlog.len() == 0
+    }
+
     fn pop(&mut self) -> Option<Message> {
         let requeued = self.requeued.pop_first().map(|(_, message)| message);
         requeued.or_else(|| self.backlog.pop(self.priority))
@@ -308,251 +360,10 @@ impl PriorityLevel {
     }
 }
 
-/// A chunked FIFO of messages in sequence number order.
-#[derive(Debug, Clone, Default)]
-struct Backlog {
-    /// A chunk may be empty only if it is the only one. It is kept so that a queue that repeatedly
-    /// fills and drains does not allocate.
-    chunks: VecDeque<Chunk>,
-    len: u64,
-}
-
-#[derive(Debug, Clone)]
-struct Chunk {
-    /// Sequence number of the first message that was pushed. Slot offsets are relative to it.
-    base: u64,
-    /// Number of leading slots that were already popped.
-    consumed: usize,
-    slots: Vec<PackedMessage>,
-    /// Either empty or parallel to `slots`.
-    extras: Vec<ExtraFields>,
-}
-
-/// The fields that every message needs, in 8 bytes.
-#[derive(Debug, Clone, Copy)]
-struct PackedMessage {
-    /// The offset from the chunk's base, the size class and the [`DELIVERED`] flag.
-    offset: u32,
-    bytes: u32,
-}
-
-const DELIVERED: u32 = 1 << 31;
-/// The five bits below [`DELIVERED`] hold the size class of the properties.
-const CLASS_SHIFT: u32 = 26;
-const OFFSET_MASK: u32 = (1 << CLASS_SHIFT) - 1;
-const MAX_OFFSET: u64 = OFFSET_MASK as u64;
-const _: () = assert!(size_of::<PackedMessage>() == 8);
-
-/// Fields that are stored only in chunks that need them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct ExtraFields {
-    expires_at: Timestamp,
-    delivery_count: u32,
-    acquired_count: u32,
-}
-
-impl ExtraFields {
-    const NONE: Self = Self { expires_at: NEVER, delivery_count: 0, acquired_count: 0 };
-}
-
-impl Backlog {
-    fn push(&mut self, message: &Message) {
-        self.len += 1;
-        match self.chunks.back_mut() {
-            Some(chunk) if chunk.can_append(message.seq) => chunk.push(message),
-            last => {
-                let mut chunk = Chunk::with_capacity(if last.is_some() { CHUNK_LEN } else { 4 });
-                chunk.push(message);
-                self.chunks.push_back(chunk);
-            }
-        }
-    }
-
-    fn pop(&mut self, priority: u8) -> Option<Message> {
-        let chunk = self.chunks.front_mut()?;
-        if chunk.consumed == chunk.slots.len() {
-            return None;
-        }
-        let message = chunk.message(chunk.consumed, priority);
-        chunk.consumed += 1;
-        self.len -= 1;
-        if chunk.consumed == chunk.slots.len() {
-            self.recycle(0);
-        }
-        Some(message)
-    }
-
-    fn remove(&mut self, seq: Seq, priority: u8) -> Option<Message> {
-        let (index, slot) = self.locate(seq)?;
-        let chunk = &mut self.chunks[index];
-        let message = chunk.message(slot, priority);
-        chunk.slots.remove(slot);
-        self.len -= 1;
-        if !chunk.extras.is_empty() {
-            chunk.extras.remove(slot);
-        }
-        if chunk.consumed == chunk.slots.len() {
-            self.recycle(index);
-        }
-        Some(message)
-    }
-
-    /// Drops the chunk at `index`, which has no messages left, or resets it if it is the only one.
-    fn recycle(&mut self, index: usize) {
-        if self.chunks.len() > 1 {
-            self.chunks.remove(index);
-        } else {
-            let chunk = &mut self.chunks[index];
-            chunk.slots.clear();
-            chunk.extras.clear();
-            chunk.consumed = 0;
-        }
-    }
-
-    /// Inserts a message that is newer than the first one. Its chunk is split if it overflows.
-    fn insert(&mut self, message: &Message) {
-        let index = self.chunks.partition_point(|chunk| chunk.base <= message.seq.0) - 1;
-        let chunk = &self.chunks[index];
-        let slots = chunk.consumed..chunk.slots.len();
-        let mut messages: Vec<Message> =
-            slots.map(|slot| chunk.message(slot, message.priority)).collect();
-        let position = messages.partition_point(|other| other.seq < message.seq);
-        messages.insert(position, *message);
-        self.len += 1;
-        let mut rebuilt = Self::default();
-        for message in &messages {
-            rebuilt.push(message);
-        }
-        let mut parts = rebuilt.chunks.into_iter();
-        self.chunks[index] = parts.next().expect("a message was pushed");
-        for part in parts.rev() {
-            self.chunks.insert(index + 1, part);
-        }
-    }
-
-    fn front_seq(&self) -> Option<Seq> {
-        let chunk = self.chunks.front()?;
-        (chunk.consumed < chunk.slots.len()).then(|| chunk.seq(chunk.consumed))
-    }
-
-    fn front_deadline(&self) -> Timestamp {
-        self.chunks
-            .front()
-            .and_then(|chunk| chunk.extras.get(chunk.consumed))
-            .map_or(NEVER, |extra| extra.expires_at)
-    }
-
-    fn seqs(&self) -> impl Iterator<Item = Seq> {
-        self.chunks
-            .iter()
-            .flat_map(|chunk| (chunk.consumed..chunk.slots.len()).map(|index| chunk.seq(index)))
-    }
-
-    fn iter_from(&self, first: Seq, priority: u8) -> impl Iterator<Item = Message> {
-        let start = self.chunks.partition_point(|chunk| chunk.base <= first.0).saturating_sub(1);
-        let messages = self.chunks.range(start..).flat_map(move |chunk| {
-            (chunk.consumed..chunk.slots.len()).map(move |index| chunk.message(index, priority))
-        });
-        messages.skip_while(move |message| message.seq < first)
-    }
-
-    /// The message at index `remaining`. If the backlog is too short, subtracts its length from
-    /// `remaining` and returns `None`.
-    fn nth(&self, remaining: &mut usize, priority: u8) -> Option<Message> {
-        for chunk in &self.chunks {
-            let waiting = chunk.slots.len() - chunk.consumed;
-            if *remaining < waiting {
-                return Some(chunk.message(chunk.consumed + *remaining, priority));
-            }
-            *remaining -= waiting;
-        }
-        None
-    }
-
-    fn find(&self, seq: Seq, priority: u8) -> Option<Message> {
-        let (index, slot) = self.locate(seq)?;
-        Some(self.chunks[index].message(slot, priority))
-    }
-
-    /// The index of the chunk that contains `seq`, and of its slot.
-    fn locate(&self, seq: Seq) -> Option<(usize, usize)> {
-        let index = self.chunks.partition_point(|chunk| chunk.base <= seq.0).checked_sub(1)?;
-        let chunk = &self.chunks[index];
-        let remaining = &chunk.slots[chunk.consumed..];
-        let offset = seq.0 - chunk.base;
-        let found = remaining.binary_search_by_key(&offset, |slot| slot.offset().into()).ok()?;
-        Some((index, chunk.consumed + found))
-    }
-
-    fn shrink(&mut self) {
-        self.chunks.retain(|chunk| chunk.consumed < chunk.slots.len());
-        self.chunks.shrink_to_fit();
-        for chunk in &mut self.chunks {
-            chunk.slots.shrink_to_fit();
-            chunk.extras.shrink_to_fit();
-        }
-    }
-}
-
-impl Chunk {
-    fn with_capacity(slots: usize) -> Self {
-        Self { base: 0, consumed: 0, slots: Vec::with_capacity(slots), extras: Vec::new() }
-    }
-
-    fn can_append(&self, seq: Seq) -> bool {
-        self.slots.is_empty() || (self.slots.len() < CHUNK_LEN && seq.0 - self.base <= MAX_OFFSET)
-    }
-
-    fn push(&mut self, message: &Message) {
-        if self.slots.is_empty() {
-            self.base = message.seq.0;
-        }
-        let offset =
-            u32::try_from(message.seq.0 - self.base).expect("checked by Chunk::can_append");
-        let flag = if message.delivered { DELIVERED } else { 0 };
-        let Message { expires_at, delivery_count, acquired_count, .. } = *message;
-        let extra = ExtraFields { expires_at, delivery_count, acquired_count };
-        if !self.extras.is_empty() {
-            self.extras.push(extra);
-        } else if extra != ExtraFields::NONE {
-            // Reserve for the whole chunk, since all later messages will need an entry too.
-            self.extras.reserve_exact(self.slots.capacity().max(self.slots.len() + 1));
-            self.extras.resize(self.slots.len(), ExtraFields::NONE);
-            self.extras.push(extra);
-        }
-        let class = u32::from(message.properties.0) << CLASS_SHIFT;
-        self.slots.push(PackedMessage { offset: offset | class | flag, bytes: message.bytes });
-    }
-
-    fn seq(&self, index: usize) -> Seq {
-        Seq(self.base + u64::from(self.slots[index].offset()))
-    }
-
-    fn message(&self, index: usize, priority: u8) -> Message {
-        let slot = self.slots[index];
-        let extra = self.extras.get(index).copied().unwrap_or(ExtraFields::NONE);
-        Message {
-            seq: Seq(self.base + u64::from(slot.offset())),
-            expires_at: extra.expires_at,
-            bytes: slot.bytes,
-            properties: SizeClass(((slot.offset >> CLASS_SHIFT) & 31) as u8),
-            delivery_count: extra.delivery_count,
-            acquired_count: extra.acquired_count,
-            priority,
-            delivered: slot.offset & DELIVERED != 0,
-        }
-    }
-}
-
-impl PackedMessage {
-    fn offset(self) -> u32 {
-        self.offset & OFFSET_MASK
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::SizeClass;
 
     fn message(seq: u64) -> Message {
         Message {
@@ -579,7 +390,7 @@ mod tests {
                 message.expires_at = Timestamp(index);
                 message.delivery_count = 2;
             }
-            backlog.push(&message);
+            backlog.push(&message, None);
             messages.push(message);
         }
         for message in &messages {
@@ -595,7 +406,7 @@ mod tests {
         }
         assert_eq!(backlog.pop(0), None);
         assert_eq!(backlog.front_seq(), None);
-        backlog.push(&message(u64::MAX));
+        backlog.push(&message(u64::MAX), None);
         assert_eq!(backlog.pop(0), Some(message(u64::MAX)));
     }
 
@@ -637,8 +448,10 @@ mod tests {
             for message in taken[40..60].iter().chain(&taken[690..]).rev() {
                 ready.requeue(*message);
             }
-            let peeked: Vec<Message> = (0..).map_while(|position| ready.nth(position)).collect();
+            let peeked: Vec<Message> =
+                (0..).map_while(|position| ready.nth(position)?.ok()).collect();
             assert_eq!(peeked.len() as u64, ready.len());
+            assert!(ready.upcoming().eq(peeked.iter().copied()));
             let mut copy = ready.clone();
             assert!(peeked.iter().eq(&std::iter::from_fn(|| copy.pop()).collect::<Vec<_>>()));
             assert_eq!(ready.nth(ready.len()), None);

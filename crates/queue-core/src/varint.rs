@@ -2,23 +2,15 @@
 
 use model::codec;
 use model::time::Timestamp;
+pub(crate) use model::varint::put;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::error::DecodeError;
 
-pub fn put(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value.to_le_bytes()[0] | 0x80);
-        value >>= 7;
-    }
-    out.push(value.to_le_bytes()[0]);
-}
-
 /// Writes `value - base` in zigzag encoding.
 pub(crate) fn put_delta(out: &mut Vec<u8>, base: u64, value: u64) {
-    let delta = value.wrapping_sub(base).cast_signed();
-    put(out, ((delta << 1) ^ (delta >> 63)).cast_unsigned());
+    model::varint::put_delta(out, value.wrapping_sub(base));
 }
 
 pub(crate) fn put_len(out: &mut Vec<u8>, len: usize) {
@@ -33,12 +25,12 @@ pub(crate) fn put_derived(out: &mut Vec<u8>, value: &impl Serialize) {
 }
 
 /// A cursor that decodes varints and raw bytes from a slice.
-pub struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     remaining: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    pub fn new(bytes: &'a [u8]) -> Self {
+    pub(crate) fn new(bytes: &'a [u8]) -> Self {
         Self { remaining: bytes }
     }
 
@@ -54,14 +46,14 @@ impl<'a> Reader<'a> {
         if flags & !mask == 0 { Ok(flags) } else { Err(DecodeError::Flags(flags)) }
     }
 
-    pub fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+    pub(crate) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (bytes, remaining) =
             self.remaining.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.remaining = remaining;
         Ok(bytes)
     }
 
-    pub fn take(&mut self) -> Result<u64, DecodeError> {
+    pub(crate) fn take(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;
@@ -84,7 +76,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint that must fit in `T`.
-    pub fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
+    pub(crate) fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
         T::try_from(self.take()?).map_err(|_| DecodeError::Value("integer out of range"))
     }
 
@@ -99,7 +91,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails if there are trailing bytes.
-    pub fn finish(&self) -> Result<(), DecodeError> {
+    pub(crate) fn finish(&self) -> Result<(), DecodeError> {
         match self.remaining.len() {
             0 => Ok(()),
             trailing => Err(DecodeError::Length(trailing)),

@@ -9,6 +9,7 @@
 //! [`BodyCache::detach_oldest`] when there are too many.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 
 use journal::op::Lsn;
 use model::id::Seq;
@@ -190,6 +191,19 @@ impl BodyCache {
         while let Some((_, seq)) = self.unsynced.pop_front_if(|(write_lsn, _)| *write_lsn <= lsn) {
             self.durable_up_to = self.durable_up_to.max(seq);
         }
+    }
+
+    /// The highest sequence number up to which journalled messages are durable.
+    pub fn durable_up_to(&self) -> Seq {
+        Seq(self.durable_up_to)
+    }
+
+    /// Whether every message in `seqs` is in the journal.
+    pub fn is_journalled(&self, seqs: &RangeInclusive<Seq>) -> bool {
+        let mut cached =
+            self.entries.keys_between_rev(seqs.start().0.saturating_sub(1), seqs.end().0);
+        self.totals[0].messages == 0
+            || cached.all(|seq| self.entries.get(seq).is_none_or(|body| body.journalled))
     }
 
     /// Marks the messages up to `last` as durable, after recovery.

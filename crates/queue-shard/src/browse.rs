@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::browse::Cursor;
+use model::cursor::Cursor;
 use model::id::Seq;
 use model::message::Message;
 use model::time::Timestamp;

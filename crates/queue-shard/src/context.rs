@@ -53,6 +53,8 @@ pub struct ShardContext {
     pub usage: MemoryUsage,
     /// The limits for `usage`.
     pub budget: MemoryUsage,
+    /// The number of messages at the head of a classic queue's backlog that are not paged out.
+    pub resident_messages: usize,
     /// The queue that pins each read buffer, oldest first.
     pub pinned_buffers: VecDeque<QueueId>,
     /// How far deliveries to one consumer may be ahead of its socket, in bytes.
@@ -85,6 +87,7 @@ pub struct ShardContext {
 pub struct ShardConfig {
     pub totals: Arc<Totals>,
     pub budget: MemoryUsage,
+    pub resident_messages: usize,
     pub consumer_window: u32,
     pub memory: MemoryBudget,
     pub journal: Arc<dyn ShardStorage>,
@@ -112,6 +115,7 @@ impl ShardContext {
             pinned_buffers: VecDeque::new(),
             memory: ShardMemory::new(config.memory),
             budget: config.budget,
+            resident_messages: config.resident_messages,
             consumer_window: config.consumer_window,
             journal: config.journal,
             inbox: config.inbox,

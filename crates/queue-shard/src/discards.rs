@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-pub use admin_api::view::discards::DiscardReason;
-use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
 use model::cancel::CancelReason;
+pub use model::discards::DiscardReason;
+use model::discards::{DeadLetterSource, DiscardCounters};
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::{DeadLetterReason, Removals};

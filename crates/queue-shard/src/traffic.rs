@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::view::counters::{ByteCounters, ClientCounters, MessageCounters};
 use metadata::objects::Name;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
+use model::counters::{ByteCounters, ClientCounters, MessageCounters};
 use model::id::QueueId;
 use parking_lot::Mutex;
 

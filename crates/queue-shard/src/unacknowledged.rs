@@ -1,11 +1,11 @@
 //! The part of [`QueueOp::Unacknowledged`](crate::command::QueueOp::Unacknowledged) that all queue
 //! types share.
 
-use admin_api::browse::SeqRange;
-pub use admin_api::unacknowledged::Holder;
-use admin_api::unacknowledged::{HeldMessage, UnacknowledgedPage, UnacknowledgedQuery};
+use model::cursor::SeqRange;
 use model::id::Seq;
 use model::time::Timestamp;
+pub use model::unacknowledged::Holder;
+use model::unacknowledged::{HeldMessage, UnacknowledgedPage, UnacknowledgedQuery};
 use queue_core::queue::Queue;
 use queue_core::queue::browse::HolderId;
 use tokio::sync::oneshot;

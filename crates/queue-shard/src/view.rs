@@ -1,9 +1,9 @@
 //! Queue and consumer statistics reported by a shard.
 
-use admin_api::stream::StreamStats;
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
+use model::stream::StreamStats;
 use queue_core::queue::Queue;
 
 use crate::capacity::ConsumerCapacity;

@@ -142,6 +142,7 @@ impl Plan {
         let (mut config, _) = Config::from_entries(entries, errors).expect("a valid configuration");
         config.journal.segment_size = self.segment_size;
         config.memory.message_cache = pick(&[16 << 10, 32 << 20]);
+        config.memory.resident_messages = pick(&[1, 8, 1024]);
         config
     }
 }

@@ -43,7 +43,8 @@ impl Queue {
     }
 
     /// Iterates over the messages from sequence number `first` on. Starting costs one search per
-    /// priority level and consumer, regardless of how many messages precede `first`.
+    /// priority level and consumer, regardless of how many messages precede `first`. Ends at
+    /// [`Queue::loaded_until`].
     pub fn browse(&self, first: Seq) -> impl Iterator<Item = (Seq, MessageMeta, Stage)> {
         let dead_letters = self.dead_letters.iter_from(first);
         let mut sources: Vec<Source<'_, Stage>> = vec![
@@ -67,7 +68,8 @@ impl Queue {
             let assigned = consumer.credit.waiting().iter_from(first);
             sources.push(to_source(Box::new(assigned), Stage::Unsettled, false));
         }
-        merge(sources)
+        let end = self.loaded_until(first);
+        merge(sources).take_while(move |(seq, ..)| end.is_none_or(|end| *seq < end))
     }
 
     /// Like [`Queue::browse`], but visits only unsettled messages and yields their holders.

@@ -16,7 +16,7 @@ impl Queue {
     /// return now, or 0 if there is none. Like a command, this call may expire messages.
     pub fn next_size(&mut self, now: Timestamp, effects: &mut Vec<Effect>) -> u64 {
         self.catch_up(now, effects);
-        self.ready.nth(0).map_or(0, |message| message.size())
+        self.ready.nth(0).and_then(Result::ok).map_or(0, |message| message.size())
     }
 
     /// The unanswered [`Effect::CreditRequest`] of a consumer, to repeat after a leader change.
@@ -116,6 +116,7 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> Option<ConsumerSlot> {
         while self.consumers.next().is_none()
+            && !self.ready.is_head_paged()
             && (incoming.expires_at <= now + SHORT_TTL || self.exceeds_limits(Some(incoming)))
         {
             let slot = self.consumers.next_for_burst(now)?;

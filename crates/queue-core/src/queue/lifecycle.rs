@@ -31,7 +31,9 @@ impl Queue {
                 release(effects, message.seq);
             }
         }
-        if self.delayed.is_empty() {
+        if self.has_pages() {
+            self.purge_pages(effects);
+        } else if self.delayed.is_empty() {
             self.ready.clear(|seq| release(effects, seq));
         } else {
             let mut seqs: Vec<Seq> = self.delayed.seqs().collect();

@@ -54,7 +54,7 @@ impl<'de> Deserialize<'de> for Queue {
 
 impl Queue {
     /// Appends a snapshot to `out`. The bytes depend only on the command history, even if the queue
-    /// passed through [`Queue::decode`] in between.
+    /// passed through [`Queue::decode`] in between. No message may be paged out.
     ///
     /// A message in a long backlog takes about three bytes, or almost none if its metadata equals
     /// its predecessor's. A TTL or a failed delivery adds a few bytes.
@@ -148,7 +148,7 @@ impl Queue {
     }
 
     /// All unsettled messages, including those that wait for credit.
-    fn unsettled_messages(&self) -> Vec<Message> {
+    pub(super) fn unsettled_messages(&self) -> Vec<Message> {
         let delivered = self.holders().flat_map(Unsettled::deliveries).map(|(message, _)| message);
         let waiting = self.consumers.iter().flat_map(|consumer| consumer.credit.waiting().iter());
         delivered.chain(waiting.copied()).collect()

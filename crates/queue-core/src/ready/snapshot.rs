@@ -10,7 +10,7 @@
 
 use model::id::Seq;
 
-use super::{Backlog, PriorityLevel, ReadyMessages};
+use super::{PriorityLevel, ReadyMessages};
 use crate::error::DecodeError;
 use crate::message::{Message, NEVER};
 use crate::run_length;
@@ -32,8 +32,8 @@ impl ReadyMessages {
             varint::put_len(out, level.requeued.len());
             let requeued = level.requeued.values();
             run_length::encode(out, level.priority, requeued.map(|message| (*message, NEVER)));
-            varint::put_len(out, level.backlog.messages(0).count());
-            let backlog = level.backlog.messages(level.priority);
+            varint::put(out, level.backlog.len());
+            let backlog = level.backlog.iter_from(Seq(0), level.priority);
             run_length::encode(out, level.priority, backlog.map(|message| (message, NEVER)));
         }
     }
@@ -87,7 +87,7 @@ impl ReadyMessages {
                 last = Some(message.seq);
                 level.check_priority(&message)?;
                 ready.track(&message);
-                level.backlog.push(&message);
+                level.backlog.push(&message, ready.resident);
                 Ok(())
             })?;
             ready.levels.push(level);
@@ -162,18 +162,5 @@ impl PriorityLevel {
 
     fn newest(&self) -> Option<Seq> {
         self.backlog.newest().or_else(|| self.requeued.keys().next_back().copied())
-    }
-}
-
-impl Backlog {
-    fn messages(&self, priority: u8) -> impl Iterator<Item = Message> {
-        self.chunks.iter().flat_map(move |chunk| {
-            (chunk.consumed..chunk.slots.len()).map(move |index| chunk.message(index, priority))
-        })
-    }
-
-    fn newest(&self) -> Option<Seq> {
-        let chunk = self.chunks.back()?;
-        (chunk.consumed < chunk.slots.len()).then(|| chunk.seq(chunk.slots.len() - 1))
     }
 }

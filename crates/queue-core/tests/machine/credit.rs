@@ -99,7 +99,7 @@ fn large_properties_need_credit_also_after_a_restart() {
     };
     fixture.apply(Command::Enqueue(incoming));
     reload(&mut fixture);
-    let meta = fixture.queue.message_meta(Seq(1)).unwrap().encode();
+    let meta = fixture.queue.message_meta(Seq(1)).unwrap();
     let mut fixture = Fixture::new(classic());
     fixture.queue.restore_message(Seq(1), &meta, false).unwrap();
     assert_eq!(fixture.consume(limited_subscription()), [credit_request(1, (128 << 10) + 64)]);

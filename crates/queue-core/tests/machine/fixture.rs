@@ -231,7 +231,7 @@ impl Fixture {
         let mut restored = Queue::new(self.queue.settings().clone(), Timestamp(self.now));
         for seq in 1..self.next_seq {
             if let Some(meta) = self.queue.message_meta(Seq(seq)) {
-                restored.restore_message(Seq(seq), &meta.encode(), false).unwrap();
+                restored.restore_message(Seq(seq), &meta, false).unwrap();
             }
         }
         self.queue = restored;

@@ -447,7 +447,7 @@ impl Harness {
                 .message_meta(message.seq)
                 .expect("the queue has every message of the model");
             let delivered = message.meta.delivered;
-            restored.restore_message(message.seq, &meta.encode(), delivered).unwrap();
+            restored.restore_message(message.seq, &meta, delivered).unwrap();
         }
         self.queue = restored;
         self.replica = None;

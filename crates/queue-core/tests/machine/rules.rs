@@ -872,9 +872,8 @@ fn restore_can_force_redelivered_flag() {
         ttl: None,
         restored: None,
     };
-    let meta = queue.initial_meta(Timestamp(0), &incoming).encode();
+    let meta = queue.initial_meta(Timestamp(0), &incoming);
     queue.restore_message(Seq(7), &meta, true).unwrap();
-    assert!(queue.restore_message(Seq(8), &meta[..19], true).is_err());
     let mut effects = Vec::new();
     queue.apply(Timestamp(0), Command::Consume(subscription(1)), &mut effects);
     assert_eq!(effects, [redeliver(1, 7, 0)]);
@@ -895,7 +894,7 @@ fn duplicate_seq_is_ignored() {
     };
     assert_eq!(fixture.apply(Command::Enqueue(duplicate)), []);
     assert_eq!((fixture.reply, fixture.counts()), (Reply::Duplicate, (2, 0)));
-    let meta = fixture.queue.initial_meta(Timestamp(0), &duplicate).encode();
+    let meta = fixture.queue.initial_meta(Timestamp(0), &duplicate);
     assert!(fixture.queue.restore_message(Seq(2), &meta, false).is_err());
 }
 

@@ -15,14 +15,14 @@
 //! An empty batch states that the sender's earlier commands were acknowledged. It lets the sender
 //! continue with a quorum queue that has lost those commands in a salvage or a forced shrink.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
-use admin_api::stream::OffsetCommand;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
+use model::stream::OffsetCommand;
 use model::time::{Millis, Timestamp};
 use model::{DecodeError, codec};
 use queue_core::command::{Detach, RestoredState};
@@ -49,7 +49,7 @@ pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
 /// The size in bytes at which a batch or an entry of a queue is complete. An entry with several
 /// messages is less than twice as large.
 ///
-/// Reading one message reads its whole entry, and a delay queue reads in no particular order.
+/// A delay queue reads in no particular order, and compacts whole entries.
 /// Each reader of a stream keeps one entry in memory.
 pub fn target_entry_bytes(settings: &TypeSettings) -> usize {
     match settings {
@@ -351,6 +351,26 @@ fn skip_command(bytes: &mut &[u8]) -> Result<u8, DecodeError> {
     let length = bytes.try_get_u32_le()?;
     let command = bytes.split_off(..length as usize).ok_or(DecodeError("truncated command"))?;
     command.first().copied().ok_or(DecodeError("empty command"))
+}
+
+/// The range of each publish in an entry, for [`QueueCommand::decode`], if they are likely to be
+/// read one at a time: because their priorities differ, or because the queue `is_unordered`.
+pub fn scattered_publishes(entry: &[u8], is_unordered: bool) -> Option<Vec<Range<u32>>> {
+    let mut bytes = entry.get(ENTRY_HEADER_LEN..)?;
+    let offset = |rest: &[u8]| u32::try_from(entry.len() - rest.len()).ok();
+    let (mut ranges, mut first_priority, mut is_scattered) = (Vec::new(), None, is_unordered);
+    while let Some(header) = bytes.split_off(..BATCH_HEADER_LEN) {
+        for _ in 0..u32::from_le_bytes(*header[24..].first_chunk()?) {
+            let (start, command) = (offset(bytes)? + 4, bytes.get(4..)?);
+            if skip_command(&mut bytes).ok()? == PUBLISH_KIND {
+                // The kind, and the first fields of `PublishedMessage`.
+                let (_, _, priority): (u8, bool, Option<u8>) = codec::peek(command).ok()?;
+                is_scattered |= *first_priority.get_or_insert(priority) != priority;
+                ranges.push(start..offset(bytes)?);
+            }
+        }
+    }
+    (is_scattered && ranges.len() > 2).then_some(ranges)
 }
 
 /// Extracts messages from an entry by their ascending `ordinals` among its publishes.

@@ -7,11 +7,11 @@
 //!
 //! Both types have the derived encoding.
 
-use admin_api::stream::OffsetReply;
 use bytes::{Bytes, BytesMut};
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
+use model::stream::OffsetReply;
 use model::{DecodeError, codec};
 use serde::{Deserialize, Serialize};
 
@@ -240,7 +240,7 @@ mod tests {
         let message = golden::sample_message();
         let consumer = ConsumerId(9);
         let reply = |reply| QueueEvent::Reply { number: 3, reply };
-        let tracked = admin_api::stream::TrackedOffset { name: "n".to_owned(), offset: 9, lag: 3 };
+        let tracked = model::stream::TrackedOffset { name: "n".to_owned(), offset: 9, lag: 3 };
         QueueResponse {
             queue: QueueId(16),
             term: 2,

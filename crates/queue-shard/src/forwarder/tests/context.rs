@@ -78,6 +78,7 @@ pub(super) fn test_context() -> ShardContext {
     ShardContext::new(ShardConfig {
         totals: Arc::default(),
         budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
+        resident_messages: 1024,
         consumer_window: 0,
         memory: runtime::memory::MemoryBudget::default(),
         journal: Arc::new(NoopBackend),

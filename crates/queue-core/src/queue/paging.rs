@@ -1,0 +1,265 @@
+//! Keeps only the head and the tail of a classic queue's backlog in memory.
+//!
+//! The journal has the metadata of each stored message, so the middle of a backlog is reduced to
+//! [`Page`]s. The driver calls [`Queue::page_out`] as messages become durable, and loads the pages
+//! of [`Queue::pages_for_head`] before consumers reach them. Until a page at the head is loaded,
+//! its messages are counted, but nothing delivers, expires or drops them or those behind them.
+
+use std::ops::RangeInclusive;
+
+use model::id::Seq;
+use model::settings::Overflow;
+
+use super::Queue;
+use crate::effect::Effect;
+use crate::error::DecodeError;
+use crate::message::Message;
+use crate::meta::MessageMeta;
+use crate::ready::backlog::Backlog;
+
+/// The default of [`Queue::set_resident_messages`].
+pub const DEFAULT_RESIDENT_MESSAGES: usize = 1024;
+
+/// How much of the head is loaded, as a multiple of the resident messages.
+const READ_AHEAD: usize = 2;
+/// Dropping must keep up with a publisher that adds many messages per load.
+const READ_AHEAD_WHILE_DROPPING: usize = 32;
+
+/// Messages that are paged out. They are the stored messages from `first` to `last` that have this
+/// priority and are not dead letters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Page {
+    pub first: Seq,
+    pub last: Seq,
+    /// Total body size.
+    pub bytes: u64,
+    pub len: u16,
+    /// The number of messages with a TTL.
+    pub expiring: u16,
+    pub priority: u8,
+}
+
+impl Page {
+    pub fn seqs(&self) -> RangeInclusive<Seq> {
+        self.first..=self.last
+    }
+}
+
+impl Queue {
+    /// Sets how many messages at the head of each priority stay in memory. Has no effect on a quorum
+    /// queue, whose members must all decide alike without waiting for their disks.
+    pub fn set_resident_messages(&mut self, count: usize) {
+        self.ready.resident = self.ready.resident.map(|_| count.max(1));
+    }
+
+    /// Like [`Queue::restore_message`], for all messages of a page.
+    ///
+    /// # Errors
+    /// Returns an error if the page is out of order.
+    pub fn restore_page(&mut self, page: Page) -> Result<(), DecodeError> {
+        if !self.is_new_seq(page.first) {
+            return Err(DecodeError::Value("messages are not in ascending order"));
+        }
+        self.last_seq = Some(page.last);
+        self.ready.push_page(page);
+        Ok(())
+    }
+
+    /// Pages out what is not needed soon. The records of stored messages must be readable up to
+    /// `durable_up_to`. `is_stored` returns whether every message in a range has one.
+    pub fn page_out(
+        &mut self,
+        durable_up_to: Seq,
+        is_stored: impl Fn(RangeInclusive<Seq>) -> bool,
+    ) {
+        let Some(resident) = self.ready.resident else { return };
+        for (priority, backlog) in self.ready.backlogs_mut() {
+            backlog.page_out(priority, resident, durable_up_to, &is_stored);
+        }
+    }
+
+    /// Replaces a page with its messages, in ascending order, unless it has been purged. They are
+    /// not paged out again if `keep_loaded` is set. A [`Command::Tick`](crate::command::Command::Tick) must
+    /// follow.
+    pub fn page_in(&mut self, page: Page, messages: &[(Seq, MessageMeta)], keep_loaded: bool) {
+        let messages: Vec<_> =
+            messages.iter().map(|(seq, meta)| Message::from_meta(*seq, meta)).collect();
+        self.ready.page_in(page, &messages, keep_loaded);
+    }
+
+    /// Whether the next message to deliver is paged out.
+    pub fn is_head_paged(&self) -> bool {
+        self.ready.is_head_paged()
+    }
+
+    pub(super) fn has_pages(&self) -> bool {
+        self.ready.backlogs().any(Backlog::has_pages)
+    }
+
+    /// The pages to load now, highest priority first.
+    pub fn pages_for_head(&self) -> impl Iterator<Item = Page> {
+        let resident = self.ready.resident.unwrap_or(0);
+        let is_dropping = self.settings.overflow == Overflow::DropHead && self.exceeds_limits(None);
+        let count = resident.saturating_mul(if is_dropping {
+            READ_AHEAD_WHILE_DROPPING
+        } else {
+            READ_AHEAD
+        });
+        let backlogs = self.ready.backlogs();
+        let backlogs =
+            backlogs.filter(move |backlog| backlog.head_pages(resident).next().is_some());
+        backlogs.flat_map(move |backlog| backlog.head_pages(count))
+    }
+
+    /// The next page of each priority that ends at or after `seq`.
+    pub fn pages_from(&self, seq: Seq) -> impl Iterator<Item = Page> {
+        self.ready.backlogs().filter_map(move |backlog| backlog.page_from(seq))
+    }
+
+    /// The page with the ready message at `position` in delivery order, if that is paged out.
+    pub fn page_at(&self, position: u64) -> Option<Page> {
+        self.ready.nth(position)?.err()
+    }
+
+    /// The first sequence number from `seq` on that may belong to a message that is paged out.
+    pub fn loaded_until(&self, seq: Seq) -> Option<Seq> {
+        self.pages_from(seq).map(|page| page.first.max(seq)).min()
+    }
+
+    /// Removes the ready messages. The sequence numbers in a page are unknown, so this releases all
+    /// except those of unsettled messages.
+    pub(super) fn purge_pages(&mut self, effects: &mut Vec<Effect>) {
+        let (Some(mut first), Some(last)) = (self.ready.oldest(), self.last_seq) else { return };
+        self.ready.clear(|_| {});
+        let mut kept: Vec<Seq> = self.unsettled_messages().iter().map(|it| it.seq).collect();
+        kept.sort_unstable();
+        for end in kept.into_iter().chain([last.next()]) {
+            if first < end {
+                effects.push(Effect::Release { first, last: Seq(end.0 - 1) });
+            }
+            first = first.max(end.next());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use model::time::{Millis, Timestamp};
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::command::{Command, Detach, NewMessage, Reply};
+    use crate::settings::{Semantics, Settings};
+
+    /// A queue and the metadata in its journal.
+    struct Driver {
+        queue: Queue,
+        journal: BTreeMap<Seq, MessageMeta>,
+    }
+
+    impl Driver {
+        fn new(resident: usize, max_length: Option<u64>) -> Self {
+            let settings = Settings::new(Semantics::Classic);
+            let settings = Settings { max_priority: Some(2), max_length, ..settings };
+            let mut queue = Queue::new(settings, Timestamp(0));
+            queue.set_resident_messages(resident);
+            Self { queue, journal: BTreeMap::new() }
+        }
+
+        fn load(&mut self, page: Page, keep_loaded: bool) {
+            let records = self.journal.range(page.seqs()).map(|(seq, meta)| (*seq, *meta));
+            let messages: Vec<_> =
+                records.filter(|(_, meta)| meta.priority == page.priority).collect();
+            assert_eq!(messages.len(), usize::from(page.len));
+            self.queue.page_in(page, &messages, keep_loaded);
+        }
+
+        fn run(&mut self, now: Timestamp, command: Command) -> Reply {
+            let mut effects = Vec::new();
+            let reply = self.queue.apply(now, command, &mut effects);
+            for effect in effects {
+                if let Effect::Release { first, last } = effect {
+                    self.journal.retain(|seq, _| !(first..=last).contains(seq));
+                }
+            }
+            reply
+        }
+
+        fn apply(&mut self, now: Timestamp, command: Command) -> Reply {
+            self.run(now, Command::Tick);
+            self.load_head(now);
+            match &command {
+                Command::Enqueue(new) => {
+                    self.journal.insert(new.seq, self.queue.initial_meta(now, new));
+                }
+                Command::Acquire { seq } => {
+                    for page in self.queue.pages_from(*seq).collect::<Vec<_>>() {
+                        self.load(page, false);
+                    }
+                }
+                _ => {}
+            }
+            let reply = self.run(now, command);
+            self.load_head(now);
+            self.queue.page_out(Seq(u64::MAX), |_| true);
+            reply
+        }
+
+        fn load_head(&mut self, now: Timestamp) {
+            while let pages @ [_, ..] = &self.queue.pages_for_head().collect::<Vec<_>>()[..] {
+                for page in pages {
+                    self.load(*page, true);
+                }
+                self.run(now, Command::Tick);
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn paging_does_not_change_the_behaviour(
+            steps in vec((0..100_u8, 0..60_u64), 0..300),
+            resident in 1..12_usize,
+            max_length in proptest::option::of(20..60_u64),
+        ) {
+            let mut drivers = [resident, usize::MAX].map(|resident| Driver::new(resident, max_length));
+            let mut next = 1;
+            for (now, (action, value)) in (0..).map(Timestamp).zip(steps) {
+                let seq = Seq(next - value % next);
+                let command = match action {
+                    0..70 => Command::Enqueue(NewMessage {
+                        seq: Seq(next),
+                        bytes: action.into(),
+                        properties_bytes: 0,
+                        priority: Some(action / 30),
+                        ttl: (value > 40).then_some(Millis(value)),
+                        restored: None,
+                    }),
+                    70..78 => Command::Get { no_ack: value > 20 },
+                    78..88 => Command::Acquire { seq },
+                    88..94 => Command::RemoveAcquired { seq },
+                    94..99 => Command::Detach(Box::new(Detach {
+                        acquired: (seq.0..next).map(Seq).collect(),
+                        ..Detach::default()
+                    })),
+                    _ => Command::Purge,
+                };
+                next += u64::from(action < 70);
+                let [paged, plain] = drivers.each_mut().map(|driver| {
+                    let mut reply = driver.apply(now, command.clone());
+                    // This count includes expired messages whose page is not loaded yet.
+                    if let Reply::GetOk { remaining, .. } = &mut reply {
+                        *remaining = 0;
+                    }
+                    let queue = &driver.queue;
+                    (reply, queue.ready_count(), queue.ready_bytes(), queue.next_deadline())
+                });
+                prop_assert_eq!(paged, plain);
+                prop_assert_eq!(&drivers[0].journal, &drivers[1].journal);
+            }
+        }
+    }
+}
