@@ -5,20 +5,23 @@
 //! left, compaction moves each into its own record, so that disk usage stays proportional to the
 //! queue's contents.
 //!
+//! A slow publisher creates an entry for each message, so the index is packed.
+//!
 //! Members purge and compact independently. A snapshot therefore lists every entry with live
 //! messages, however they are stored, and each member matches its own records against that list.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::ops::{Range, RangeInclusive};
 
 use model::DecodeError;
 use model::id::Seq;
-use raft::api::{BodyRecord, BodySpan, EntryBodies};
+use model::packed::{PackedMap, Row};
+use raft::api::{BodyRecord, BodyRecords, BodySpan, EntryBodies};
 
-use crate::entry_span::EntrySpan;
+use crate::entry_span::{EntrySpan, EntrySpans};
 
 /// A container is compacted once at least `1 / COMPACTION_DIVISOR` of its messages are released.
 const COMPACTION_DIVISOR: u64 = 2;
@@ -37,10 +40,43 @@ struct Container {
     unreadable: bool,
 }
 
+impl Row<6> for Container {
+    fn to_columns(self) -> [u64; 6] {
+        let [first, index, count, term] = self.span.to_columns();
+        let flags = u64::from(self.in_log) | u64::from(self.unreadable) << 1;
+        let released = count - u64::from(self.live);
+        [first, index, self.position.map_or(0, |it| it.0 + 1), count, released << 2 | flags, term]
+    }
+
+    fn from_columns([first, index, position, count, state, term]: [u64; 6]) -> Self {
+        let span = EntrySpan::from_columns([first, index, count, term]);
+        let live = span.count.saturating_sub(u32::try_from(state >> 2).unwrap_or(u32::MAX));
+        let position = position.checked_sub(1).map(Seq);
+        Self { span, live, position, in_log: state & 1 != 0, unreadable: state & 2 != 0 }
+    }
+}
+
+/// The containers at one time. Cheap to take from a [`BodyIndex`].
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Containers(PackedMap<Container, 6>);
+
+impl Containers {
+    /// The entries with live messages, in log order.
+    pub(crate) fn spans(&self) -> impl Iterator<Item = EntrySpan> {
+        self.0.iter().filter(|container| container.live > 0).map(|container| container.span)
+    }
+}
+
 impl Container {
     /// The record's position, if the index may release the record.
     fn owned_position(&self) -> Option<Seq> {
         self.position.filter(|_| !self.in_log)
+    }
+
+    fn locate(&self, seq: Seq) -> Option<BodyLocation> {
+        let ordinal = u32::try_from(seq.0.checked_sub(self.span.first.0)?).ok()?;
+        (ordinal < self.span.count)
+            .then_some(BodyLocation { position: self.position?, ordinal: Some(ordinal) })
     }
 
     fn needs_compaction(&self) -> bool {
@@ -65,11 +101,11 @@ pub(crate) struct BodyLocation {
 #[derive(Debug, Default)]
 pub(crate) struct BodyIndex {
     /// Containers by the sequence number of their first message.
-    by_first: BTreeMap<u64, Container>,
-    /// Positions of single-message records, by sequence number.
-    singles: BTreeMap<u64, Seq>,
-    /// Entries not yet purged: log index, position and first sequence number, if any.
-    log: VecDeque<(u64, Seq, Option<u64>)>,
+    by_first: PackedMap<Container, 6>,
+    /// Sequence number and position of each single-message record.
+    singles: PackedMap<[u64; 2], 2>,
+    /// Entries not yet purged: log index, position and first sequence number, or 0.
+    log: PackedMap<[u64; 3], 3, 2>,
     /// Keys of the containers that need compaction.
     candidates: BTreeSet<u64>,
     live_messages: u64,
@@ -94,46 +130,37 @@ impl BodyIndex {
 
     /// The number of entries that have live messages or are still in the log.
     pub(crate) fn container_count(&self) -> u64 {
-        self.by_first.len() as u64
+        self.by_first.len()
     }
 
     /// Adds a committed entry.
     pub(crate) fn add_entry(&mut self, span: EntrySpan, position: Seq) {
-        self.log.push_back((span.index, position, (span.count > 0).then_some(span.first.0)));
-        self.add_container(span, span.count, Some(position));
-    }
-
-    fn add_container(&mut self, span: EntrySpan, live: u32, log_position: Option<Seq>) {
-        if live > 0 {
-            let (position, in_log) = (log_position, log_position.is_some());
-            let container = Container { span, live, position, in_log, unreadable: false };
-            self.by_first.insert(span.first.0, container);
+        self.log.insert([span.index, position.0, if span.count > 0 { span.first.0 } else { 0 }]);
+        if span.count > 0 {
+            let (live, position) = (span.count, Some(position));
+            self.by_first.insert(Container {
+                span,
+                live,
+                position,
+                in_log: true,
+                unreadable: false,
+            });
             self.live_messages += u64::from(live);
         }
     }
 
-    /// Adds a single-message record, and frees any earlier one for the same message.
-    fn add_single(&mut self, seq: Seq, position: Seq) {
-        self.free.extend(self.singles.insert(seq.0, position));
+    /// The single-message records of the messages `seqs`, as sequence number and position.
+    fn singles_in(&self, seqs: Range<u64>) -> impl Iterator<Item = [u64; 2]> {
+        self.singles.iter_from([seqs.start]).take_while(move |[seq, _]| *seq < seqs.end)
     }
 
-    /// Replaces the record of a container, and frees the record that is no longer needed.
-    fn set_record(&mut self, first: u64, position: Option<Seq>, in_log: bool) {
-        let Some(container) = self.by_first.get_mut(&first) else {
-            return self.free.extend(position.filter(|_| !in_log));
-        };
-        self.free.extend(container.owned_position());
-        (container.position, container.in_log) = (position, in_log);
-        self.on_container_changed(first);
-    }
-
-    /// Updates the compaction candidates, and frees the record and the container once they are
-    /// unused.
-    fn on_container_changed(&mut self, first: u64) {
-        let Some(container) = self.by_first.get_mut(&first) else { return };
+    /// Stores a changed container. Updates the compaction candidates, and frees the record and the
+    /// container once they are unused.
+    fn store(&mut self, mut container: Container) {
+        let (first, end) = (container.span.first.0, container.span.end());
         // The messages of a damaged record are restored as single-message records.
         if container.owned_position().is_some()
-            && self.singles.range(first..container.span.end()).count() >= container.live as usize
+            && self.singles_in(first..end).count() >= container.live as usize
         {
             self.free.extend(container.position.take());
         }
@@ -143,56 +170,66 @@ impl BodyIndex {
             self.candidates.remove(&first);
         }
         if container.live == 0 && !container.in_log {
-            self.free.extend(container.position);
-            self.by_first.remove(&first);
+            self.by_first.remove([first]);
+        } else {
+            self.by_first.insert(container);
         }
     }
 
     /// Releases the messages `first..=last`. Each message must be released only once.
     pub(crate) fn release(&mut self, first: Seq, last: Seq) {
-        let singles = self.singles.extract_if(first.0..=last.0, |_, _| true);
-        self.free.extend(singles.map(|(_, position)| position));
-        let mut changed = Vec::new();
-        for (&start, container) in self.by_first.range_mut(..=last.0).rev() {
-            let end = container.span.end() - 1;
-            if end < first.0 {
-                break;
-            }
+        while let Some([seq, position]) = self.singles.floor([last.0]).filter(|it| it[0] >= first.0)
+        {
+            self.singles.remove([seq]);
+            self.free.push(Seq(position));
+        }
+        let mut next = Some(last.0);
+        while let Some(mut container) = next.and_then(|next| self.by_first.floor([next]))
+            && container.span.end() > first.0
+        {
+            let (start, end) = (container.span.first.0, container.span.end() - 1);
             let overlap = last.0.min(end) + 1 - first.0.max(start);
             let released = u32::try_from(overlap).unwrap_or(u32::MAX).min(container.live);
             container.live -= released;
             self.live_messages -= u64::from(released);
-            if !container.in_log {
-                changed.push(start);
-            }
-        }
-        for start in changed {
-            self.on_container_changed(start);
+            self.store(container);
+            next = (start > first.0).then(|| start - 1);
         }
     }
 
     /// Records that the log has been purged up to and including `index`.
     pub(crate) fn on_purged(&mut self, index: u64) {
-        while self.log.front().is_some_and(|(entry_index, ..)| *entry_index <= index) {
-            let Some((_, position, first)) = self.log.pop_front() else { return };
-            match first.and_then(|first| self.by_first.get(&first)) {
-                Some(container) if container.position == Some(position) => {
-                    self.set_record(container.span.first.0, Some(position), false);
+        while let Some([entry, position, first]) = self.log.first().filter(|it| it[0] <= index) {
+            self.log.remove([entry, position]);
+            match self.by_first.get([first]) {
+                Some(container) if container.position == Some(Seq(position)) => {
+                    self.store(Container { in_log: false, ..container });
                 }
-                Some(_) | None => self.free.push(position),
+                Some(_) | None => self.free.push(Seq(position)),
             }
         }
     }
 
     /// Returns the location of a live message.
     pub(crate) fn locate(&self, seq: Seq) -> Option<BodyLocation> {
-        if let Some(&position) = self.singles.get(&seq.0) {
-            return Some(BodyLocation { position, ordinal: None });
+        if let Some([_, position]) = self.singles.get([seq.0]) {
+            return Some(BodyLocation { position: Seq(position), ordinal: None });
         }
-        let (&first, container) = self.by_first.range(..=seq.0).next_back()?;
-        let (position, ordinal) = (container.position?, u32::try_from(seq.0 - first).ok()?);
-        (ordinal < container.span.count)
-            .then_some(BodyLocation { position, ordinal: Some(ordinal) })
+        self.by_first.floor([seq.0])?.locate(seq)
+    }
+
+    /// Returns a function like [`Self::locate`] that is faster for consecutive messages.
+    pub(crate) fn locator(&self) -> impl FnMut(Seq) -> Option<BodyLocation> {
+        let mut last: Option<Container> = None;
+        move |seq| {
+            if !self.singles.is_empty() {
+                return self.locate(seq);
+            }
+            last.and_then(|container| container.locate(seq)).or_else(|| {
+                last = self.by_first.floor([seq.0]);
+                last?.locate(seq)
+            })
+        }
     }
 
     /// Returns a container to compact that starts at or after `from`, as first sequence number and
@@ -204,14 +241,13 @@ impl BodyIndex {
 
     /// Number of messages, including released ones, in the container that starts at `first`.
     pub(crate) fn count(&self, first: Seq) -> Option<u32> {
-        self.by_first.get(&first.0).map(|container| container.span.count)
+        self.by_first.get([first.0]).map(|container| container.span.count)
     }
 
     /// Excludes a container from compaction, so that it does not block the others.
     pub(crate) fn mark_unreadable(&mut self, first: Seq) {
-        if let Some(container) = self.by_first.get_mut(&first.0) {
-            container.unreadable = true;
-            self.on_container_changed(first.0);
+        if let Some(container) = self.by_first.get([first.0]) {
+            self.store(Container { unreadable: true, ..container });
         }
     }
 
@@ -223,7 +259,10 @@ impl BodyIndex {
         relocated: impl IntoIterator<Item = (Seq, Seq)>,
         is_live: impl Fn(Seq) -> bool,
     ) {
-        self.set_record(first.0, None, false);
+        if let Some(container) = self.by_first.get([first.0]) {
+            self.free.extend(container.owned_position());
+            self.store(Container { position: None, in_log: false, ..container });
+        }
         self.add_standalone_records(relocated, is_live);
     }
 
@@ -236,14 +275,16 @@ impl BodyIndex {
         let mut changed = BTreeSet::new();
         for (seq, position) in records {
             if is_live(seq) {
-                self.add_single(seq, position);
-                changed.extend(self.by_first.range(..=seq.0).next_back().map(|(first, _)| *first));
+                self.free.extend(self.singles.insert([seq.0, position.0]).map(|[_, old]| Seq(old)));
+                changed.extend(self.by_first.floor([seq.0]).map(|container| container.span.first));
             } else {
                 self.free.push(position);
             }
         }
         for first in changed {
-            self.on_container_changed(first);
+            if let Some(container) = self.by_first.get([first.0]) {
+                self.store(container);
+            }
         }
     }
 
@@ -254,12 +295,8 @@ impl BodyIndex {
         free
     }
 
-    /// The entries with live messages, in log order.
-    pub(crate) fn spans(&self) -> impl Iterator<Item = EntrySpan> {
-        self.by_first
-            .values()
-            .filter(|container| container.live > 0)
-            .map(|container| container.span)
+    pub(crate) fn containers(&self) -> Containers {
+        Containers(self.by_first.clone())
     }
 
     /// Returns the records of the first entry in `indexes` that has live messages.
@@ -268,22 +305,14 @@ impl BodyIndex {
     }
 
     pub(crate) fn export_span(&self, indexes: Range<u64>) -> Option<(BodySpan, EntryBodies)> {
-        // Log indexes ascend with the keys, so bisect the keys.
-        let (mut low, mut high) = (0, *self.by_first.last_key_value()?.0 + 1);
-        while low < high {
-            let middle = u64::midpoint(low, high);
-            match self.by_first.range(middle..).next() {
-                Some((first, container)) if container.span.index < indexes.start => low = first + 1,
-                Some(_) | None => high = middle,
-            }
-        }
-        let containers = self.by_first.range(low..).map(|(_, container)| container);
-        let Container { span, live, position, .. } = *containers
+        let containers = self.by_first.iter_after(|it: Container| it.span.index < indexes.start);
+        let Container { span, live, position, .. } = containers
             .take_while(|container| container.span.index < indexes.end)
             .find(|container| container.live > 0)?;
-        let singles = self.singles.range(span.first.0..span.end());
-        let mut records: Vec<(u64, Seq)> =
-            singles.map(|(&seq, &position)| (encode_body_key(Seq(seq), false), position)).collect();
+        let singles = self.singles_in(span.first.0..span.end());
+        let mut records: Vec<(u64, Seq)> = singles
+            .map(|[seq, position]| (encode_body_key(Seq(seq), false), Seq(position)))
+            .collect();
         if let Some(position) = position.filter(|_| records.len() < live as usize) {
             records = vec![(encode_body_key(span.first, true), position)];
         }
@@ -296,63 +325,95 @@ impl BodyIndex {
     /// Fails, without changing the index, if a live message is in no span.
     pub(crate) fn install(
         &mut self,
-        spans: &[EntrySpan],
-        mut records: Vec<BodyRecord>,
+        spans: &EntrySpans,
+        records: &BodyRecords,
         live_ranges: impl Iterator<Item = RangeInclusive<Seq>>,
         is_live: impl Fn(Seq) -> bool,
     ) -> Result<(), DecodeError> {
-        let mut live_counts = vec![0; spans.len()];
-        for range in live_ranges {
-            let (mut seq, end) = (range.start().0, range.end().0.saturating_add(1));
-            while seq < end {
-                let offset = spans.partition_point(|span| span.end() <= seq);
-                let Some(span) = spans.get(offset).filter(|span| span.first.0 <= seq) else {
-                    return Err(DecodeError("a live message belongs to no log entry"));
-                };
-                let next = end.min(span.end());
-                live_counts[offset] += u32::try_from(next - seq).unwrap_or(span.count);
-                seq = next;
-            }
-        }
-        let Self { by_first, singles, free, .. } = std::mem::take(self);
-        self.free = free;
+        let live = count_live(spans, live_ranges)?;
+        let old = std::mem::take(self);
+        self.free = old.free;
         // The last of several copies is used. Keep the owned copy, which may be being read.
-        let containers = by_first.into_values().filter_map(|container| {
+        let containers = old.by_first.iter().filter_map(|container| {
             Some((encode_body_key(container.span.first, true), container.owned_position()?))
         });
         let singles =
-            singles.into_iter().map(|(seq, position)| (encode_body_key(Seq(seq), false), position));
+            old.singles.iter().map(|[seq, at]| (encode_body_key(Seq(seq), false), Seq(at)));
         let owned = containers.chain(singles);
-        records.extend(owned.map(|(key, position)| BodyRecord::Standalone { key, position }));
+        let owned = owned.map(|(key, position)| BodyRecord::Standalone { key, position });
 
-        for (span, live) in spans.iter().zip(live_counts) {
-            self.add_container(*span, live, None);
-        }
-        let mut singles = Vec::new();
-        for record in records {
-            match record {
+        // Entries with the same index and term have the same payload. An entry of another term was
+        // never committed.
+        let by_id: PackedMap<[u64; 3], 3, 2> =
+            spans.iter().map(|span| [span.index, span.term, span.first.0]).collect();
+        // Appending to a packed map is much faster than changing its rows, so the records are first
+        // sorted by container: first sequence number, position, and 1 for a record of the log.
+        let (mut found, mut singles) = (PackedMap::<[u64; 3], 3>::default(), Vec::new());
+        let owned_position =
+            |[_, position, in_log]: [u64; 3]| (in_log == 0).then_some(Seq(position));
+        for record in records.iter().chain(owned) {
+            let replaced = match record {
                 BodyRecord::Entry { index, term, position } => {
-                    // Entries with the same index and term have the same payload. An entry of
-                    // another term was never committed.
-                    let id = |span: &EntrySpan| (span.index, span.term);
-                    let offset = spans.binary_search_by_key(&(index, term), id).ok();
-                    let first = offset.map(|offset| spans[offset].first.0);
-                    self.log.push_back((index, position, first));
-                    if let Some(first) = first {
-                        self.set_record(first, Some(position), true);
-                    }
+                    let first = by_id.get([index, term]).map(|[.., first]| first);
+                    self.log.insert([index, position.0, first.unwrap_or(0)]);
+                    first.and_then(|first| found.insert([first, position.0, 1]))
                 }
                 BodyRecord::Standalone { key, position } => match decode_body_key(key) {
-                    (first, true) => self.set_record(first.0, Some(position), false),
-                    (seq, false) => singles.push((seq, position)),
+                    (first, true) => found.insert([first.0, position.0, 0]),
+                    (seq, false) => {
+                        singles.push((seq, position));
+                        None
+                    }
                 },
-            }
+            };
+            self.free.extend(replaced.and_then(owned_position));
         }
+        let mut found = found.iter().peekable();
+        for mut container in live.iter() {
+            while let Some(row) = found.next_if(|[first, ..]| *first <= container.span.first.0) {
+                if row[0] == container.span.first.0 {
+                    (container.position, container.in_log) = (Some(Seq(row[1])), row[2] == 1);
+                } else {
+                    self.free.extend(owned_position(row));
+                }
+            }
+            self.live_messages += u64::from(container.live);
+            self.store(container);
+        }
+        self.free.extend(found.filter_map(owned_position));
         self.add_standalone_records(singles, is_live);
-        // The record of a restored entry follows those of later entries.
-        self.log.make_contiguous().sort_by_key(|(index, ..)| *index);
         Ok(())
     }
+}
+
+/// Returns a container without a record for each span that has some of the messages `live_ranges`.
+fn count_live(
+    spans: &EntrySpans,
+    live_ranges: impl Iterator<Item = RangeInclusive<Seq>>,
+) -> Result<PackedMap<Container, 6>, DecodeError> {
+    let (mut containers, mut current) = (PackedMap::default(), None::<Container>);
+    for range in live_ranges {
+        let (mut seq, end) = (range.start().0, range.end().0.saturating_add(1));
+        while seq < end {
+            let contains = |span: &EntrySpan| (span.first.0..span.end()).contains(&seq);
+            containers.extend(current.take_if(|container| !contains(&container.span)));
+            let container = if let Some(container) = &mut current {
+                container
+            } else {
+                let span = spans.floor([seq]).filter(contains);
+                let span = span.ok_or(DecodeError("a live message belongs to no log entry"))?;
+                let new =
+                    Container { span, live: 0, position: None, in_log: false, unreadable: false };
+                current.insert(containers.get([span.first.0]).unwrap_or(new))
+            };
+            let next = end.min(container.span.end());
+            let added = u32::try_from(next - seq).unwrap_or(u32::MAX);
+            container.live = container.live.saturating_add(added).min(container.span.count);
+            seq = next;
+        }
+    }
+    containers.extend(current);
+    Ok(containers)
 }
 
 /// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest

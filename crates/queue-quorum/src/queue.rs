@@ -23,7 +23,7 @@ use queue_shard::rpc::version::FormatError;
 use queue_shard::settings::TypeSettings;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::view::{ConsumerView, QueueView};
-use raft::api::{BodyRecord, CommittedEntry, Role, UnreadableRecord};
+use raft::api::{BodyRecords, CommittedEntry, Role, UnreadableRecord};
 use raft::group::GroupId;
 use raft::records::GroupRecords;
 use runtime::memory::Reservation;
@@ -76,7 +76,7 @@ pub enum RaftEvent {
     /// Requests the encoded state.
     Snapshot(oneshot::Sender<Bytes>),
     /// Replaces the state. `records` hold its message bodies.
-    InstallSnapshot { state: Bytes, records: Vec<BodyRecord>, done: oneshot::Sender<()> },
+    InstallSnapshot { state: Bytes, records: BodyRecords, done: oneshot::Sender<()> },
     /// A snapshot transfer needs the bodies of an unreadable record.
     FetchBodies { record: UnreadableRecord, reply_to: oneshot::Sender<Vec<(u64, Bytes)>> },
     /// The log has been purged up to and including this index.
@@ -171,6 +171,7 @@ impl QuorumQueue {
             name: Arc::clone(&spec.name),
             keyspace,
             is_stream_queue: matches!(spec.settings, TypeSettings::Stream(_)),
+            is_unordered: matches!(spec.settings, TypeSettings::Delay(_)),
             shards,
             body_index: Arc::clone(&body_index),
         };
@@ -339,14 +340,9 @@ impl QuorumQueue {
                     self.proxy.client.set_leader(cx.now, None);
                 }
             }
-            RaftEvent::Snapshot(reply_to) => {
-                // Dropping the reply channel stops the group.
-                if let Some(state) = replica.snapshot() {
-                    queue_shard::command::send_reply(reply_to, state);
-                }
-            }
+            RaftEvent::Snapshot(reply_to) => replica.snapshot(reply_to),
             RaftEvent::InstallSnapshot { state, records, done } => {
-                match replica.install_snapshot(cx, state, records) {
+                match replica.install_snapshot(cx, state, &records) {
                     Ok(()) => queue_shard::command::send_reply(done, ()),
                     // Dropping the reply channel stops the group.
                     Err(error) => self.report_format_error(error),

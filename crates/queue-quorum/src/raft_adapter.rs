@@ -9,7 +9,7 @@ use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
 use raft::api::{
-    BodyRecord, BodySpan, CommittedEntry, EntryBodies, Role, StateMachine, UnreadableRecord,
+    BodyRecords, BodySpan, CommittedEntry, EntryBodies, Role, StateMachine, UnreadableRecord,
 };
 use raft::records::GroupRecords;
 use tokio::sync::oneshot;
@@ -20,7 +20,7 @@ use crate::queue::{QuorumEvent, RaftEvent};
 /// Bytes by which the log must grow between snapshots for each queued message. Encoding visits
 /// every message, even if a run of similar messages takes only a few bytes. For a stream, it visits
 /// only every log entry with messages.
-const SNAPSHOT_COST_PER_MESSAGE: u64 = 16;
+const SNAPSHOT_COST_PER_MESSAGE: u64 = 4;
 
 /// Implements the Raft state machine callbacks by posting them to the queue's shard.
 #[derive(Debug)]
@@ -32,6 +32,8 @@ pub(crate) struct RaftAdapter {
     pub(crate) keyspace: KeyspaceId,
     /// Whether the queue has the type `stream`.
     pub(crate) is_stream_queue: bool,
+    /// Whether messages leave in another order than they arrive, whatever their priorities.
+    pub(crate) is_unordered: bool,
     pub(crate) shards: Arc<Shards>,
     /// Shared with the replica in the shard.
     pub(crate) body_index: Arc<Mutex<BodyIndex>>,
@@ -68,7 +70,7 @@ impl StateMachine for RaftAdapter {
         &self,
         _index: u64,
         state: Bytes,
-        bodies: Vec<BodyRecord>,
+        bodies: BodyRecords,
         done: oneshot::Sender<()>,
     ) {
         self.post(RaftEvent::InstallSnapshot { state, records: bodies, done });
@@ -76,6 +78,12 @@ impl StateMachine for RaftAdapter {
 
     fn has_bodies(&self, payload: &[u8]) -> bool {
         queue_shard::rpc::command::has_publish(payload)
+    }
+
+    fn parts(&self, payload: &[u8]) -> Option<Vec<Range<u32>>> {
+        let scattered =
+            || queue_shard::rpc::command::scattered_publishes(payload, self.is_unordered);
+        (!self.is_stream_queue).then(scattered)?
     }
 
     fn body_bytes(&self) -> u64 {

@@ -133,7 +133,7 @@ impl LeaderState {
     /// The number and total size of the pending batches that make up the next entry.
     ///
     /// A batch above the target size is a single large message. It gets an entry of its own,
-    /// because reading any message loads its whole entry.
+    /// because reading a message usually loads its whole entry.
     fn batches_for_entry(&self) -> (usize, usize) {
         let target = self.target_entry_bytes;
         let (mut count, mut size) = (0, 0);
@@ -886,30 +886,32 @@ impl Replica {
         let body_index = self.body_index.lock();
         let waiting = leader.outgoing.iter().filter_map(Outgoing::seq);
         let dead_letters = leader.forwarder.missing_bodies();
-        let ahead = self.oldest_ready().map_or(0..0, |next| {
-            next.0..(next.0 + MAX_READ_MESSAGES as u64).min(self.machine.last_seq().0 + 1)
-        });
-        let ahead = ahead.map(Seq).filter(|seq| self.machine.is_live(*seq));
+        let ahead = self.machine.queue().into_iter().flat_map(Queue::upcoming);
+        let ahead = ahead.take(MAX_READ_MESSAGES).map(|(seq, _)| seq);
         let needed = waiting.chain(dead_letters).map(|seq| (seq, None));
         let read_ahead_limit = cx.cache_free_bytes().min(read::MAX_READ_BYTES);
         let mut batch = read::ReadBatch::new(leader.target_entry_bytes);
+        let mut locate = body_index.locator();
         for (seq, read_ahead_limit) in needed.chain(ahead.map(|seq| (seq, Some(read_ahead_limit))))
         {
             if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
                 continue;
             }
-            if body_index.locate(seq).is_none() && self.is_live(seq) {
-                // Journal recovery has dropped the record as corrupt.
-                self.fetch.require(seq, cx.now);
+            let Some(location) = locate(seq) else {
+                if self.is_live(seq) {
+                    // Journal recovery has dropped the record as corrupt.
+                    self.fetch.require(seq, cx.now);
+                }
                 continue;
-            }
+            };
             let size = self.machine.store().message_size(seq).unwrap_or(0);
             let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
             let limit = read_ahead_limit.unwrap_or(read::MAX_READ_BYTES);
-            if only_ahead || !batch.add(&body_index, seq, size, limit) {
+            if only_ahead || !batch.add_at(&body_index, (seq, location), size, limit) {
                 break;
             }
         }
+        drop(locate);
         drop(body_index);
         if batch.is_empty() {
             return;

@@ -220,7 +220,7 @@ impl RestoreSources {
         self.restore_entries(log).await?;
         log.sync().await?;
         let Replayed { machine, body_index, .. } = replay(log).await?;
-        let spans: Vec<_> = body_index.spans().collect();
+        let spans: Vec<_> = body_index.containers().spans().collect();
         for span in spans {
             let (mut seqs, mut checked, mut readable) = (Vec::new(), None, BTreeSet::new());
             for seq in (span.first.0..span.end()).map(Seq) {

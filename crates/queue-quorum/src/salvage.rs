@@ -56,7 +56,7 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
     let stored = log.read_snapshot().await?;
     let has_lost_snapshot = stored.is_none() && log.may_have_had_snapshot();
     if let Some((end, state)) = stored {
-        machine = snapshot::decode(state, version::LATEST, log.body_records(), &mut body_index)
+        machine = snapshot::decode(state, version::LATEST, &log.body_records(), &mut body_index)
             .map_err(io::Error::other)?;
         next = LogEnd { index: end.index + 1, ..end };
     }
@@ -94,7 +94,7 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &TypeSettings) -> io:
     // An interrupted salvage leaves bodies behind, whose keys must not be used again.
     let last_key = log.bodies().iter().max().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
     let mut found = FoundMessages::new(&machine, settings, &body_index, last_key);
-    let mut spans: Vec<EntrySpan> = body_index.spans().collect();
+    let mut spans: Vec<EntrySpan> = body_index.containers().spans().collect();
     let mut end = log.unused_id();
     for (position, is_entry) in to_copy {
         let Some(payload) = log.read(position).await? else { continue };
@@ -114,7 +114,7 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &TypeSettings) -> io:
     let store = match store {
         FoundStore::Queue(mut queue, messages) => {
             for (seq, meta) in messages {
-                queue.restore_message(seq, &meta.encode(), true).map_err(io::Error::other)?;
+                queue.restore_message(seq, &meta, true).map_err(io::Error::other)?;
             }
             Store::Queue(Box::new(QueueStore::new(*queue)))
         }

@@ -18,8 +18,8 @@ mod server;
 
 use std::sync::Arc;
 
-use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use model::id::NodeId;
+use model::stream::RESTORE_OFFSETS_PER_SECOND;
 use model::time::Timestamp;
 use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{QueueOp, ShardEvent};

@@ -8,19 +8,20 @@
 //!
 //! A *segment* is a run of messages that are consecutive in both numberings and arrived in the same
 //! second. Segments are the index for offsets and times, and the unit of retention. Nothing is
-//! stored per message.
+//! stored per message, and a segment takes a few bytes.
 
 mod codec;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use amqp_codec::properties::MessageHeaders;
 use amqp_codec::table;
 use model::id::{ConsumerId, Seq};
 use model::message::Message;
+use model::packed::{PackedMap, Row};
 use model::settings::Retention;
 use model::time::{Millis, Timestamp};
 
@@ -67,6 +68,22 @@ struct Segment {
     preceding_count: u64,
 }
 
+/// The key is the last sequence number. The other positions are stored relative to it, so that they
+/// take no space.
+impl Row<6> for Segment {
+    fn to_columns(self) -> [u64; 6] {
+        let [offset, preceding] =
+            [self.offset, self.preceding_count].map(|it| it.wrapping_sub(self.seq));
+        [self.seqs().end().0, self.count, self.bytes, self.second, offset, preceding]
+    }
+
+    fn from_columns([last, count, bytes, second, offset, preceding]: [u64; 6]) -> Self {
+        let seq = last.wrapping_add(1).wrapping_sub(count);
+        let [offset, preceding_count] = [offset, preceding].map(|it| it.wrapping_add(seq));
+        Self { offset, seq, count, bytes, second, preceding_count }
+    }
+}
+
 impl Segment {
     fn end_offset(&self) -> u64 {
         self.offset + self.count
@@ -100,7 +117,9 @@ pub fn messages_between(from: u64, to: u64) -> u64 {
 /// The retained messages and the consumer positions of a stream.
 #[derive(Debug, Clone, Default)]
 pub struct StreamLog {
-    segments: VecDeque<Segment>,
+    /// All segments except the newest.
+    closed: PackedMap<Segment, 6>,
+    newest: Option<Segment>,
     next_offset: u64,
     bytes: u64,
     /// The offset at which each named consumer resumes.
@@ -114,7 +133,7 @@ impl StreamLog {
     pub fn append(&mut self, now: Timestamp, seq: Seq, bytes: u64, retention: Retention) {
         let share = retention.max_bytes.map_or(u64::MAX, |limit| limit / MIN_SEGMENTS);
         let (offset, second) = (self.next_offset, now.0 / 1000);
-        match self.segments.back_mut() {
+        match &mut self.newest {
             Some(last)
                 if (last.end_offset(), last.seq + last.count) == (offset, seq.0)
                     && last.second >= second
@@ -128,18 +147,36 @@ impl StreamLog {
                 let (second, preceding_count) = last.map_or((second, 0), |last| {
                     (second.max(last.second), last.preceding_count + last.count)
                 });
-                self.segments.push_back(Segment {
-                    offset,
-                    seq: seq.0,
-                    count: 1,
-                    bytes,
-                    second,
-                    preceding_count,
-                });
+                self.push(Segment { offset, seq: seq.0, count: 1, bytes, second, preceding_count });
             }
         }
         self.next_offset += 1;
         self.bytes += bytes;
+    }
+
+    fn push(&mut self, segment: Segment) {
+        if let Some(previous) = self.newest.replace(segment) {
+            self.closed.insert(previous);
+        }
+    }
+
+    fn oldest(&self) -> Option<Segment> {
+        self.closed.first().or(self.newest)
+    }
+
+    fn segments(&self) -> impl Iterator<Item = Segment> {
+        self.closed.iter().chain(self.newest)
+    }
+
+    /// The segments from the first one for which `is_before` is false.
+    fn segments_after(
+        &self,
+        is_before: impl Fn(Segment) -> bool + Copy,
+    ) -> impl Iterator<Item = Segment> {
+        // Most consumers are at the end of the stream.
+        let needs_search = self.closed.last().is_some_and(|last| !is_before(last));
+        let closed = needs_search.then(|| self.closed.iter_after(is_before));
+        closed.into_iter().flatten().chain(self.newest.filter(|newest| !is_before(*newest)))
     }
 
     /// Gives the next message the offset `offset`, unless that has been used already.
@@ -160,18 +197,15 @@ impl StreamLog {
         now: Timestamp,
         retention: Retention,
     ) -> Option<RangeInclusive<Seq>> {
-        let oldest = *self.segments.front()?;
         let is_too_large =
-            self.segments.len() > 1 && retention.max_bytes.is_some_and(|limit| self.bytes > limit);
-        let is_too_old = retention.max_age.is_some_and(|age| oldest.expires_at(age) <= now);
-        if !is_too_large && !is_too_old {
+            !self.closed.is_empty() && retention.max_bytes.is_some_and(|limit| self.bytes > limit);
+        let is_too_old = |age| self.oldest().is_some_and(|oldest| oldest.expires_at(age) <= now);
+        if !is_too_large && !retention.max_age.is_some_and(is_too_old) {
             return None;
         }
-        self.segments.pop_front();
+        let oldest = self.oldest()?;
+        self.closed.remove([oldest.seqs().end().0]).or_else(|| self.newest.take());
         self.bytes -= oldest.bytes;
-        if self.segments.len() < self.segments.capacity() / 4 {
-            self.segments.shrink_to(self.segments.len() * 2);
-        }
         Some(oldest.seqs())
     }
 
@@ -180,12 +214,12 @@ impl StreamLog {
         let max_age = retention.max_age?;
         let (min, max) = EXPIRY_DELAY_MS.into_inner();
         let delay = Millis((max_age.0 / EXPIRY_DELAY_DIVISOR).clamp(min, max));
-        Some(self.segments.front()?.expires_at(max_age) + delay)
+        Some(self.oldest()?.expires_at(max_age) + delay)
     }
 
     /// The offset of the oldest message, or [`Self::next_offset`] if there is none.
     pub fn first_offset(&self) -> u64 {
-        self.segments.front().map_or(self.next_offset, |segment| segment.offset)
+        self.oldest().map_or(self.next_offset, |segment| segment.offset)
     }
 
     /// The offset that the next message will get.
@@ -195,11 +229,11 @@ impl StreamLog {
 
     /// The arrival time of the oldest message, rounded down to a second.
     pub fn first_timestamp(&self) -> Option<Timestamp> {
-        self.segments.front().map(|segment| Timestamp(segment.second.saturating_mul(1000)))
+        self.oldest().map(|segment| Timestamp(segment.second.saturating_mul(1000)))
     }
 
-    pub fn segment_count(&self) -> usize {
-        self.segments.len()
+    pub fn segment_count(&self) -> u64 {
+        self.closed.len() + u64::from(self.newest.is_some())
     }
 
     /// The total size of the retained messages.
@@ -209,8 +243,7 @@ impl StreamLog {
 
     /// The number of retained messages from `offset` on.
     pub fn count_from(&self, offset: u64) -> u64 {
-        let (Some(first), Some(last)) = (self.segments_from(offset).next(), self.segments.back())
-        else {
+        let (Some(first), Some(last)) = (self.segments_from(offset).next(), self.newest) else {
             return 0;
         };
         last.preceding_count + last.count
@@ -218,9 +251,8 @@ impl StreamLog {
             - offset.saturating_sub(first.offset)
     }
 
-    fn segments_from(&self, offset: u64) -> impl Iterator<Item = &Segment> {
-        let start = self.segments.partition_point(|segment| segment.end_offset() <= offset);
-        self.segments.range(start..)
+    fn segments_from(&self, offset: u64) -> impl Iterator<Item = Segment> {
+        self.segments_after(move |segment| segment.end_offset() <= offset)
     }
 
     /// The retained messages from `offset` on.
@@ -236,14 +268,14 @@ impl StreamLog {
 
     /// See [`StoredMessage::estimated_bytes`]. Returns `None` unless the message is retained.
     pub fn estimated_bytes(&self, seq: Seq) -> Option<u64> {
-        let index = self.segments.partition_point(|segment| *segment.seqs().end() < seq);
-        let segment = self.segments.get(index).filter(|segment| segment.seq <= seq.0)?;
+        let segment = self.closed.iter_from([seq.0]).next().or(self.newest);
+        let segment = segment.filter(|segment| segment.seqs().contains(&seq))?;
         Some(segment.bytes / segment.count)
     }
 
     /// The sequence numbers of the retained messages, in ascending order.
     pub fn seq_ranges(&self) -> impl Iterator<Item = RangeInclusive<Seq>> {
-        self.segments.iter().map(Segment::seqs)
+        self.segments().map(|segment| segment.seqs())
     }
 
     /// Adds a subscription and returns its first offset. Returns `None` if its name cannot be tracked
@@ -268,14 +300,12 @@ impl StreamLog {
 
     fn resolve(&self, now: Timestamp, start: Start) -> u64 {
         let first_since = |millis: u64| {
-            let index = self.segments.partition_point(|segment| segment.second < millis / 1000);
-            self.segments.get(index).map_or(self.next_offset, |segment| segment.offset)
+            let mut later = self.segments_after(move |segment| segment.second < millis / 1000);
+            later.next().map_or(self.next_offset, |segment| segment.offset)
         };
         match start {
             Start::First => self.first_offset(),
-            Start::Last => {
-                self.segments.back().map_or(self.next_offset, |last| last.end_offset() - 1)
-            }
+            Start::Last => self.newest.map_or(self.next_offset, |last| last.end_offset() - 1),
             Start::Next => self.next_offset,
             Start::Offset(offset) => offset,
             Start::Time(time) => first_since(time.0),

@@ -1,7 +1,8 @@
 use proptest::prelude::*;
 
+use std::collections::BTreeMap;
+
 use super::*;
-use crate::entry_span;
 
 const TERM: u64 = 2;
 
@@ -62,7 +63,14 @@ fn snapshot_that_omits_the_entry_of_a_live_message_is_rejected() {
     body_index.add_entry(span(1, 1, 1), Seq(10));
     body_index.on_purged(1);
     assert!(
-        body_index.install(&[], Vec::new(), std::iter::once(Seq(1)..=Seq(1)), |_| true).is_err()
+        body_index
+            .install(
+                &EntrySpans::default(),
+                &BodyRecords::default(),
+                std::iter::once(Seq(1)..=Seq(1)),
+                |_| true
+            )
+            .is_err()
     );
     assert_eq!(body_index.take_free(), []);
     assert!(body_index.locate(Seq(1)).is_some());
@@ -84,7 +92,7 @@ struct Member {
     last_position: u64,
     applied: usize,
     purged: usize,
-    snapshot: (usize, Vec<u8>),
+    snapshot: (usize, EntrySpans),
     compaction: Option<(Seq, Vec<(Seq, Seq)>)>,
 }
 
@@ -109,7 +117,7 @@ impl Member {
     }
 
     fn take_snapshot(&mut self) {
-        self.snapshot = (self.applied, entry_span::encode(self.index.spans()));
+        self.snapshot = (self.applied, self.index.containers().spans().collect());
     }
 
     fn purge(&mut self) {
@@ -145,11 +153,10 @@ impl Member {
                 }
                 BodyRecord::Standalone { position, .. } => position.0 > last_owned,
             });
-        let spans = entry_span::decode(&self.snapshot.1, Seq(u64::MAX)).unwrap();
         let live = &history[self.applied].live;
         let seqs = live.iter().copied().map(Seq);
         self.index
-            .install(&spans, records.collect(), seqs.map(|seq| seq..=seq), |seq| {
+            .install(&self.snapshot.1, &records.collect(), seqs.map(|seq| seq..=seq), |seq| {
                 live.contains(&seq.0)
             })
             .unwrap();

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::read_retry::{ReadAction, ReadFailures};
-use queue_shard::rpc::command::{self, TARGET_ENTRY_BYTES};
+use queue_shard::rpc::command::{self, QueueCommand, TARGET_ENTRY_BYTES};
 use runtime::memory::Reservation;
 
 use super::{MAX_READ_MESSAGES, Replica};
@@ -20,7 +20,7 @@ use crate::queue::QuorumEvent;
 
 /// Bytes of messages in one batch, unless a single message is larger.
 pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
-/// A record is read whole even if one message of it is needed. This bounds the estimated size of
+/// A record without parts is read whole even if one message of it is needed. This bounds the estimated size of
 /// such records in a batch.
 const MAX_PARTIAL_BYTES: usize = 4 * TARGET_ENTRY_BYTES;
 
@@ -49,7 +49,17 @@ impl ReadBatch {
     /// Adds a message of `size` bytes unless the batch would exceed `limit` or is full; returns
     /// whether more may be added. The first message always fits.
     pub(super) fn add(&mut self, body_index: &BodyIndex, seq: Seq, size: u64, limit: u64) -> bool {
-        let Some(location) = body_index.locate(seq) else { return true };
+        body_index.locate(seq).is_none_or(|at| self.add_at(body_index, (seq, at), size, limit))
+    }
+
+    /// Like [`Self::add`], for a message that has been located.
+    pub(super) fn add_at(
+        &mut self,
+        body_index: &BodyIndex,
+        (seq, location): (Seq, BodyLocation),
+        size: u64,
+        limit: u64,
+    ) -> bool {
         let is_full = self.locations.len() >= MAX_READ_MESSAGES
             || self.bytes + size > limit
             || (self.partial.len() * self.record_bytes >= MAX_PARTIAL_BYTES
@@ -100,22 +110,74 @@ impl Replica {
         });
     }
 
-    /// Reads bodies on a blocking thread and passes them to `callback`. `locations` must be sorted
-    /// by location.
+    /// Reads bodies on a blocking thread and passes them to `callback`, in no particular order.
     pub(super) fn read_in_background(
         &self,
         cx: &ShardContext,
-        locations: Vec<(Seq, BodyLocation)>,
+        mut locations: Vec<(Seq, BodyLocation)>,
         callback: impl FnOnce(Vec<(Seq, ReadResult)>) + Send + 'static,
     ) {
-        let mut positions: Vec<Seq> =
-            locations.iter().map(|(_, location)| location.position).collect();
-        positions.dedup();
-        let (requested, failed) = (positions.clone(), Arc::clone(&self.failed_records));
-        let on_read =
-            move |results| callback(extract_bodies(&positions, results, &locations, &failed));
-        Arc::clone(&cx.journal).read_in_background(self.keyspace, requested, Box::new(on_read));
+        locations.sort_unstable_by_key(|(_, location)| *location);
+        let requests = self.sparse_records(&locations);
+        let (journal, keyspace) = (Arc::clone(&cx.journal), self.keyspace);
+        let (failed, positions): (_, Vec<Seq>) =
+            (Arc::clone(&self.failed_records), requests.iter().map(|(at, _)| *at).collect());
+        let read_rest = move |parts: Vec<Option<Vec<Bytes>>>| {
+            let mut found: BTreeMap<Seq, _> = std::iter::zip(positions, parts)
+                .filter_map(|(position, parts)| Some((position, decode_parts(parts?)?.into_iter())))
+                .collect();
+            let (mut bodies, mut rest) = (Vec::new(), Vec::new());
+            for (seq, location) in locations {
+                match found.get_mut(&location.position).and_then(Iterator::next) {
+                    Some(message) => bodies.push((seq, Ok(message))),
+                    None => rest.push((seq, location)),
+                }
+            }
+            if rest.is_empty() && !bodies.is_empty() {
+                return callback(bodies);
+            }
+            let mut positions: Vec<Seq> =
+                rest.iter().map(|(_, location)| location.position).collect();
+            positions.dedup();
+            let requested = positions.clone();
+            let on_read = move |results| {
+                bodies.extend(extract_bodies(&positions, results, &rest, &failed));
+                callback(bodies);
+            };
+            journal.read_in_background(keyspace, requested, Box::new(on_read));
+        };
+        if requests.is_empty() {
+            read_rest(Vec::new());
+        } else {
+            Arc::clone(&cx.journal).read_parts_in_background(
+                keyspace,
+                requests,
+                Box::new(read_rest),
+            );
+        }
     }
+
+    /// The records of which at most a third is needed, with the ordinals of the needed messages.
+    fn sparse_records(&self, locations: &[(Seq, BodyLocation)]) -> Vec<(Seq, Vec<u32>)> {
+        let body_index = self.body_index.lock();
+        let records = locations.chunk_by(|(_, one), (_, next)| one.position == next.position);
+        let if_sparse = |needed: &[(Seq, BodyLocation)]| {
+            let (seq, BodyLocation { position, ordinal }) = needed[0];
+            let count = body_index.count(Seq(seq.0 - u64::from(ordinal?)))?;
+            let ordinals = needed.iter().filter_map(|(_, location)| location.ordinal);
+            (needed.len() * 3 <= count as usize).then(|| (position, ordinals.collect()))
+        };
+        records.filter_map(if_sparse).collect()
+    }
+}
+
+/// Decodes the parts that [`command::scattered_publishes`] has defined.
+fn decode_parts(parts: Vec<Bytes>) -> Option<Vec<Message>> {
+    let decode = |part| match QueueCommand::decode(part) {
+        Ok(QueueCommand::Publish(publish)) => Some(publish.message),
+        _ => None,
+    };
+    parts.into_iter().map(decode).collect()
 }
 
 /// Extracts the bodies at the sorted `locations` from the records read at `positions`. An

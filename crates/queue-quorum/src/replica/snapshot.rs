@@ -1,25 +1,40 @@
 //! Replica snapshots: the encoded state machine and the log entries that have live messages.
 
 use bytes::Bytes;
-use model::DecodeError;
+use model::{DecodeError, codec};
 use queue_shard::body_cache::BodyCache;
+use queue_shard::command::send_reply;
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::version::FormatError;
-use raft::api::BodyRecord;
+use raft::api::BodyRecords;
+use tokio::sync::oneshot;
 
 use super::Replica;
 use crate::body_index::BodyIndex;
-use crate::entry_span::{self, EntrySpan};
+use crate::entry_span::{EntrySpan, EntrySpans};
 use crate::state_machine::QueueStateMachine;
 
+/// The state of a queue with more messages is encoded on another thread, because that would delay
+/// the other queues of the shard.
+const MAX_INLINE_MESSAGES: u64 = 10_000;
+
 impl Replica {
-    /// Encodes a snapshot, without bodies. Returns `None` if the replica has stopped: its state
+    /// Encodes a snapshot, without bodies. Drops `reply_to` if the replica has stopped: its state
     /// lacks committed entries, which would be lost if the snapshot replaced the log.
-    pub(crate) fn snapshot(&self) -> Option<Bytes> {
+    pub(crate) fn snapshot(&self, reply_to: oneshot::Sender<Bytes>) {
         if self.stop_reason.is_some() {
-            return None;
+            return;
         }
-        Some(encode(&self.machine, self.body_index.lock().spans()))
+        let body_index = self.body_index.lock();
+        let (containers, count) = (body_index.containers(), body_index.live_messages());
+        drop(body_index);
+        if count <= MAX_INLINE_MESSAGES {
+            return send_reply(reply_to, encode(&self.machine, containers.spans()));
+        }
+        let machine = self.machine.clone();
+        drop(runtime::task::spawn_blocking(move || {
+            send_reply(reply_to, encode(&machine, containers.spans()));
+        }));
     }
 
     /// Replaces the state with a snapshot whose bodies are in `records` or already indexed.
@@ -27,7 +42,7 @@ impl Replica {
         &mut self,
         cx: &mut ShardContext,
         state: Bytes,
-        records: Vec<BodyRecord>,
+        records: &BodyRecords,
     ) -> Result<(), FormatError> {
         self.step_down();
         let max_version = self.machine.max_version();
@@ -41,7 +56,7 @@ impl Replica {
 
 pub(crate) fn encode(machine: &QueueStateMachine, spans: impl Iterator<Item = EntrySpan>) -> Bytes {
     let mut out = machine.encode();
-    out.extend_from_slice(&entry_span::encode(spans));
+    codec::put(&mut out, &spans.collect::<EntrySpans>());
     out.freeze()
 }
 
@@ -49,12 +64,17 @@ pub(crate) fn encode(machine: &QueueStateMachine, spans: impl Iterator<Item = En
 pub(crate) fn decode(
     mut state: Bytes,
     max_version: u8,
-    records: Vec<BodyRecord>,
+    records: &BodyRecords,
     body_index: &mut BodyIndex,
 ) -> Result<QueueStateMachine, FormatError> {
     let machine = QueueStateMachine::decode(&mut state, max_version)?;
-    let spans = entry_span::decode(&state, machine.last_seq())
-        .ok_or(DecodeError("invalid list of log entries"))?;
+    let spans: EntrySpans = codec::decode(&state)?;
+    let mut end = 1;
+    let is_valid =
+        |span: EntrySpan| span.count > 0 && span.first.0 >= std::mem::replace(&mut end, span.end());
+    if !spans.iter().all(is_valid) || end - 1 > machine.last_seq().0 {
+        return Err(DecodeError("invalid list of log entries").into());
+    }
     body_index
         .install(&spans, records, machine.store().live_ranges(), |seq| machine.is_live(seq))?;
     Ok(machine)

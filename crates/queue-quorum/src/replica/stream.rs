@@ -80,8 +80,9 @@ impl Replica {
         let Some(stream) = self.machine.stream() else { return Vec::new() };
         let body_index = self.body_index.lock();
         let (mut selected, mut bytes, mut last_record) = (Vec::new(), 0, None);
+        let mut locate = body_index.locator();
         for message in stream.messages_from(offset) {
-            let location = body_index.locate(message.seq);
+            let location = locate(message.seq);
             let record = location.map(|location| location.position);
             let is_full = bytes >= TARGET_BYTES || selected.len() >= TARGET_MESSAGES;
             if is_full && (record.is_none() || record != last_record) {

@@ -268,9 +268,14 @@ fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
 #[test]
 fn stopped_replica_produces_no_snapshot() {
     let mut replica = Replica::new(KeyspaceId(1), Arc::default());
-    assert!(replica.snapshot().is_some());
+    let snapshot = |replica: &Replica| {
+        let (reply_to, mut reply) = tokio::sync::oneshot::channel();
+        replica.snapshot(reply_to);
+        reply.try_recv().ok()
+    };
+    assert!(snapshot(&replica).is_some());
     replica.stop_reason = Some("unsupported version".into());
-    assert_eq!(replica.snapshot(), None);
+    assert_eq!(snapshot(&replica), None);
 }
 
 #[test]

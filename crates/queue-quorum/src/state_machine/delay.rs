@@ -8,13 +8,13 @@
 //! The leader's forwarder routes the due messages. Because the log orders a cancellation against
 //! the tick, a message is either cancelled or forwarded, never both.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{Bound, RangeInclusive};
+use std::ops::RangeInclusive;
 
-use admin_api::browse::Cursor;
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
+use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
+use model::packed::{PackedMap, Row};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::meta::{MessageMeta, SizeClass};
@@ -41,12 +41,26 @@ const MAX_DUE_PER_TICK: usize = 4096;
 /// The body of a new message is not cached if it is due later than this.
 const CACHED_DELAY: Millis = Millis(10_000);
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy)]
 struct DelayedMessage {
+    seq: Seq,
     due_at: Timestamp,
     /// Body size.
     bytes: u32,
     properties: SizeClass,
+}
+
+impl Row<4> for DelayedMessage {
+    fn to_columns(self) -> [u64; 4] {
+        [self.seq.0, self.due_at.0, self.bytes.into(), u8::from(self.properties).into()]
+    }
+
+    fn from_columns([seq, due_at, bytes, class]: [u64; 4]) -> Self {
+        let class = u8::try_from(class).ok().and_then(|class| SizeClass::try_from(class).ok());
+        let (bytes, properties) =
+            (u32::try_from(bytes).unwrap_or(u32::MAX), class.unwrap_or_default());
+        Self { seq: Seq(seq), due_at: Timestamp(due_at), bytes, properties }
+    }
 }
 
 impl DelayedMessage {
@@ -76,7 +90,7 @@ enum Request {
 }
 
 impl Request {
-    fn new(now: Timestamp, publish: &PublishedMessage) -> Self {
+    fn new(now: Timestamp, seq: Seq, publish: &PublishedMessage) -> Self {
         let properties = publish.message.properties();
         let (delay, id) = match Properties::find_headers(properties).and_then(DelayRequest::parse) {
             Some(DelayRequest::Cancel { id }) => return Self::Cancel(MessageKey::new(&id)),
@@ -90,6 +104,7 @@ impl Request {
             None => delay + Millis(1),
         };
         let message = DelayedMessage {
+            seq,
             due_at: now + delay,
             bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
             properties: SizeClass::from_len(properties.len()),
@@ -103,40 +118,49 @@ impl Request {
 
 /// Messages by sequence number and by due time. Snapshots contain only `by_seq`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(from = "BTreeMap<Seq, DelayedMessage>")]
+#[serde(from = "PackedMap<DelayedMessage, 4>")]
 struct MessageIndex {
-    by_seq: BTreeMap<Seq, DelayedMessage>,
+    by_seq: PackedMap<DelayedMessage, 4>,
+    /// Due time and sequence number.
     #[serde(skip)]
-    by_time: BTreeSet<(Timestamp, Seq)>,
+    by_time: PackedMap<[u64; 2], 2, 2>,
     /// Total body size.
     #[serde(skip)]
     bytes: u64,
 }
 
-impl From<BTreeMap<Seq, DelayedMessage>> for MessageIndex {
-    fn from(by_seq: BTreeMap<Seq, DelayedMessage>) -> Self {
-        Self {
-            by_time: by_seq.iter().map(|(seq, message)| (message.due_at, *seq)).collect(),
-            bytes: by_seq.values().map(|message| u64::from(message.bytes)).sum(),
-            by_seq,
-        }
+impl From<PackedMap<DelayedMessage, 4>> for MessageIndex {
+    fn from(by_seq: PackedMap<DelayedMessage, 4>) -> Self {
+        let mut by_time: Vec<_> = by_seq.iter().map(|it| [it.due_at.0, it.seq.0]).collect();
+        by_time.sort_unstable();
+        let bytes = by_seq.iter().map(|message| u64::from(message.bytes)).sum();
+        Self { by_seq, by_time: by_time.into_iter().collect(), bytes }
     }
 }
 
 impl MessageIndex {
     fn len(&self) -> u64 {
-        self.by_seq.len() as u64
+        self.by_seq.len()
     }
 
-    fn insert(&mut self, seq: Seq, message: DelayedMessage) {
-        self.by_seq.insert(seq, message);
-        self.by_time.insert((message.due_at, seq));
+    fn get(&self, seq: Seq) -> Option<DelayedMessage> {
+        self.by_seq.get([seq.0])
+    }
+
+    /// The sequence numbers from `first` on.
+    fn seqs(&self, first: Seq) -> impl Iterator<Item = Seq> {
+        self.by_seq.iter_from([first.0]).map(|message| message.seq)
+    }
+
+    fn insert(&mut self, message: DelayedMessage) {
+        self.by_seq.insert(message);
+        self.by_time.insert([message.due_at.0, message.seq.0]);
         self.bytes += u64::from(message.bytes);
     }
 
     fn remove(&mut self, seq: Seq) -> Option<DelayedMessage> {
-        let message = self.by_seq.remove(&seq)?;
-        self.by_time.remove(&(message.due_at, seq));
+        let message = self.by_seq.remove([seq.0])?;
+        self.by_time.remove([message.due_at.0, seq.0]);
         self.bytes -= u64::from(message.bytes);
         Some(message)
     }
@@ -165,8 +189,8 @@ impl DelayStore {
     /// Keeps only the messages whose bodies a salvage has found.
     pub(crate) fn retain(&mut self, is_stored: impl Fn(Seq) -> bool) {
         for index in [&mut self.pending, &mut self.due] {
-            index.by_seq.retain(|seq, _| is_stored(*seq));
-            *index = std::mem::take(&mut index.by_seq).into();
+            let stored = index.by_seq.iter().filter(|message| is_stored(message.seq));
+            *index = stored.collect::<PackedMap<_, 4>>().into();
         }
         self.keys.retain(is_stored);
     }
@@ -174,28 +198,23 @@ impl DelayStore {
     /// Adds a salvaged publish, regardless of the limits. It does not cancel or replace a message:
     /// it may be a resent duplicate, which would remove a later one.
     pub(crate) fn add_salvaged(&mut self, now: Timestamp, seq: Seq, publish: &PublishedMessage) {
-        match Request::new(now, publish) {
-            Request::Schedule(message, key) => _ = self.schedule(seq, message, key),
-            Request::RestoreDue(message) => self.due.insert(seq, message),
+        match Request::new(now, seq, publish) {
+            Request::Schedule(message, key) => _ = self.schedule(message, key),
+            Request::RestoreDue(message) => self.due.insert(message),
             Request::Cancel(_) => {}
         }
     }
 
     /// Adds a pending message, and returns the one that had its key.
-    fn schedule(
-        &mut self,
-        seq: Seq,
-        message: DelayedMessage,
-        key: Option<MessageKey>,
-    ) -> Option<Seq> {
-        self.pending.insert(seq, message);
-        self.keys.insert(key?, seq)
+    fn schedule(&mut self, message: DelayedMessage, key: Option<MessageKey>) -> Option<Seq> {
+        self.pending.insert(message);
+        self.keys.insert(key?, message.seq)
     }
 
     /// Whether `new` is within the limits, or replaces a message without getting closer to one.
     fn fits(&self, new: DelayedMessage, key: Option<MessageKey>) -> bool {
         let DelaySettings { max_length, max_length_bytes, .. } = self.settings;
-        let old = key.and_then(|key| self.pending.by_seq.get(&self.keys.get(key)?));
+        let old = key.and_then(|key| self.pending.get(self.keys.get(key)?));
         if old.is_some_and(|old| new.bytes <= old.bytes || max_length_bytes.is_none()) {
             return true;
         }
@@ -227,11 +246,11 @@ impl DelayStore {
     }
 
     fn tick(&mut self, cx: &mut Context<'_>) {
-        let elapsed = self.pending.by_time.iter().take_while(|(due_at, _)| *due_at <= cx.now);
-        let seqs: Vec<Seq> = elapsed.take(MAX_DUE_PER_TICK).map(|(_, seq)| *seq).collect();
+        let elapsed = self.pending.by_time.iter().take_while(|[due_at, _]| *due_at <= cx.now.0);
+        let seqs: Vec<Seq> = elapsed.take(MAX_DUE_PER_TICK).map(|[_, seq]| Seq(seq)).collect();
         for seq in seqs {
             if let Some(message) = self.take_pending(seq) {
-                self.due.insert(seq, message);
+                self.due.insert(message);
                 cx.outputs.push(Output::Due { seq });
             }
         }
@@ -243,7 +262,7 @@ impl DelayStore {
         let due = std::mem::take(&mut self.due);
         cx.outputs.push(Output::DuePurged);
         for index in [&due, &pending] {
-            let seqs: Vec<Seq> = index.by_seq.keys().copied().collect();
+            let seqs: Vec<Seq> = index.seqs(Seq(0)).collect();
             for run in seqs.chunk_by(|seq, next| seq.next() == *next) {
                 cx.release(run[0]..=run[run.len() - 1]);
             }
@@ -252,11 +271,11 @@ impl DelayStore {
     }
 
     fn describe(&self, seq: Seq) -> Option<(Seq, MessageMeta, Stage)> {
-        if let Some(message) = self.pending.by_seq.get(&seq) {
+        if let Some(message) = self.pending.get(seq) {
             return Some((seq, message.meta(), Stage::Delayed));
         }
         // The backup format has no state for a due message, and stores it as an expired one.
-        let DelayedMessage { bytes, properties, .. } = *self.due.by_seq.get(&seq)?;
+        let DelayedMessage { bytes, properties, .. } = self.due.get(seq)?;
         let meta = MessageMeta::dead_letter(bytes, properties, DeadLetterReason::Expired);
         Some((seq, meta, Stage::DeadLetter))
     }
@@ -270,7 +289,7 @@ impl MessageStore for DelayStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        match Request::new(cx.now, &publish) {
+        match Request::new(cx.now, seq, &publish) {
             Request::Schedule(message, key) => {
                 if publish.restored.is_none() && !self.fits(message, key) {
                     return Published::Refused;
@@ -278,13 +297,13 @@ impl MessageStore for DelayStore {
                 if message.due_at <= cx.now + CACHED_DELAY {
                     cx.outputs.push(Output::Stored { seq, publish });
                 }
-                if let Some(replaced) = self.schedule(seq, message, key) {
+                if let Some(replaced) = self.schedule(message, key) {
                     self.cancel_pending(cx, replaced);
                 }
                 Published::Stored
             }
             Request::RestoreDue(message) => {
-                self.due.insert(seq, message);
+                self.due.insert(message);
                 cx.outputs.extend([Output::Stored { seq, publish }, Output::Due { seq }]);
                 Published::Stored
             }
@@ -323,8 +342,8 @@ impl MessageStore for DelayStore {
     }
 
     fn next_deadline(&self) -> Option<Timestamp> {
-        let (due_at, _) = self.pending.by_time.first()?;
-        due_at.0.checked_next_multiple_of(TICK_RESOLUTION_MS).map(Timestamp)
+        let [due_at, _] = self.pending.by_time.first()?;
+        due_at.checked_next_multiple_of(TICK_RESOLUTION_MS).map(Timestamp)
     }
 
     fn message_size(&self, seq: Seq) -> Option<u64> {
@@ -332,7 +351,7 @@ impl MessageStore for DelayStore {
     }
 
     fn live_ranges(&self) -> Box<dyn Iterator<Item = RangeInclusive<Seq>> + '_> {
-        Box::new(self.pending.by_seq.keys().chain(self.due.by_seq.keys()).map(|&seq| seq..=seq))
+        Box::new(self.pending.seqs(Seq(0)).chain(self.due.seqs(Seq(0))).map(|seq| seq..=seq))
     }
 
     fn body_bytes(&self) -> u64 {
@@ -357,13 +376,15 @@ impl MessageStore for DelayStore {
     fn browse(&self, cursor: Cursor) -> Messages<'_> {
         let seqs: Box<dyn Iterator<Item = Seq>> = match cursor {
             Cursor::Due(after) => {
-                let after = Bound::Excluded((Timestamp(after.due_ms), Seq(after.id)));
-                Box::new(self.pending.by_time.range((after, Bound::Unbounded)).map(|(_, seq)| *seq))
+                let after = [after.due_ms, after.id];
+                let later =
+                    self.pending.by_time.iter_from(after).skip_while(move |key| *key == after);
+                Box::new(later.map(|[_, seq]| Seq(seq)))
             }
             Cursor::Range(range) => {
                 let first_from = |first: Seq| {
                     let indexes = [&self.pending, &self.due].into_iter();
-                    indexes.filter_map(|index| Some(*index.by_seq.range(first..).next()?.0)).min()
+                    indexes.filter_map(|index| index.seqs(first).next()).min()
                 };
                 let first = first_from(Seq(range.first));
                 let seqs = std::iter::successors(first, move |seq| first_from(seq.next()));
@@ -380,7 +401,7 @@ impl MessageStore for DelayStore {
     }
 
     fn letters(&self) -> Vec<(Seq, Cause)> {
-        self.due.by_time.iter().map(|(_, seq)| (*seq, Cause::Due)).collect()
+        self.due.by_time.iter().map(|[_, seq]| (Seq(seq), Cause::Due)).collect()
     }
 
     fn remove_letter(&mut self, cx: &mut Context<'_>, seq: Seq) {
@@ -396,7 +417,7 @@ impl Backlog for DelayStore {
     }
 
     fn letter_bytes(&self, seq: Seq) -> Option<u32> {
-        self.due.by_seq.get(&seq).map(|message| message.bytes)
+        self.due.get(seq).map(|message| message.bytes)
     }
 
     fn totals(&self) -> MessageTotals {

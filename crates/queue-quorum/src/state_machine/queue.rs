@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use admin_api::browse::Cursor;
 use client_api::request::{Flow, Outcome};
+use model::cursor::Cursor;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;

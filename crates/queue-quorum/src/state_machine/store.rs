@@ -2,7 +2,7 @@
 
 use std::ops::{Deref, DerefMut, RangeInclusive};
 
-use admin_api::browse::Cursor;
+use model::cursor::Cursor;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;

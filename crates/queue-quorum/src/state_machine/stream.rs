@@ -5,12 +5,12 @@
 
 use std::ops::RangeInclusive;
 
-use admin_api::browse::Cursor;
-use admin_api::stream::{OffsetCommand, OffsetReply, StreamStats, TrackedOffset};
 use amqp_codec::properties::MessageHeaders;
 use amqp_codec::table;
+use model::cursor::Cursor;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::settings::Retention;
+use model::stream::{OffsetCommand, OffsetReply, StreamStats, TrackedOffset};
 use model::time::Timestamp;
 use queue_core::command::Detach;
 use queue_core::effect::Effect;
@@ -69,7 +69,7 @@ impl StreamStore {
             first_offset: stream.first_offset(),
             next_offset: stream.next_offset(),
             first_timestamp_ms: stream.first_timestamp().map(|at| at.0),
-            segments: stream.segment_count() as u64,
+            segments: stream.segment_count(),
             tracked_offsets: stream.tracked().len() as u64,
             max_lag: slowest.map_or(0, |offset| stream.count_from(*offset)),
             max_missed: slowest

@@ -1,6 +1,6 @@
 //! Serves browse requests from chunks. The ID of a browsed message is its offset.
 
-use admin_api::browse::Cursor;
+use model::cursor::Cursor;
 use model::id::Seq;
 use model::message::Message;
 use model::time::Timestamp;
@@ -29,7 +29,7 @@ pub(crate) fn serve(
     while entries.is_empty() && offset < end && offset <= last && !request.reply_tx.is_closed() {
         let Some(chunk) = chunks.find(offset) else {
             // The chunks that have been skipped are not kept.
-            request.cursor = Cursor::Range(admin_api::browse::SeqRange { first: offset, last });
+            request.cursor = Cursor::Range(model::cursor::SeqRange { first: offset, last });
             return Some((offset, request));
         };
         let messages = chunk.messages_from(offset).iter().take(request.max_messages.max(1));

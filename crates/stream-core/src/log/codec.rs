@@ -28,8 +28,8 @@ type Stored = (Vec<Step>, u64, BTreeMap<String, u64>, BTreeMap<ConsumerId, u64>)
 impl StreamLog {
     pub fn encode(&self) -> Bytes {
         let mut last = ORIGIN;
-        let to_step = |segment: &Segment| {
-            let previous = std::mem::replace(&mut last, *segment);
+        let to_step = |segment: Segment| {
+            let previous = std::mem::replace(&mut last, segment);
             Step {
                 skipped_offsets: segment.offset - previous.end_offset(),
                 skipped_seqs: segment.seq - (previous.seq + previous.count),
@@ -38,7 +38,7 @@ impl StreamLog {
                 bytes: segment.bytes,
             }
         };
-        let steps: Vec<Step> = self.segments.iter().map(to_step).collect();
+        let steps: Vec<Step> = self.segments().map(to_step).collect();
         codec::encode(&(steps, self.next_offset - last.end_offset(), &self.tracked, &self.starts))
     }
 
@@ -62,7 +62,7 @@ impl StreamLog {
                 return Err(DecodeError("empty stream segment"));
             }
             log.bytes = add(log.bytes, last.bytes)?;
-            log.segments.push_back(last);
+            log.push(last);
         }
         log.next_offset = add(last.end_offset(), skipped_offsets)?;
         Ok(log)

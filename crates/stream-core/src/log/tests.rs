@@ -1,5 +1,7 @@
 use proptest::prelude::*;
 
+use std::collections::VecDeque;
+
 use super::*;
 
 const UNLIMITED: Retention = Retention { max_bytes: None, max_age: None };

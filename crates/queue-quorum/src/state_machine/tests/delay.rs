@@ -1,14 +1,13 @@
 //! Tests of the commands of a delay queue.
 
-use admin_api::browse::{self, Cursor};
-use admin_api::delayed::DelayedPosition;
+use model::cursor::{Cursor, DelayedPosition};
 use queue_core::command::RestoredState;
 use queue_shard::forwarder::Cause;
 use queue_shard::settings::DelaySettings;
 
 use super::*;
 
-const ALL: Cursor = Cursor::Range(browse::SeqRange { first: 0, last: u64::MAX });
+const ALL: Cursor = Cursor::Range(model::cursor::SeqRange { first: 0, last: u64::MAX });
 const PENDING: Cursor = Cursor::Due(DelayedPosition { due_ms: 0, id: 0 });
 
 pub(super) fn settings(max_length: Option<u64>, max_length_bytes: Option<u64>) -> TypeSettings {
