@@ -14,7 +14,7 @@ use journal::journal::Journal;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use raft::api::{
-    BodyRecord, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role, StateMachine,
+    BodyRecords, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role, StateMachine,
     Transport,
 };
 use raft::group::GroupId;
@@ -65,7 +65,7 @@ impl StateMachine for CountingStateMachine {
         response.send(Bytes::new()).ok();
     }
 
-    fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, done: oneshot::Sender<()>) {
+    fn install_snapshot(&self, _: u64, _: Bytes, _: BodyRecords, done: oneshot::Sender<()>) {
         done.send(()).ok();
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use journal::error::ReadError;
 use model::id::{NodeId, Seq};
+use model::packed::{PackedMap, Row};
 use tokio::sync::oneshot;
 
 use crate::group::GroupId;
@@ -54,6 +55,27 @@ pub enum BodyRecord {
         key: u64,
         position: Seq,
     },
+}
+
+/// Records in the order of their positions. A queue can have one for each of its messages.
+pub type BodyRecords = PackedMap<BodyRecord, 4>;
+
+impl Row<4> for BodyRecord {
+    fn to_columns(self) -> [u64; 4] {
+        match self {
+            Self::Entry { index, term, position } => [position.0, index, term, 0],
+            Self::Standalone { key, position } => [position.0, key, 0, 1],
+        }
+    }
+
+    fn from_columns([position, key, term, kind]: [u64; 4]) -> Self {
+        let position = Seq(position);
+        if kind == 0 {
+            Self::Entry { index: key, term, position }
+        } else {
+            Self::Standalone { key, position }
+        }
+    }
 }
 
 /// The records that hold the live bodies of one log entry.
@@ -110,15 +132,15 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Replaces the state with a snapshot taken at `index`, on this or another node.
     ///
     /// The snapshot may reference the records that the state machine already owns and those in
-    /// `bodies`: the log entries through `index`, and recovered or received records, ordered by
-    /// position. The state machine releases those it does not need; entry records only after
+    /// `bodies`: the log entries through `index`, and recovered or received records.
+    /// The state machine releases those it does not need; entry records only after
     /// `on_purged` covers them.
     /// Dropping `done` stops the group.
     fn install_snapshot(
         &self,
         index: u64,
         state: Bytes,
-        bodies: Vec<BodyRecord>,
+        bodies: BodyRecords,
         done: oneshot::Sender<()>,
     );
 
@@ -149,6 +171,12 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Whether a proposal adds bodies. Such an entry never uses the reserve of a full disk.
     fn has_bodies(&self, _payload: &[u8]) -> bool {
         false
+    }
+
+    /// The [parts](journal::op::DividedBytes) of a large proposal, if it has bodies that will be read
+    /// one at a time.
+    fn parts(&self, _payload: &[u8]) -> Option<Vec<Range<u32>>> {
+        None
     }
 
     /// Approximate total size of the live bodies.

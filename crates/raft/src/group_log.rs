@@ -19,14 +19,14 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use journal::handle::JournalHandle;
-use journal::op::{self, Lsn, Op, PutClass};
+use journal::op::{self, DividedBytes, Lsn, Op, PutClass};
 use model::DecodeError;
 use model::id::{KeyspaceId, Seq};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use crate::api::{BodyRecord, StateMachine};
+use crate::api::{BodyRecord, BodyRecords, StateMachine};
 use crate::bootstrap::Bootstrap;
 use crate::cache_budget::{EntryCacheBudget, GROUP_ALLOWANCE_BYTES};
 use crate::codec::{decode_membership, encode_membership};
@@ -121,7 +121,7 @@ struct State {
     /// Bootstrap records, submitted together with the next operation.
     bootstrap_ops: Vec<Op>,
     /// Recovered or received records outside the log, kept until the snapshot is installed.
-    bodies: Vec<BodyRecord>,
+    bodies: BodyRecords,
 }
 
 /// Positions and sizes of a log, for status reporting.
@@ -133,6 +133,7 @@ pub(crate) struct LogStats {
     pub(crate) snapshot_id: Option<LogId>,
     /// Total payload size of all entries.
     pub(crate) bytes: u64,
+    pub(crate) entries: u64,
     /// Approximate size of their records.
     pub(crate) disk_bytes: u64,
     /// Size of the last snapshot stored since the group was started.
@@ -227,14 +228,15 @@ impl GroupLog {
             // The bodies belong to an unfinished transfer.
             stale.extend(recovered.bodies.drain(..).map(|(_, position)| position));
         }
-        let purged_entries = recovered.purged_entries.iter().map(|entry| BodyRecord::Entry {
+        let first_index = recovered.first_index();
+        let purged_entries = recovered.stored.iter().take_while(|it| it.id.index < first_index);
+        let purged_entries = purged_entries.map(|entry| BodyRecord::Entry {
             index: entry.id.index,
             term: entry.id.leader_id.term,
             position: entry.position,
         });
         let bodies = purged_entries.chain(standalone_records(&recovered.bodies)).collect();
-        let first_index = recovered.purged.map_or(0, |(id, _)| id.index + 1);
-        let slot = |entry: &RecoveredEntry| EntrySlot {
+        let slot = |entry: RecoveredEntry| EntrySlot {
             term: entry.id.leader_id.term,
             position: entry.position,
             lsn: Lsn(0),
@@ -242,13 +244,13 @@ impl GroupLog {
             bytes: entry.bytes,
             cached: None,
         };
-        let slots: VecDeque<EntrySlot> = recovered.entries.iter().map(slot).collect();
+        let slots: VecDeque<EntrySlot> = recovered.entries().map(slot).collect();
         let bytes = slots.iter().map(|slot| u64::from(slot.bytes)).sum();
         let snapshot_request_index = snapshot.map_or(0, |(id, _)| id.index);
         let after_snapshot =
-            recovered.entries.iter().filter(|entry| entry.id.index > snapshot_request_index);
+            recovered.entries().filter(|entry| entry.id.index > snapshot_request_index);
         let bytes_since_request = after_snapshot.map(|entry| u64::from(entry.bytes)).sum();
-        let last = recovered.entries.last().map(|entry| entry.id);
+        let last = recovered.last_entry().map(|entry| entry.id);
         let last = last.or(recovered.purged.map(|(id, _)| id));
         // On a full disk the saved commit index may have overtaken entries that were then lost.
         let committed = recovered.committed.filter(|(id, _)| Some(*id) <= last);
@@ -373,7 +375,6 @@ impl GroupLog {
         // The retained payloads are evicted normally once the log grows.
         state.cached_from = state.first_index;
         state.slots.shrink_to_fit();
-        state.bodies.shrink_to_fit();
     }
 
     /// Returns the membership entries after `index`, oldest first.
@@ -449,6 +450,7 @@ impl GroupLog {
             purged: state.purged.map(|(id, _)| id),
             snapshot_id: state.snapshot.map(|(id, _)| id),
             bytes: state.bytes,
+            entries: state.slots.len() as u64,
             disk_bytes: state.bytes + state.slots.len() as u64 * RECORD_OVERHEAD_BYTES,
             snapshot_bytes: state.snapshot_bytes,
             skipped_cost: state.skipped_cost,
@@ -482,8 +484,24 @@ impl GroupLog {
     /// Appends entries; `flushed` is called once they are durable, or at once with early commit.
     async fn append(&self, entries: Vec<Entry>, flushed: FlushCallback) -> io::Result<()> {
         let class = self.entry_class(&entries).await?;
+        let entries: Vec<_> = entries.into_iter().map(|entry| self.with_parts(entry)).collect();
         self.append_locked(self.state.lock(), class, entries, flushed);
         Ok(())
+    }
+
+    /// Asks the state machine for the parts of an entry. The log must not be locked.
+    fn with_parts(&self, entry: Entry) -> (Entry, Option<Vec<Range<u32>>>) {
+        let parts = match &entry.payload {
+            Payload::Normal(data) => self.parts(data.bytes()),
+            Payload::Blank | Payload::Membership(_) => None,
+        };
+        (entry, parts)
+    }
+
+    fn parts(&self, payload: &[u8]) -> Option<Vec<Range<u32>>> {
+        /// A smaller entry takes no longer to read than one of its parts.
+        const MIN_BYTES: usize = 4 << 10;
+        (payload.len() >= MIN_BYTES).then(|| self.state_machine.call(|it| it.parts(payload)))?
     }
 
     pub(crate) fn commits_early(&self) -> bool {
@@ -492,11 +510,12 @@ impl GroupLog {
 
     /// Appends and commits a proposal if early commit is enabled. openraft must not be running.
     pub(crate) fn commit_early(&self, term: u64, payload: &Bytes) -> Option<(LogId, Seq)> {
+        let parts = self.commits_early().then(|| self.parts(payload))?;
         let state = Some(self.state.lock()).filter(|state| state.commits_early)?;
         let (id, position) = (log_id(term, state.next_index()), Seq(state.next_position));
         let entry =
             Entry { log_id: id, payload: Payload::Normal(ProposalData::Opaque(payload.clone())) };
-        self.append_locked(state, self.class, [entry], FlushCallback::noop());
+        self.append_locked(state, self.class, [(entry, parts)], FlushCallback::noop());
         self.save_committed(id);
         Some((id, position))
     }
@@ -505,13 +524,13 @@ impl GroupLog {
         &self,
         mut state: MutexGuard<'_, State>,
         class: PutClass,
-        entries: impl IntoIterator<Item = Entry>,
+        entries: impl IntoIterator<Item = (Entry, Option<Vec<Range<u32>>>)>,
         flushed: FlushCallback,
     ) {
         let mut ops = Vec::new();
         let mut added = 0;
         let old_len = state.slots.len();
-        for entry in entries {
+        for (entry, parts) in entries {
             let (id, payload) = (entry.log_id, entry.payload);
             if state.slots.is_empty() && state.purged.is_none() {
                 state.first_index = id.index;
@@ -532,7 +551,12 @@ impl GroupLog {
                 cached: Some(payload),
             };
             state.slots.push_back(slot);
-            ops.push(self.put_op(position, class, &RecordHeader::Entry { kind, id }, bytes));
+            let payload = match parts {
+                Some(parts) => op::Payload::Divided(Box::new(DividedBytes { bytes, parts })),
+                None => op::Payload::Bytes(bytes),
+            };
+            let meta = RecordHeader::Entry { kind, id }.encode();
+            ops.push(Op::Put { keyspace: self.keyspace, seq: position, class, meta, payload });
         }
         let lsn = self.submit(&mut state, ops);
         state.slots.range_mut(old_len..).for_each(|slot| slot.lsn = lsn);
@@ -581,6 +605,8 @@ impl GroupLog {
             }
             state.first_index += 1;
         }
+        let len = state.slots.len();
+        state.slots.shrink_to(2 * len);
         state.first_index = state.first_index.max(up_to.index + 1);
         self.release_reserve(state);
         state.cached_from = state.cached_from.max(state.first_index);
@@ -909,18 +935,12 @@ impl GroupLog {
 
     /// Takes the recovered or received records and adds the log entries through `up_to`; see
     /// [`StateMachine::install_snapshot`].
-    pub(crate) fn take_bodies(&self, up_to: u64) -> Vec<BodyRecord> {
+    pub(crate) fn take_bodies(&self, up_to: u64) -> BodyRecords {
         let mut state = self.state.lock();
         let mut bodies = std::mem::take(&mut state.bodies);
         bodies.extend((state.first_index..=up_to).zip(&state.slots).map(|(index, slot)| {
             BodyRecord::Entry { index, term: slot.term, position: slot.position }
         }));
-        drop(state);
-        bodies.sort_by_key(|body| match body {
-            BodyRecord::Entry { position, .. } | BodyRecord::Standalone { position, .. } => {
-                *position
-            }
-        });
         bodies
     }
 

@@ -91,6 +91,8 @@ pub(crate) struct RaftInstance {
     pub(crate) sessions: Arc<AppendSessions>,
     /// Distinguishes successive instances of a group.
     pub(crate) id: u64,
+    /// The index of the last entry when the instance started.
+    first_index: u64,
     /// Time of the last use, as returned by [`Group::now_millis`].
     last_used: AtomicU64,
     /// Closes when openraft drops the state machine adapter.

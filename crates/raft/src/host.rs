@@ -20,7 +20,6 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::api::{Role, StateMachine, Transport};
-use crate::bootstrap;
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::{GroupAddress, GroupId};
 use crate::group_log::{GroupLog, LogLimits, RESERVE_DIVISOR, SharedStorage};
@@ -28,7 +27,6 @@ use crate::hibernation::policy::HibernationPolicy;
 use crate::hibernation::{self, HibernationState};
 use crate::inbox::{Inbox, SessionOrigin};
 use crate::links::Links;
-use crate::log_budget;
 use crate::maintenance::{self, MaintenanceEvent};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
@@ -42,6 +40,7 @@ use crate::supervisor::{self, ElectionState, Wakeup};
 use crate::types::{AppendRequest, Types, VoteRequest, VoteResponse, log_id, vote};
 use crate::vote_guard::{LeaderContact, VoteGuard};
 use crate::watermark::Watermark;
+use crate::{bootstrap, log_budget};
 
 /// How long an incoming request waits for its group to be started.
 const GROUP_START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,7 +83,7 @@ impl Options {
             retain_entries: 1024,
             retain_bytes: 8 << 20,
             segment_bytes: 32 << 20,
-            hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
+            hibernation: HibernationPolicy::NEVER,
         }
     }
 
@@ -814,7 +813,8 @@ impl HostShared {
             }
             Err(rejection) => {
                 tracing::info!(
-                    group = group.state_machine.display_name.as_str(), %from, reason = ?rejection,
+                    group = group.state_machine.display_name.as_str(),
+                    from = %self.transport.node_name(from), reason = ?rejection,
                     "rejected vote request"
                 );
                 let local_vote =

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::{StreamExt, stream};
 use model::id::NodeId;
-use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use runtime::task::group::TaskGroup;
 use tokio::sync::mpsc;
 
 use crate::api::Transport;
@@ -20,7 +20,8 @@ use crate::state_machine_adapter::StateMachineAdapter;
 use crate::types::{AppendRequest, Types};
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachineAdapter>;
-type RequestReceiver = mpsc::UnboundedReceiver<AppendRequest>;
+/// Requests are boxed because a channel allocates space for 32 at a time.
+type RequestReceiver = mpsc::UnboundedReceiver<Box<AppendRequest>>;
 
 /// The incoming append sessions of a group. Unrelated to a shard's inbox.
 #[derive(Debug, Default)]
@@ -30,6 +31,8 @@ pub(crate) struct Inbox {
     pending: Mutex<Vec<(RequestReceiver, SessionOrigin)>>,
     /// Number of running session tasks, including those still draining a closed session.
     serving: Arc<AtomicUsize>,
+    /// The tasks of the sessions, and those of openraft in a queue's group.
+    pub(crate) tasks: TaskGroup,
 }
 
 /// Counts a session task as running until dropped.
@@ -51,7 +54,7 @@ impl Drop for ServingGuard {
 #[derive(Debug)]
 struct IncomingSession {
     next_seq: u64,
-    sender: mpsc::UnboundedSender<AppendRequest>,
+    sender: mpsc::UnboundedSender<Box<AppendRequest>>,
 }
 
 /// Identifies a session and the node to respond to.
@@ -101,7 +104,7 @@ impl Inbox {
         let accepted = sessions.get_mut(&key).is_some_and(|session| {
             let in_order = session.next_seq == seq;
             session.next_seq += 1;
-            in_order && session.sender.send(request).is_ok()
+            in_order && session.sender.send(Box::new(request)).is_ok()
         });
         if !accepted {
             sessions.remove(&key);
@@ -124,10 +127,10 @@ impl Inbox {
     fn serve(&self, raft: &Raft, requests: RequestReceiver, origin: SessionOrigin) {
         let serving = ServingGuard::new(&self.serving);
         let raft = raft.clone();
-        drop(Types::spawn(async move {
+        self.tasks.spawn(async move {
             serve(raft, requests, origin).await;
             drop(serving);
-        }));
+        });
     }
 
     /// Returns whether no session is open and all received appends are processed.
@@ -154,7 +157,8 @@ impl Inbox {
 }
 
 async fn serve(raft: Raft, mut requests: RequestReceiver, origin: SessionOrigin) {
-    let requests = stream::poll_fn(move |context| requests.poll_recv(context));
+    let requests =
+        stream::poll_fn(move |context| requests.poll_recv(context)).map(|request| *request);
     let mut results = pin!(raft.stream_append(requests));
     let mut seq = 0;
     while let Some(Ok(result)) = results.next().await {

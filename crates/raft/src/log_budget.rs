@@ -3,6 +3,8 @@
 //! A log holds on to the messages in its entries even after they were consumed. Each group limits
 //! its own log as it grows, but that leaves a remainder in every queue that has ever been used.
 //!
+//! Its entries also take memory, which matters if each has only one small message.
+//!
 //! Compacting a log discards all applied entries, so a member that lacks them needs a snapshot.
 //! That is the cheaper way to catch up once the log is larger than the live messages.
 
@@ -28,10 +30,16 @@ const MAX_CONCURRENT_COMPACTIONS: usize = 16;
 /// A smaller log is not worth waking its group.
 const MIN_LOG_BYTES: u64 = 4 << 10;
 
+/// In a log of at least [`MIN_LONG_LOG`] entries, each counts as this many bytes of the budget. It
+/// takes about a tenth of that in memory.
+const BYTES_PER_ENTRY: u64 = 1024;
+const MIN_LONG_LOG: u64 = 512;
+
 /// The sizes that decide whether a log is compacted.
 #[derive(Debug, Clone, Copy)]
 struct LogUsage {
     log_bytes: u64,
+    entries: u64,
     /// Live messages, which stay on disk in any case.
     body_bytes: u64,
     /// The log size that justifies a snapshot.
@@ -121,6 +129,7 @@ fn measure(
         }
         let usage = LogUsage {
             log_bytes: log.disk_bytes,
+            entries: log.entries,
             body_bytes: group.state_machine.body_bytes(),
             snapshot_cost: snapshot_cost.max(snapshot_bytes),
         };
@@ -133,7 +142,12 @@ fn measure(
 /// that is small beside its queue's backlog is compacted.
 fn select<T>(mut logs: Vec<(T, LogUsage)>, budget: Option<u64>) -> Vec<T> {
     let excess = |usage: &LogUsage| {
-        usage.log_bytes.saturating_sub(if budget.is_some() { usage.body_bytes } else { 0 })
+        let memory =
+            if usage.entries >= MIN_LONG_LOG { usage.entries * BYTES_PER_ENTRY } else { 0 };
+        usage
+            .log_bytes
+            .saturating_sub(if budget.is_some() { usage.body_bytes } else { 0 })
+            .max(memory)
     };
     logs.retain(|(_, usage)| usage.log_bytes >= usage.snapshot_cost);
     logs.sort_by_key(|(_, usage)| std::cmp::Reverse(excess(usage)));
@@ -154,6 +168,7 @@ mod tests {
     fn largest_logs_are_compacted_until_the_rest_fits() {
         let log = |log_bytes, body_bytes, snapshot_cost| LogUsage {
             log_bytes,
+            entries: 1,
             body_bytes,
             snapshot_cost,
         };
@@ -167,5 +182,7 @@ mod tests {
         assert!(select(logs.clone(), Some(70)).is_empty());
         assert_eq!(select(logs.clone(), Some(29)), ["large", "medium"]);
         assert_eq!(select(logs, None), ["backlog", "large", "medium", "small"]);
+        let long = vec![("long", LogUsage { entries: 1000, ..log(90_000, 500_000, 50) })];
+        assert_eq!(select(long, Some(500_000)), ["long"], "its entries take too much memory");
     }
 }

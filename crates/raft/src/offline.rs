@@ -93,7 +93,7 @@ impl OfflineLog {
 
     fn last_entry(&self) -> Option<LogId> {
         let purged = self.recovered.purged.map(|(id, _)| id);
-        self.recovered.entries.last().map(|entry| entry.id).or(purged)
+        self.recovered.last_entry().map(|entry| entry.id).or(purged)
     }
 
     pub fn end(&self) -> LogEnd {
@@ -115,13 +115,13 @@ impl OfflineLog {
             snapshot_index = Some(id.index);
             visit(ReplayItem::Snapshot(id.index, stored.state))?;
         }
-        let is_after_snapshot = |entry: &&RecoveredEntry| Some(entry.id.index) > snapshot_index;
-        let entries: Vec<&RecoveredEntry> =
-            self.recovered.entries.iter().filter(is_after_snapshot).collect();
+        let is_after_snapshot = |entry: &RecoveredEntry| Some(entry.id.index) > snapshot_index;
+        let entries: Vec<RecoveredEntry> =
+            self.recovered.entries().filter(is_after_snapshot).collect();
         for batch in entries.chunks(READ_BATCH_ENTRIES) {
             let positions: Vec<Seq> = batch.iter().map(|entry| entry.position).collect();
             let payloads = self.read(log, &positions)?;
-            let to_entry = |(record, payload): (&&RecoveredEntry, Bytes)| CommittedEntry {
+            let to_entry = |(record, payload): (&RecoveredEntry, Bytes)| CommittedEntry {
                 index: record.id.index,
                 term: record.id.leader_id.term,
                 position: record.position,
@@ -201,8 +201,9 @@ impl RecoveredLog {
         {
             return snapshot == id;
         }
+        let has_entry = self.entries().any(|entry| entry.id == id);
         match &mut self.committed {
-            Some((committed, _)) if self.entries.iter().any(|entry| entry.id == id) => {
+            Some((committed, _)) if has_entry => {
                 *committed = id.max(*committed);
                 true
             }

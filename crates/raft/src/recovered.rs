@@ -3,20 +3,20 @@
 //! Records must be added in position order, as recovery visits them. Only a few bytes are kept per
 //! record.
 
+use journal::recovery::RecordVisitor;
 use model::id::{KeyspaceId, Seq};
+use model::packed::{PackedMap, Row};
 
 use crate::bootstrap::Bootstrap;
 use crate::group::GroupId;
 use crate::record::{EntryKind, RecordHeader};
-use crate::types::{LogId, Vote, vote};
+use crate::types::{LogId, Vote, log_id, vote};
 
 /// The recovered records of one group.
 #[derive(Debug, Clone, Default)]
 pub struct RecoveredLog {
-    /// The log, in order and without gaps.
-    pub(crate) entries: Vec<RecoveredEntry>,
-    /// Purged entries that may still hold message bodies, in index order.
-    pub(crate) purged_entries: Vec<RecoveredEntry>,
+    /// By index: the purged entries that may still hold message bodies, and then the log.
+    pub(crate) stored: PackedMap<RecoveredEntry, 5>,
     /// Key and position of the bodies in records of their own.
     pub(crate) bodies: Vec<(u64, Seq)>,
     pub(crate) vote: Option<(Vote, Seq)>,
@@ -45,10 +45,43 @@ pub(crate) struct RecoveredEntry {
     pub(crate) bytes: u32,
 }
 
+impl Row<5> for RecoveredEntry {
+    fn to_columns(self) -> [u64; 5] {
+        let Self { id, kind, position, bytes } = self;
+        [id.index, position.0, bytes.into(), id.leader_id.term, kind.code().into()]
+    }
+
+    fn from_columns([index, position, bytes, term, kind]: [u64; 5]) -> Self {
+        let kind = u8::try_from(kind).ok().and_then(|code| EntryKind::from_code(code).ok());
+        let (kind, bytes) = (kind.unwrap_or(EntryKind::Normal), u32::try_from(bytes).unwrap_or(0));
+        Self { id: log_id(term, index), kind, position: Seq(position), bytes }
+    }
+}
+
+impl RecordVisitor for RecoveredLog {
+    fn on_record(&mut self, position: Seq, header: &[u8], bytes: u32) {
+        self.add_record(position, header, bytes);
+    }
+}
+
 impl RecoveredLog {
     /// Creates an empty log. `highest` is the highest position the keyspace has ever used.
     pub fn new(highest: Seq) -> Self {
         Self { highest: highest.0, ..Self::default() }
+    }
+
+    /// The index after the purged entries.
+    pub(crate) fn first_index(&self) -> u64 {
+        self.purged.map_or(0, |(id, _)| id.index.saturating_add(1))
+    }
+
+    /// The log, in order.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = RecoveredEntry> {
+        self.stored.iter_from([self.first_index()])
+    }
+
+    pub(crate) fn last_entry(&self) -> Option<RecoveredEntry> {
+        self.stored.last().filter(|entry| entry.id.index >= self.first_index())
     }
 
     /// Sets the keyspace, for a member that does not use [`GroupId::keyspace`].
@@ -74,7 +107,7 @@ impl RecoveredLog {
     /// term, so this matters only to a sole member that continues after its journal lost records.
     #[must_use]
     pub fn with_vote_restored(mut self) -> Self {
-        let last = self.entries.last().map(|entry| entry.id).or(self.snapshot.map(|(id, _)| id));
+        let last = self.last_entry().map(|entry| entry.id).or(self.snapshot.map(|(id, _)| id));
         let term = last.map_or(0, |id| id.leader_id.term);
         let (vote_term, position) =
             self.vote.map_or((0, Seq(0)), |(vote, position)| (vote.leader_id.term, position));
@@ -86,7 +119,7 @@ impl RecoveredLog {
 
     /// Returns whether no entry, vote or snapshot was recovered.
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.vote.is_none() && self.snapshot.is_none()
+        self.last_entry().is_none() && self.vote.is_none() && self.snapshot.is_none()
     }
 
     /// Returns whether the replica has no state beyond the bootstrap vote.
@@ -94,7 +127,7 @@ impl RecoveredLog {
     /// A crash can persist that vote without the membership entry. Anything else the
     /// replica acknowledged would have been written after that entry.
     pub(crate) fn can_bootstrap(&self, bootstrap: &Bootstrap) -> bool {
-        let is_empty = self.entries.is_empty() && self.snapshot.is_none();
+        let is_empty = self.last_entry().is_none() && self.snapshot.is_none();
         let vote = self.vote.map(|(vote, _)| vote);
         let matches_vote = |initial_vote| vote.is_none_or(|vote| vote == initial_vote);
         is_empty && bootstrap.vote().is_some_and(matches_vote)
@@ -128,17 +161,14 @@ impl RecoveredLog {
                 self.push_entry(RecoveredEntry { id, kind, position, bytes });
             }
             RecordHeader::RestoredEntry { kind, id } => {
-                self.insert_entry(RecoveredEntry { id, kind, position, bytes });
+                let old = self.stored.insert(RecoveredEntry { id, kind, position, bytes });
+                self.stale.extend(old.map(|old| old.position));
             }
             RecordHeader::Vote(vote) => {
                 let old = self.vote.replace((vote, position));
                 self.stale.extend(old.map(|(_, old)| old));
             }
-            RecordHeader::Purged(id) => {
-                replace(&mut self.purged, &mut self.stale, id);
-                let purged_count = self.entries.partition_point(|entry| entry.id.index <= id.index);
-                self.purged_entries.extend(self.entries.drain(..purged_count));
-            }
+            RecordHeader::Purged(id) => replace(&mut self.purged, &mut self.stale, id),
             RecordHeader::Committed(id) => replace(&mut self.committed, &mut self.stale, id),
             // A local snapshot is built concurrently and can be written after a newer, received one.
             RecordHeader::Snapshot(id) if self.snapshot.is_some_and(|(newer, _)| newer > id) => {
@@ -149,20 +179,15 @@ impl RecoveredLog {
         }
     }
 
-    fn insert_entry(&mut self, entry: RecoveredEntry) {
-        let is_purged = self.purged.is_some_and(|(id, _)| entry.id.index <= id.index);
-        let entries = if is_purged { &mut self.purged_entries } else { &mut self.entries };
-        match entries.binary_search_by_key(&entry.id.index, |stored| stored.id.index) {
-            Ok(offset) => self.stale.push(std::mem::replace(&mut entries[offset], entry).position),
-            Err(offset) => entries.insert(offset, entry),
-        }
-    }
-
     fn push_entry(&mut self, entry: RecoveredEntry) {
-        while self.entries.last().is_some_and(|last| last.id.index >= entry.id.index) {
-            self.stale.extend(self.entries.pop().map(|old| old.position));
+        if entry.id.index < self.first_index() {
+            return self.mark_corrupt(format!("entry {} follows its own purge", entry.id.index));
         }
-        self.entries.push(entry);
+        while let Some(last) = self.last_entry().filter(|last| last.id.index >= entry.id.index) {
+            self.stored.remove([last.id.index]);
+            self.stale.push(last.position);
+        }
+        self.stored.insert(entry);
     }
 
     /// Checks that the log has no gaps and a snapshot covers the purged entries. Call after all
@@ -175,12 +200,11 @@ impl RecoveredLog {
             self.corruption.get_or_insert(reason);
         }
         // A log that was never purged starts at index 0, whether bootstrapped or replicated.
-        let first = self.purged.map_or(0, |(id, _)| id.index + 1);
-        for (entry, expected) in self.entries.iter().zip(first..) {
-            let index = entry.id.index;
-            if index != expected {
-                return self.mark_corrupt(format!("entry {expected} is missing before {index}"));
-            }
+        let mut indexes = self.entries().map(|entry| entry.id.index).zip(self.first_index()..);
+        let gap = indexes.find(|(index, expected)| index != expected);
+        drop(indexes);
+        if let Some((index, expected)) = gap {
+            self.mark_corrupt(format!("entry {expected} is missing before {index}"));
         }
     }
 }

@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn entry_of_a_diverged_log_does_not_match() {
         let log = log_with(&[(1, 0), (1, 1), (2, 2)]);
-        let get = |index: u64| log.entries.iter().find(|entry| entry.id.index == index).copied();
+        let get = |index: u64| log.stored.get([index]);
         let matches = |term, index| find_matching(get, 1, LogEnd { term, index }).is_some();
         assert!(matches(1, 1) && matches(1, 9) && matches(2, 2));
         assert!(!matches(2, 1) && !matches(3, 2));
@@ -129,7 +129,7 @@ mod tests {
             let header = EntryHeader::proposal(1).to_record(index).unwrap();
             log.add_record(Seq(position), header.encode().as_slice(), 0);
         }
-        let positions: Vec<u64> = log.entries.iter().map(|entry| entry.position.0).collect();
+        let positions: Vec<u64> = log.entries().map(|entry| entry.position.0).collect();
         assert_eq!((positions, log.stale), (vec![5, 4, 3], vec![Seq(1)]));
     }
 }

@@ -12,7 +12,7 @@ use journal::op::{Lsn, Op, Payload as RecordPayload, PutClass};
 use model::id::{KeyspaceId, Seq};
 use tokio::sync::oneshot;
 
-use crate::api::BodyRecord;
+use crate::api::{BodyRecord, BodyRecords};
 use crate::force_shrink::TERM_GAP;
 use crate::group_log::decode_payload;
 use crate::host::Host;
@@ -95,7 +95,7 @@ impl StoredLog {
         let first = snapshot.map_or(0, |(id, _)| id.index + 1);
         let mut batches = vec![snapshot.iter().map(|(_, at)| *at).collect::<Vec<Seq>>()];
         let mut bytes = 0;
-        for entry in self.recovered.entries.iter().filter(|entry| entry.id.index >= first) {
+        for entry in self.recovered.entries().filter(|entry| entry.id.index >= first) {
             if bytes >= BATCH_BYTES {
                 batches.push(Vec::new());
                 bytes = 0;
@@ -122,7 +122,7 @@ impl StoredLog {
         }
         let covered = snapshot.as_ref().and_then(|stored| stored.meta.last_log_id);
         let mut members = snapshot.map(|stored| stored.meta.last_membership.membership().clone());
-        for entry in &self.recovered.entries {
+        for entry in self.recovered.entries().collect::<Vec<_>>() {
             if entry.kind == EntryKind::Membership && Some(entry.id) > covered {
                 let bytes = self.read(entry.position).await?;
                 members = match bytes.map(|bytes| decode_payload(entry.kind, bytes)) {
@@ -140,7 +140,7 @@ impl StoredLog {
     /// Whether entry 0 is stored, which proves that nothing was purged. The purge marker may have
     /// been lost.
     fn has_first_entry(&self) -> bool {
-        self.recovered.entries.first().is_some_and(|entry| entry.id.index == 0)
+        self.recovered.entries().next().is_some_and(|entry| entry.id.index == 0)
     }
 
     /// Whether a snapshot is stored, or entries may have been purged.
@@ -159,24 +159,19 @@ impl StoredLog {
 
     /// The index after the purged entries.
     pub fn first_index(&self) -> u64 {
-        self.recovered.purged.map_or(0, |(id, _)| id.index + 1)
+        self.recovered.first_index()
     }
 
     /// The index of the last entry that is stored or that the snapshot covers.
     pub fn last_index(&self) -> Option<u64> {
-        let last_entry = self.recovered.entries.last().map(|entry| entry.id.index);
+        let last_entry = self.recovered.last_entry().map(|entry| entry.id.index);
         last_entry.max(self.recovered.snapshot.map(|(id, _)| id.index))
     }
 
     /// See [`Host::find_entry`].
     pub fn find_entry(&self, index: u64, anchor: LogEnd) -> Option<(EntryHeader, Seq)> {
         let log = &self.recovered;
-        let get = |wanted: u64| {
-            let entries =
-                if wanted < self.first_index() { &log.purged_entries } else { &log.entries };
-            let offset = entries.binary_search_by_key(&wanted, |entry| entry.id.index).ok()?;
-            Some(entries[offset])
-        };
+        let get = |wanted: u64| log.stored.get([wanted]);
         // An entry that a received snapshot covers may be left over from a diverged log.
         let is_covered =
             log.snapshot.or(log.purged).is_some_and(|(id, _)| index.min(anchor.index) <= id.index);
@@ -199,13 +194,13 @@ impl StoredLog {
 
     /// All entries in log order, possibly with gaps.
     pub fn entries(&self) -> Vec<StoredEntry> {
-        let to_stored = |entry: &RecoveredEntry| StoredEntry {
+        let to_stored = |entry: RecoveredEntry| StoredEntry {
             index: entry.id.index,
             term: entry.id.leader_id.term,
             position: entry.position,
             is_proposal: entry.kind == EntryKind::Normal,
         };
-        self.recovered.purged_entries.iter().chain(&self.recovered.entries).map(to_stored).collect()
+        self.recovered.stored.iter().map(to_stored).collect()
     }
 
     /// Key and position of the bodies in records of their own.
@@ -214,7 +209,7 @@ impl StoredLog {
     }
 
     /// The records that a snapshot may reference.
-    pub fn body_records(&self) -> Vec<BodyRecord> {
+    pub fn body_records(&self) -> BodyRecords {
         let entries =
             self.entries().into_iter().map(|StoredEntry { index, term, position, .. }| {
                 BodyRecord::Entry { index, term, position }
@@ -229,7 +224,7 @@ impl StoredLog {
         let log = &self.recovered;
         let markers = [log.purged, log.committed, log.snapshot].into_iter().flatten();
         let (mut term, mut index) = (log.vote.map_or(0, |(vote, _)| vote.leader_id.term), 0_u64);
-        for id in markers.map(|(id, _)| id).chain(log.entries.iter().map(|entry| entry.id)) {
+        for id in markers.map(|(id, _)| id).chain(log.entries().map(|entry| entry.id)) {
             (term, index) = (id.leader_id.term.max(term), id.index.max(index));
         }
         LogEnd { term: term + TERM_GAP, index: index + 1 }

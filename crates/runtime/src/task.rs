@@ -1,12 +1,14 @@
 //! Spawns tasks on the node's runtime. An [`Env`](env::Env) can wrap them.
 
 use std::cell::OnceCell;
-use std::pin::Pin;
 
+use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::env::{self, Task};
+
+pub mod group;
 
 thread_local! {
     static NODE_RUNTIME: OnceCell<Handle> = const { OnceCell::new() };
@@ -32,11 +34,15 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
 
 /// Tokio's task harness is large, and this way it is compiled once per output type instead of once
 /// per future.
-fn spawn_boxed<T: Send + 'static>(task: Pin<Box<dyn Future<Output = T> + Send>>) -> JoinHandle<T> {
-    node_runtime().spawn(match env::current() {
+fn spawn_boxed<T: Send + 'static>(task: BoxFuture<'static, T>) -> JoinHandle<T> {
+    node_runtime().spawn(wrap(task))
+}
+
+fn wrap<T: Send + 'static>(task: BoxFuture<'static, T>) -> BoxFuture<'static, T> {
+    match env::current() {
         Some(env) => downcast(env.wrap_task(Box::pin(async { Box::new(task.await) as _ }))),
         None => task,
-    })
+    }
 }
 
 /// Runs `work` on a thread that may block.
@@ -63,7 +69,7 @@ impl Drop for AbortOnDrop {
     }
 }
 
-fn downcast<T: 'static>(task: Task) -> Pin<Box<dyn Future<Output = T> + Send>> {
+fn downcast<T: 'static>(task: Task) -> BoxFuture<'static, T> {
     Box::pin(async { *task.await.downcast().expect("the wrapper returns the task's output") })
 }
 

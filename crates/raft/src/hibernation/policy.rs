@@ -17,9 +17,22 @@ pub struct HibernationPolicy {
     pub idle_timeout: Option<Duration>,
     /// Soft limit on awake groups. Above it, the least recently used groups hibernate early.
     pub max_awake: usize,
+    /// Like `max_awake`, for the estimated memory of the awake groups in bytes.
+    pub max_bytes: u64,
 }
 
-/// Idle timeout while more than `max_awake` groups are awake.
+impl HibernationPolicy {
+    /// No group hibernates.
+    pub const NEVER: Self = Self { idle_timeout: None, max_awake: usize::MAX, max_bytes: u64::MAX };
+}
+
+/// Estimates the memory of an openraft instance that has appended `entries`. It allocates ring
+/// buffers of a fixed size, whose pages become resident as it goes round.
+pub(crate) fn instance_bytes(entries: u64) -> u64 {
+    (120 << 10) + entries.saturating_mul(1280).min(1 << 20)
+}
+
+/// Idle timeout while the awake groups exceed a limit of the policy.
 pub(crate) const OVER_LIMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Leaders that proposals may wake at the same time on one node. Without a limit, closing a connection with
 /// thousands of consumers starts enough tasks to delay the heartbeats between nodes. Followers wake
@@ -104,10 +117,14 @@ impl Activity {
     }
 }
 
-/// Returns the idle timeout that applies while `awake` groups are awake.
-pub(crate) fn effective_idle_timeout(policy: HibernationPolicy, awake: usize) -> Option<Duration> {
+/// Returns the idle timeout that applies while `awake` groups are awake and use `bytes`.
+pub(crate) fn effective_idle_timeout(
+    policy: HibernationPolicy,
+    awake: usize,
+    bytes: u64,
+) -> Option<Duration> {
     let idle_timeout = policy.idle_timeout?;
-    let is_over_limit = awake > policy.max_awake;
+    let is_over_limit = awake > policy.max_awake || bytes > policy.max_bytes;
     Some(if is_over_limit { idle_timeout.min(OVER_LIMIT_IDLE_TIMEOUT) } else { idle_timeout })
 }
 
@@ -213,17 +230,16 @@ mod tests {
 
     #[test]
     fn idle_timeout_shrinks_above_awake_limit() {
-        let policy = HibernationPolicy { idle_timeout: Some(IDLE_TIMEOUT), max_awake: 3 };
-        assert_eq!(effective_idle_timeout(policy, 3), Some(IDLE_TIMEOUT));
-        assert_eq!(effective_idle_timeout(policy, 4), Some(OVER_LIMIT_IDLE_TIMEOUT));
-        let short = Duration::from_millis(20);
-        assert_eq!(
-            effective_idle_timeout(HibernationPolicy { idle_timeout: Some(short), ..policy }, 4),
-            Some(short)
-        );
-        assert_eq!(
-            effective_idle_timeout(HibernationPolicy { idle_timeout: None, ..policy }, 4),
-            None
-        );
+        let policy =
+            HibernationPolicy { idle_timeout: Some(IDLE_TIMEOUT), max_awake: 3, max_bytes: 9 };
+        assert_eq!(effective_idle_timeout(policy, 3, 9), Some(IDLE_TIMEOUT));
+        assert_eq!(effective_idle_timeout(policy, 4, 9), Some(OVER_LIMIT_IDLE_TIMEOUT));
+        assert_eq!(effective_idle_timeout(policy, 3, 10), Some(OVER_LIMIT_IDLE_TIMEOUT));
+        for idle_timeout in [Some(Duration::from_millis(20)), None] {
+            assert_eq!(
+                effective_idle_timeout(HibernationPolicy { idle_timeout, ..policy }, 4, 9),
+                idle_timeout
+            );
+        }
     }
 }

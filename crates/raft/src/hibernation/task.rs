@@ -34,27 +34,31 @@ pub(crate) async fn run(shared: Weak<HostShared>) {
 /// Hibernates groups whose idle timeout has expired, least recently used first.
 async fn hibernate_idle_groups(shared: &Arc<HostShared>) {
     let ids: Vec<_> = shared.awake_groups.lock().iter().copied().collect();
-    let mut groups: Vec<(u64, Arc<Group>)> = Vec::with_capacity(ids.len());
+    let mut groups: Vec<(u64, u64, Arc<Group>)> = Vec::with_capacity(ids.len());
     for id in ids {
         let Some(group) = shared.group(id) else {
             shared.awake_groups.lock().remove(&id);
             continue;
         };
-        if let Some(last_used) = group.instance().map(|instance| instance.last_used()) {
-            groups.push((last_used, group));
+        if let Some(instance) = group.instance() {
+            let entries =
+                group.log.last().map_or(0, |id| id.index).saturating_sub(instance.first_index);
+            groups.push((instance.last_used(), policy::instance_bytes(entries), group));
         }
     }
-    groups.sort_by_key(|(last_used, group)| (*last_used, group.id));
+    groups.sort_by_key(|(last_used, _, group)| (*last_used, group.id));
     let mut awake = groups.len();
+    let mut total_bytes = groups.iter().map(|(_, bytes, _)| bytes).sum();
     let mut candidates = Vec::new();
-    for (last_used, group) in groups {
-        let idle_timeout = policy::effective_idle_timeout(shared.options.hibernation, awake);
+    for (last_used, bytes, group) in groups {
+        let idle_timeout =
+            policy::effective_idle_timeout(shared.options.hibernation, awake, total_bytes);
         let Some(idle_timeout) = idle_timeout else { return };
         let idle = Duration::from_millis(group.now_millis().saturating_sub(last_used));
         if idle < idle_timeout {
             break;
         }
-        awake -= 1;
+        (awake, total_bytes) = (awake - 1, total_bytes - bytes);
         candidates.push((group, idle_timeout));
     }
     let hibernate = |(group, idle_timeout): (Arc<Group>, Duration)| async move {

@@ -104,7 +104,12 @@ impl Group {
         transition.throttle = may_throttle.then_some(throttle);
         *phase = Phase::Waking(transition, summary);
         let group = Arc::clone(self);
-        drop(Types::spawn(async move { group.finish_waking(is_urgent).await }));
+        let waking = group.finish_waking(is_urgent);
+        match self.detection {
+            FailureDetection::Supervised => self.inbox.tasks.spawn(waking),
+            // Applying entries takes time in this group, and must not delay its heartbeats.
+            FailureDetection::Heartbeats => drop(Types::spawn(waking)),
+        }
     }
 
     async fn finish_waking(self: Arc<Self>, is_urgent: oneshot::Receiver<Infallible>) {
@@ -219,7 +224,15 @@ impl Group {
         ready.map_err(|error| error.to_string())?;
         let adapter_dropped = Mutex::new(Some(adapter_dropped));
         let last_used = AtomicU64::new(0);
-        Ok(RaftInstance { raft, sessions, id: instance_id, last_used, adapter_dropped })
+        let first_index = self.log.last().map_or(0, |id| id.index);
+        Ok(RaftInstance {
+            raft,
+            sessions,
+            id: instance_id,
+            first_index,
+            last_used,
+            adapter_dropped,
+        })
     }
 
     /// Submits the buffered proposals once a majority has acknowledged the resumed leader; openraft

@@ -257,7 +257,7 @@ async fn partial_bootstrap_is_repeated_after_crash() {
     for id in cluster.ids() {
         cluster.kill(id).await;
         let recovered = cluster.crashed_journal(id).recovered(GROUP.keyspace());
-        assert!(recovered.vote.is_some() && recovered.entries.is_empty());
+        assert!(recovered.vote.is_some() && recovered.stored.is_empty());
     }
     for number in 1..=3 {
         cluster.restart(node(number), &std::collections::BTreeSet::new()).await;

@@ -330,7 +330,8 @@ async fn unsynced_entry_prevents_hibernation() {
 async fn awake_limit_keeps_most_recently_used_groups() {
     let mut cluster = Cluster::new(1);
     let idle_timeout = Duration::from_hours(1);
-    cluster.hibernation = HibernationPolicy { idle_timeout: Some(idle_timeout), max_awake: 3 };
+    cluster.hibernation =
+        HibernationPolicy { idle_timeout: Some(idle_timeout), max_awake: 3, max_bytes: u64::MAX };
     cluster.restart_hosts();
     let groups: Vec<_> = (100..108).map(crate::group::GroupId).collect();
     cluster.groups(&groups).await;

@@ -348,7 +348,7 @@ async fn index_gap_is_reported_as_corruption() {
     append(&mut store, 1, 0..10).await;
     let mut recovered = RecoveredLog::new(model::id::Seq(0));
     let complete = log.recovered(GROUP.keyspace());
-    for actual in complete.entries.iter().filter(|actual| actual.id.index != 5) {
+    for actual in complete.entries().filter(|actual| actual.id.index != 5) {
         let header =
             crate::record::RecordHeader::Entry { kind: actual.kind, id: actual.id }.encode();
         recovered.add_record(actual.position, header.as_slice(), actual.bytes);

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::api::{
-    BodyRecord, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError, Role,
+    BodyRecords, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError, Role,
     StateMachine, Transport,
 };
 use crate::cache_budget::EntryCacheBudget;
@@ -42,7 +42,7 @@ impl StateMachine for RelocatingStateMachine {
     fn apply(&self, _: Vec<CommittedEntry>) {}
     fn on_role_change(&self, _: Role) {}
     fn snapshot(&self, _: oneshot::Sender<Bytes>) {}
-    fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, _: oneshot::Sender<()>) {}
+    fn install_snapshot(&self, _: u64, _: Bytes, _: BodyRecords, _: oneshot::Sender<()>) {}
 
     fn export_bodies(&self, indexes: Range<u64>) -> Option<EntryBodies> {
         let mut locations = self.0.lock();

@@ -145,7 +145,7 @@ async fn heartbeat_group_persists_entries_on_full_disk() {
     cluster.wait_for_entries(&cluster.ids(), 1).await;
     cluster.kill(node(3)).await;
     let recovered = cluster.crashed_journal(node(3)).recovered(GROUP.keyspace());
-    let last = recovered.entries.last().map(|entry| entry.id.index);
+    let last = recovered.last_entry().map(|entry| entry.id.index);
     let leader_last = cluster.host(leader).status(GROUP).unwrap().last;
     assert_eq!(last, leader_last);
 }

@@ -17,8 +17,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::api::{
-    BodyRecord, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError, Role,
-    StateMachine, Transport,
+    BodyRecord, BodyRecords, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError,
+    Role, StateMachine, Transport,
 };
 use crate::bootstrap::Bootstrap;
 use crate::group::GroupId;
@@ -371,7 +371,7 @@ impl StateMachine for Recorder {
         &self,
         index: u64,
         mut state: Bytes,
-        bodies: Vec<BodyRecord>,
+        bodies: BodyRecords,
         done: oneshot::Sender<()>,
     ) {
         self.recorded.send_modify(|recorded| {
@@ -382,11 +382,11 @@ impl StateMachine for Recorder {
             }
             recorded.last = Some(index);
             recorded.installs += 1;
-            recorded.positions.extend(bodies.iter().map(|body| match *body {
+            recorded.positions.extend(bodies.iter().map(|body| match body {
                 BodyRecord::Entry { index, position, .. } => (index, position),
                 BodyRecord::Standalone { key, position } => (key, position),
             }));
-            recorded.bodies = bodies;
+            recorded.bodies = bodies.iter().collect();
         });
         done.send(()).ok();
     }
@@ -672,7 +672,7 @@ impl Cluster {
             crashed_journals: BTreeMap::new(),
             snapshot_entries: u64::MAX,
             retain_entries: 1000,
-            hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
+            hibernation: HibernationPolicy::NEVER,
         };
         for number in 1..=count {
             cluster.boot(node(number), MemoryJournal::new());
