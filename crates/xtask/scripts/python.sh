@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the path of a Python interpreter with pika. Creates a cached virtualenv on first use.
-# Usage: python.sh [PACKAGE==VERSION]. The additional package gets a separate virtualenv.
+# Usage: python.sh [PACKAGE==VERSION]... The additional packages get a virtualenv named after the first.
 set -euo pipefail
 pika=1.4.4
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika${1:+-${1/==/-}}

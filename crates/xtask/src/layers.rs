@@ -7,9 +7,11 @@ use super::repository::{report, root};
 /// Layers from the bottom up. A crate may depend only on crates of lower layers.
 const LAYERS: &[&[&str]] = &[
     &["model", "xtask"],
-    &["amqp-codec", "journal-activation", "metadata", "runtime"],
+    &["amqp-codec", "journal-activation", "runtime"],
+    &["metadata"],
     &["auth"],
-    &["admin-api", "amqp-client", "client-api"],
+    &["amqp-client", "client-api"],
+    &["admin-api"],
     &["journal", "peer", "queue-core", "reconciler-planner"],
     &["raft", "stream-core"],
     &["cluster", "queue-shard"],
@@ -54,7 +56,7 @@ fn crates_depend_only_on_lower_layers() {
         assert!(layer(&name).is_some(), "add {name} to LAYERS");
         for used in dependencies(&name) {
             if layer(&used) >= layer(&name)
-                || (FRONT_ENDS.contains(&name.as_str()) && layer(&used) > layer("client-api"))
+                || (FRONT_ENDS.contains(&name.as_str()) && layer(&used) > layer("admin-api"))
                 || SINGLE_CRATE_LIBRARIES
                     .iter()
                     .any(|(library, owner)| used == *library && name != *owner)

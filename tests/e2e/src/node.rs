@@ -39,6 +39,12 @@ pub fn python() -> std::ffi::OsString {
     })
 }
 
+/// Returns a Python interpreter with pika and `packages`, each given as `NAME==VERSION`.
+pub fn python_with(packages: &[&str]) -> PathBuf {
+    let script = "crates/xtask/scripts/python.sh";
+    run_in_workspace(Command::new("bash").arg(script).args(packages)).trim().into()
+}
+
 /// Runs a command in the workspace root and returns its standard output.
 fn run_in_workspace(command: &mut Command) -> String {
     // Build scripts watch the variables that Cargo sets for a test, so these would cause rebuilds.

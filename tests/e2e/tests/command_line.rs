@@ -60,6 +60,13 @@ fn probes_and_hooks_follow_the_life_of_a_node() {
         "rabbitmq-diagnostics -q check_running",
         "rabbitmq-diagnostics -q check_port_connectivity",
         "rabbitmq-diagnostics -q status",
+        "rabbitmq-diagnostics is_booting",
+        "rabbitmq-diagnostics memory_breakdown",
+        "rabbitmqctl --erlang-cookie x node_health_check",
+        "rabbitmqctl start_app",
+        "rabbitmqctl enable_feature_flag all",
+        "rabbitmqctl list_queues --online --local name,messages",
+        "rabbitmqctl list_unresponsive_queues",
         "rabbitmqctl -n rabbit@localhost await_online_nodes 1",
         "rabbitmq-upgrade await_online_quorum_plus_one -t 60",
         "rabbitmq-upgrade drain -t 60",
@@ -68,6 +75,14 @@ fn probes_and_hooks_follow_the_life_of_a_node() {
         expect_exit(&mut command(&node, line), 0);
     }
     expect_exit(&mut command(&node, "leveretctl check_running"), 69);
+    let json = |line: &str| {
+        serde_json::from_str::<serde_json::Value>(&ctl(&node, &format!("--formatter json {line}")))
+            .unwrap()
+    };
+    assert_eq!(json("status")["is_under_maintenance"], true);
+    assert_eq!(json("cluster_status")["running_nodes"][0], "leveret@leveret");
+    let error = expect_exit(&mut command(&node, "rabbitmqctl purge_queue absent"), 65);
+    assert!(error.contains("Queue 'absent' in virtual host '/' does not exist"), "{error}");
     let status = ctl(&node, "cluster_status");
     assert!(status.ends_with("\tnone\ttrue\t\n"), "{status}");
     ctl(&node, "shutdown");
@@ -149,4 +164,17 @@ fn https_verifies_the_server_and_presents_a_client_certificate() {
     run(&format!("{check} --within 1 --unit days"), 0);
     let error = run(&check, 69);
     assert!(error.contains("server.pem expires on"), "{error}");
+}
+
+#[test]
+#[ignore = "downloads Ansible: make test-full"]
+fn ansible_modules_are_idempotent() {
+    let (node, programs) = (NodeBuilder::new().start(), tempfile::tempdir().unwrap());
+    for name in ["rabbitmqctl", "rabbitmq-diagnostics", "rabbitmq-upgrade"] {
+        let target = node::binary().with_file_name("leveretctl");
+        std::os::unix::fs::symlink(target, programs.path().join(name)).unwrap();
+    }
+    let mut command = Command::new(node::python_with(&["ansible==11.11.0", "requests==2.34.2"]));
+    command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../python/ansible_modules.py"));
+    expect_exit(command.env("PATH", programs.path()).env("LEVERET_DATA_DIR", &node.directory), 0);
 }

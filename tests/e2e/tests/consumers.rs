@@ -334,6 +334,16 @@ fn direct_reply_to_routes_replies_to_requester() {
     assert_eq!(reply.properties, reply_properties);
     assert_eq!(server.declare_queue(1, &address, PASSIVE, &table! {}).unwrap().consumers, 1);
 
+    let reply = serde_json::json!({"properties": {}, "routing_key": address, "payload": "http", "payload_encoding": "string"});
+    assert_eq!(
+        broker
+            .api
+            .post(&format!("exchanges/{}/amq.default/publish", broker.vhost_segment()), &reply)
+            .json()["routed"],
+        true
+    );
+    assert_eq!(client.await_delivery(1).unwrap().text(), "http");
+
     // A reply addressed by both routing key and `CC` is delivered once.
     let mut with_cc = Properties::with_headers(table! { "CC" => vec![address.as_str()] });
     with_cc.correlation_id = Some("8".into());

@@ -29,6 +29,8 @@ pub(crate) struct BulkCase {
 
 const NOT_FOUND: &str = "Not Found";
 const UNKNOWN_QUEUE: &str = "Queue 'absent' in virtual host '/' does not exist";
+const CLASSIC_QUEUE: &str =
+    "Queue 'classic' in virtual host '/' is a classic queue, which has no members";
 const UNKNOWN_NODE: &str = "Node leveret@n9 is not a member of the cluster";
 
 pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
@@ -74,7 +76,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             NOT_FOUND,
             &["grow", "leveret@n9", "all"],
             65,
-            "the node is not a member of the cluster",
+            UNKNOWN_NODE,
         ),
         case(
             "DELETE",
@@ -84,7 +86,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             NOT_FOUND,
             &["shrink", "leveret@n9"],
             65,
-            "the node is not a member of the cluster",
+            UNKNOWN_NODE,
         ),
         case(
             "POST",
@@ -104,7 +106,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             NOT_FOUND,
             &["force_shrink_all", "leveret@n9", "--force"],
             65,
-            "the node is not a member of the cluster",
+            UNKNOWN_NODE,
         ),
         case(
             "POST",
@@ -226,7 +228,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["add_member", "classic", "leveret@n1"],
             65,
-            "Cannot add members to a classic queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "DELETE",
@@ -236,7 +238,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["delete_member", "classic", "leveret@n1"],
             65,
-            "Cannot delete members from a classic queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "POST",
@@ -246,7 +248,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["force_shrink", "classic", "leveret@n0", "--force"],
             65,
-            "Cannot shrink a classic queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "GET",
@@ -266,7 +268,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["reclaim_quorum_memory", "classic"],
             65,
-            "Cannot reclaim memory of a classic queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "GET",
@@ -276,7 +278,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["quorum_status", "classic"],
             65,
-            "Cannot get quorum status of a classic queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "PUT",
@@ -286,7 +288,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["transfer_leadership", "classic", "leveret@n1"],
             65,
-            "not a quorum queue",
+            CLASSIC_QUEUE,
         ),
         case(
             "GET",
@@ -296,7 +298,7 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "not a quorum queue",
             &["reconcile", "plan", "classic"],
             65,
-            "not a quorum queue",
+            CLASSIC_QUEUE,
         ),
         // No such message.
         case(

@@ -76,6 +76,19 @@ fn sighup_changes_the_limits_of_clients() {
 }
 
 #[test]
+fn memory_limit_resizes_the_pools() {
+    let (mut node, api) = start("memory.limit = \"800MiB\"");
+    for (limit, pool_mib) in [("1600MiB", 200), ("0", 200), ("400MiB", 50)] {
+        reload(&mut node, &format!("memory.limit = \"{limit}\""));
+        let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
+        let line =
+            format!("leveret_memory_budget_capacity_bytes{{pool=\"http\"}} {}\n", pool_mib << 20);
+        assert!(metrics.contains(&line), "{limit}");
+    }
+    assert_eq!(api.get_json("nodes/rabbit@leveret")["mem_limit"], 400 << 20);
+}
+
+#[test]
 fn invalid_configuration_changes_nothing() {
     let (mut node, api) = start("limits.queues = 5");
     let outcome = reload(&mut node, "limits.queues = 6\nmemory.limit = \"much\"");
