@@ -107,6 +107,9 @@ impl Table {
     }
 
     fn decode(&self, table: &[u8], is_partial: bool) -> Rows {
+        // An update may have been superseded by one that could not be read.
+        let is_usable = !is_partial || self.page.layer == Layer::Records;
+        let table = if is_usable { table } else { &[] };
         Rows { found: decode_table(self.page, table, self.wanted), is_partial }
     }
 

@@ -33,8 +33,8 @@ const MAX_READ_SPAN: u64 = 1 << 16;
 const LISTED_BYTES: u64 = 48;
 /// Limit on the pages that one read loads for scans.
 const MAX_SCANNED_PAGES: usize = 256;
-/// Messages expire or are dropped only while fewer dead letters than this wait to be forwarded. A slow
-/// target would otherwise draw the whole backlog into memory.
+/// While this many dead letters wait to be forwarded, the head is loaded only for a consumer. A slow
+/// target would otherwise draw a whole expired backlog into memory.
 const MAX_DEAD_LETTERS: u64 = 1 << 16;
 
 /// A request that waits for pages.
@@ -62,8 +62,11 @@ pub(crate) struct Paging {
     pub(crate) last_recovered: Option<Seq>,
     /// A read is in progress or waiting to be retried.
     pub(crate) is_reading: bool,
-    /// Consecutive failed reads.
+    /// Consecutive failed reads, and those among them that met unreadable sectors.
     failures: u32,
+    media_failures: u32,
+    /// A [placeholder](ClassicQueue::placeholder) may stand in for a message of another page.
+    has_placeholders: bool,
 }
 
 impl Paging {
@@ -143,7 +146,7 @@ impl ClassicQueue {
             .retain(|it| !matches!(it, Request::Browse(request) if request.reply_tx.is_closed()));
         let is_get = |request: &Request| matches!(request, Request::Get { .. });
         let needs_head = self.state_machine.dead_letter_count() < MAX_DEAD_LETTERS
-            || !self.consumers.is_empty()
+            || self.state_machine.has_waiting_consumer()
             || waiting.iter().any(is_get);
         let mut span = 0;
         let head = self.state_machine.pages_for_head().take_while(|page| {
@@ -203,14 +206,18 @@ impl ClassicQueue {
             let records = &records[start..records.partition_point(|(seq, _)| *seq <= page.last)];
             let mut errors = records.iter().filter_map(|(_, meta)| meta.as_ref().err());
             match errors.find(|error| matches!(error, ReadError::Io(_))) {
-                Some(error) if self.paging.failures < MAX_READ_ATTEMPTS => read_error = Some(error),
+                Some(error) if self.paging.media_failures < MAX_READ_ATTEMPTS => {
+                    read_error = Some(error)
+                }
                 _ => self.page_in(page, purpose, records),
             }
         }
         if let Some(error) = read_error {
+            self.paging.media_failures += 1;
             self.retry_pages(cx, error);
         } else {
-            (self.paging.is_reading, self.paging.failures) = (false, 0);
+            self.paging.is_reading = false;
+            (self.paging.failures, self.paging.media_failures) = (0, 0);
         }
         for request in std::mem::take(&mut self.paging.waiting) {
             match request {
@@ -244,6 +251,7 @@ impl ClassicQueue {
             messages.extend(meta.map(|meta| (*seq, meta)));
         }
         let is_damaged = records.iter().any(|(_, meta)| meta.is_err());
+        self.paging.has_placeholders |= is_damaged;
         self.state_machine.page_in(page, &messages, purpose == Purpose::Head || is_damaged);
     }
 
@@ -253,7 +261,9 @@ impl ClassicQueue {
         meta.delivered |= Some(seq) <= self.delivered_before_restart;
         let was_dropped = is_spilled && Some(seq) <= self.paging.last_recovered;
         let is_member = meta.priority == page.priority && meta.dead_letter_reason.is_none();
-        (is_member && !was_dropped).then_some(meta)
+        let is_taken =
+            self.paging.has_placeholders && self.state_machine.message_meta(seq).is_some();
+        (is_member && !was_dropped && !is_taken).then_some(meta)
     }
 
     /// Stands in for metadata that damage has destroyed, unless another page has taken the message.

@@ -190,6 +190,10 @@ fn temporary_read_errors_neither_lose_nor_revive_records() {
 
     sim.clear_bad_sectors();
     assert!([1].into_iter().chain(4..=100).all(|seq| read(&journal, 1, seq).is_ok()));
+    for _ in 0..5 {
+        now = journal.run_until_idle(now + Duration::from_mins(5), 500).unwrap();
+    }
+    assert!(journal.stats().disk_bytes <= 12 * SEGMENT_BYTES, "{:?}", journal.stats());
     drop(journal);
     assert_eq!(open(&disk, Path::new(DIR)).1.report().records, 98);
 }

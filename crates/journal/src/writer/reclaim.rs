@@ -31,11 +31,13 @@ use crate::summary::{Bitmap, Layer, MAX_BYTES_PER_RECORD, PageId, Row, decode_ta
 
 /// Minimum interval between planning passes if no segment has changed state.
 const PLAN_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a skipped pass waits for the next write, which saves a wake-up per write at low rates.
+/// A skipped pass runs with the next write, or after this delay. At low rates, that saves a wake-up.
 const IDLE_PLAN_DELAY: Duration = Duration::from_millis(50);
 /// Minimum interval between measurements of the live bytes, and that while space is short.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 const SHORT_MEASURE_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a segment is left alone after a read error, which may be temporary.
+const UNREADABLE_RETRY_DELAY: Duration = Duration::from_mins(5);
 /// Free segments beyond this are removed.
 const MAX_FREE_SEGMENTS: usize = 16;
 /// Size limit for the encoded ranges in one record of a tombstone rewrite.
@@ -71,6 +73,8 @@ pub(crate) struct ReclaimState {
     plan_pending: bool,
     /// End of the backoff after compaction ran out of space.
     compact_after: Duration,
+    /// When the segments that could not be read are tried again.
+    retry_unreadable_at: Option<Duration>,
     measuring: bool,
     /// The time of the last measurement; `None` if a segment has been sealed since.
     measured_at: Option<Duration>,
@@ -107,10 +111,17 @@ impl ReclaimState {
         let delay = if self.reported_full { PLAN_INTERVAL } else { IDLE_PLAN_DELAY };
         let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + delay));
         let prepare = self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL);
-        [next_plan, prepare, self.retry_at, self.space_check_at, self.measure_at]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            next_plan,
+            prepare,
+            self.retry_at,
+            self.retry_unreadable_at,
+            self.space_check_at,
+            self.measure_at,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 }
 
@@ -184,6 +195,7 @@ impl Writer {
                 segment.unreadable = segment.skip_compaction;
                 segment.skip_compaction = true;
                 index.quarantined += 1;
+                self.reclaim.retry_unreadable_at = Some(now + UNREADABLE_RETRY_DELAY);
             }
             JobResult::Scrubbed(outcome) => {
                 self.scrub_at = Some(outcome.next_run);
@@ -251,6 +263,11 @@ impl Writer {
         if self.options.disk_free_min > 0 && self.reclaim.space_check_at.is_none() {
             self.reclaim.space_check_at = Some(now + DISK_FULL_RETRY_DELAY);
             self.submit_job(Job::CheckSpace, step);
+        }
+        if self.reclaim.retry_unreadable_at.take_if(|at| now >= *at).is_some() {
+            for segment in &mut index.segments {
+                (segment.skip_compaction, segment.unreadable) = (false, false);
+            }
         }
         let has_recovered = !self.recovering.load(Ordering::Acquire);
         if has_recovered {
@@ -585,7 +602,7 @@ impl Writer {
         }
         self.flush_and_update_index(now, &mut updates)?;
         if batch.relocations.is_empty() {
-            // Damage has destroyed the rows of the remaining live records.
+            // The rows of the remaining live records are corrupt or unreadable.
             let segment = &mut self.index.lock().segments[batch.slot as usize];
             segment.skip_compaction |= segment.is_sealed();
         }

@@ -92,6 +92,11 @@ impl Queue {
         self.ready.is_head_paged()
     }
 
+    /// Whether a consumer can take a message now.
+    pub fn has_waiting_consumer(&self) -> bool {
+        self.consumers.next().is_some()
+    }
+
     pub(super) fn has_pages(&self) -> bool {
         self.ready.backlogs().any(Backlog::has_pages)
     }

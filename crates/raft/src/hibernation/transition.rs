@@ -107,7 +107,7 @@ impl Group {
         let waking = group.finish_waking(is_urgent);
         match self.detection {
             FailureDetection::Supervised => self.inbox.tasks.spawn(waking),
-            // Applying entries takes time in this group, and must not delay its heartbeats.
+            // Applying entries takes time in the metadata group, and must not delay its heartbeats.
             FailureDetection::Heartbeats => drop(Types::spawn(waking)),
         }
     }
