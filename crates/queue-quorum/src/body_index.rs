@@ -13,7 +13,7 @@
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
 use model::DecodeError;
@@ -154,9 +154,16 @@ impl BodyIndex {
         self.singles.iter_from([seqs.start]).take_while(move |[seq, _]| *seq < seqs.end)
     }
 
-    /// Stores a changed container. Updates the compaction candidates, and frees the record and the
-    /// container once they are unused.
-    fn store(&mut self, mut container: Container) {
+    fn store(&mut self, container: Container) {
+        match self.on_changed(container) {
+            Some(container) => self.by_first.insert(container),
+            None => self.by_first.remove([container.span.first.0]),
+        };
+    }
+
+    /// Updates the compaction candidates, and frees the record of a container once it is unused.
+    /// Returns the container, unless that is unused too.
+    fn on_changed(&mut self, mut container: Container) -> Option<Container> {
         let (first, end) = (container.span.first.0, container.span.end());
         // The messages of a damaged record are restored as single-message records.
         if container.owned_position().is_some()
@@ -169,11 +176,7 @@ impl BodyIndex {
         } else {
             self.candidates.remove(&first);
         }
-        if container.live == 0 && !container.in_log {
-            self.by_first.remove([first]);
-        } else {
-            self.by_first.insert(container);
-        }
+        (container.live > 0 || container.in_log).then_some(container)
     }
 
     /// Releases the messages `first..=last`. Each message must be released only once.
@@ -199,15 +202,24 @@ impl BodyIndex {
 
     /// Records that the log has been purged up to and including `index`.
     pub(crate) fn on_purged(&mut self, index: u64) {
-        while let Some([entry, position, first]) = self.log.first().filter(|it| it[0] <= index) {
-            self.log.remove([entry, position]);
-            match self.by_first.get([first]) {
-                Some(container) if container.position == Some(Seq(position)) => {
-                    self.store(Container { in_log: false, ..container });
+        // The first sequence number of each purged entry, by position.
+        let mut purged = BTreeMap::new();
+        self.log.update_range([0, 0]..=[index, u64::MAX], |[_, position, first]| {
+            purged.insert(Seq(position), first);
+            None
+        });
+        let firsts = || purged.values().copied().filter(|first| *first > 0);
+        if let (Some(low), Some(high)) = (firsts().min(), firsts().max()) {
+            let mut by_first = std::mem::take(&mut self.by_first);
+            by_first.update_range([low]..=[high], |container| {
+                match container.position.and_then(|position| purged.remove(&position)) {
+                    Some(_) => self.on_changed(Container { in_log: false, ..container }),
+                    None => Some(container),
                 }
-                Some(_) | None => self.free.push(Seq(position)),
-            }
+            });
+            self.by_first = by_first;
         }
+        self.free.extend(purged.into_keys());
     }
 
     /// Returns the location of a live message.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -162,6 +163,41 @@ impl<T: Row<N>, const N: usize, const K: usize> PackedMap<T, N, K> {
 
     pub fn remove(&mut self, key: [u64; K]) -> Option<T> {
         self.replace(key, None)
+    }
+
+    /// Replaces each row in `keys` with the result of `update`, which must keep its key, or removes
+    /// it. Much faster than changing the rows one by one.
+    pub fn update_range(
+        &mut self,
+        keys: RangeInclusive<[u64; K]>,
+        mut update: impl FnMut(T) -> Option<T>,
+    ) {
+        let (first, last) = keys.into_inner();
+        let start = self.blocks.range(..=first).next_back().map_or(first, |(start, _)| *start);
+        let old: Vec<_> = self.blocks.extract_if(start..=last, |_, _| true).collect();
+        self.tail = None;
+        let mut out = Encoder::default();
+        for run in old.iter().flat_map(|(_, block)| runs::<N>(block)) {
+            let from = run.partition_point(|key| key < first);
+            let to = run.partition_point(|key| key <= last);
+            out.push_run(&run, 0..from);
+            for index in from..to {
+                match update(T::from_columns(run.row(index))) {
+                    Some(row) => out.push(row.to_columns()),
+                    None => self.len -= 1,
+                }
+                self.store_if_full(&mut out);
+            }
+            out.push_run(&run, to..run.count);
+            self.store_if_full(&mut out);
+        }
+        self.store(&out);
+    }
+
+    fn store_if_full(&mut self, block: &mut Encoder<N>) {
+        if block.bytes.len() >= BLOCK_BYTES {
+            self.store(&std::mem::take(block));
+        }
     }
 
     /// Rewrites the block in which `key` belongs.
@@ -327,6 +363,23 @@ mod tests {
                 prop_assert!(map.iter().is_sorted_by(|row, next| row[..2] < next[..2]));
                 prop_assert_eq!(map.iter().count() as u64, map.len());
             }
+        }
+    }
+
+    #[test]
+    fn range_is_updated_across_blocks() {
+        let rows = || (0..2000_u64).map(|row| [row, 0, if row < 900 { row * row % 77 } else { 5 }]);
+        let update = |[key, _, value]: [u64; 3]| (key % 3 > 0).then_some([key, 0, value + key % 2]);
+        for (first, last) in [(0, 0), (0, 2500), (301, 1400), (1000, 1001), (2100, 2200)] {
+            let mut map: Map = rows().collect();
+            map.update_range([first, 0]..=[last, 0], update);
+            map.insert([3000, 0, 0]);
+            let apply = |row: [u64; 3]| {
+                if (first..=last).contains(&row[0]) { update(row) } else { Some(row) }
+            };
+            let expected: Vec<_> = rows().filter_map(apply).chain([[3000, 0, 0]]).collect();
+            assert_eq!((map.len(), &map.iter().collect()), (expected.len() as u64, &expected));
+            assert!(expected.iter().all(|row| map.get([row[0], 0]) == Some(*row)));
         }
     }
 
