@@ -207,7 +207,7 @@ impl ClassicQueue {
             let mut errors = records.iter().filter_map(|(_, meta)| meta.as_ref().err());
             match errors.find(|error| matches!(error, ReadError::Io(_))) {
                 Some(error) if self.paging.media_failures < MAX_READ_ATTEMPTS => {
-                    read_error = Some(error)
+                    read_error = Some(error);
                 }
                 _ => self.page_in(page, purpose, records),
             }

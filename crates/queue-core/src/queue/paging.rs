@@ -16,6 +16,7 @@ use crate::error::DecodeError;
 use crate::message::Message;
 use crate::meta::MessageMeta;
 use crate::ready::backlog::Backlog;
+use crate::settings::Settings;
 
 /// The default of [`Queue::set_resident_messages`].
 pub const DEFAULT_RESIDENT_MESSAGES: usize = 1024;
@@ -52,13 +53,24 @@ impl Queue {
         self.ready.resident = self.ready.resident.map(|_| count.max(1));
     }
 
+    /// Dropping waits for pages while publishes continue. With priorities, it could then take new
+    /// messages that fit. Such a queue stays in memory, where its length limit bounds it.
+    fn must_stay_loaded(&self) -> bool {
+        let Settings { max_length, max_length_bytes, overflow, max_priority, .. } = self.settings;
+        let is_limited = max_length.is_some() || max_length_bytes.is_some();
+        is_limited && overflow == Overflow::DropHead && max_priority.is_some()
+    }
+
     /// Like [`Queue::restore_message`], for all messages of a page.
     ///
     /// # Errors
-    /// Returns an error if the page is out of order.
+    /// Returns an error if the page is out of order, or if the queue is not paged.
     pub fn restore_page(&mut self, page: Page) -> Result<(), DecodeError> {
         if !self.is_new_seq(page.first) {
             return Err(DecodeError::Value("messages are not in ascending order"));
+        }
+        if self.must_stay_loaded() {
+            return Err(DecodeError::Value("the queue is not paged"));
         }
         self.last_seq = Some(page.last);
         self.ready.push_page(page);
@@ -72,7 +84,9 @@ impl Queue {
         durable_up_to: Seq,
         is_stored: impl Fn(RangeInclusive<Seq>) -> bool,
     ) {
-        let Some(resident) = self.ready.resident else { return };
+        let Some(resident) = self.ready.resident.filter(|_| !self.must_stay_loaded()) else {
+            return;
+        };
         for (priority, backlog) in self.ready.backlogs_mut() {
             backlog.page_out(priority, resident, durable_up_to, &is_stored);
         }
@@ -103,7 +117,8 @@ impl Queue {
 
     /// The pages to load now, highest priority first.
     pub fn pages_for_head(&self) -> impl Iterator<Item = Page> {
-        let resident = self.ready.resident.unwrap_or(0);
+        let resident =
+            if self.must_stay_loaded() { usize::MAX } else { self.ready.resident.unwrap_or(0) };
         let is_dropping = self.settings.overflow == Overflow::DropHead && self.exceeds_limits(None);
         let count = resident.saturating_mul(if is_dropping {
             READ_AHEAD_WHILE_DROPPING
@@ -157,7 +172,7 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, Detach, NewMessage, Reply};
-    use crate::settings::{Semantics, Settings};
+    use crate::settings::Semantics;
 
     /// A queue and the metadata in its journal.
     struct Driver {
@@ -166,9 +181,9 @@ mod tests {
     }
 
     impl Driver {
-        fn new(resident: usize, max_length: Option<u64>) -> Self {
+        fn new(resident: usize, max_priority: Option<u8>, max_length: Option<u64>) -> Self {
             let settings = Settings::new(Semantics::Classic);
-            let settings = Settings { max_priority: Some(2), max_length, ..settings };
+            let settings = Settings { max_length, max_priority, ..settings };
             let mut queue = Queue::new(settings, Timestamp(0));
             queue.set_resident_messages(resident);
             Self { queue, journal: BTreeMap::new() }
@@ -223,14 +238,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn priority_queue_drops_at_once() {
+        let mut driver = Driver::new(1, Some(2), Some(20));
+        for seq in (1..=40).map(Seq) {
+            let (priority, ttl, restored) = (None, None, None);
+            let new = NewMessage { seq, bytes: 1, properties_bytes: 0, priority, ttl, restored };
+            driver.run(Timestamp(0), Command::Enqueue(new));
+            driver.queue.page_out(seq, |_| true);
+        }
+        assert_eq!(driver.queue.ready_bytes(), 20);
+    }
+
     proptest! {
         #[test]
         fn paging_does_not_change_the_behaviour(
             steps in vec((0..100_u8, 0..60_u64), 0..300),
             resident in 1..12_usize,
+            max_priority in proptest::option::of(Just(2)),
             max_length in proptest::option::of(20..60_u64),
         ) {
-            let mut drivers = [resident, usize::MAX].map(|resident| Driver::new(resident, max_length));
+            let mut drivers = [resident, usize::MAX].map(|resident| Driver::new(resident, max_priority, max_length));
             let mut next = 1;
             for (now, (action, value)) in (0..).map(Timestamp).zip(steps) {
                 let seq = Seq(next - value % next);
