@@ -52,16 +52,22 @@ impl ResourceLimits {
         Self::new(config, available, usage::raise_open_file_limit(), processors)
     }
 
-    /// Bytes for declared objects: a quarter of the memory limit. A limit of 0 only blocks
-    /// publishers, so it is replaced by the available memory.
-    pub fn metadata_capacity(&self) -> usize {
+    /// The memory that a node has beyond what it needs for itself and its buffers. A limit of 0 only
+    /// blocks publishers, so it is replaced by the available memory.
+    fn spare_memory(&self) -> u64 {
+        const BASE_BYTES: u64 = 128 << 20;
         let memory = if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit };
-        usize::try_from(memory / 4).unwrap_or(usize::MAX)
+        memory.saturating_sub(BASE_BYTES).max(memory / 4)
+    }
+
+    /// Bytes for queues, and as many for other declared objects.
+    pub fn metadata_capacity(&self) -> usize {
+        usize::try_from(self.spare_memory() / 4).unwrap_or(usize::MAX)
     }
 
     /// Bytes for awake Raft groups, beyond which they hibernate early.
     pub fn awake_groups(&self) -> u64 {
-        self.metadata_capacity() as u64
+        self.spare_memory() / 8
     }
 
     /// Bytes for applied Raft entries that lagging members may still need.

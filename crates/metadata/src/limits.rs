@@ -40,10 +40,12 @@ pub const VALUE_BYTES: usize = 64;
 pub const MAP_BYTES: usize = 640;
 /// Estimated bytes of an object with its index entries.
 const OBJECT_BYTES: usize = 512;
-/// Estimated bytes of an empty queue with ordinary arguments.
-const QUEUE_BYTES: usize = 4096;
-/// Bytes that a virtual host may use even if others have exhausted the capacity.
+/// Estimated bytes of an empty quorum queue with ordinary arguments. A classic queue takes half.
+const QUEUE_BYTES: usize = 12 << 10;
+const ORDINARY_ARGUMENTS_BYTES: usize = 4096;
+/// What a virtual host may use even if others have exhausted the capacity.
 const GUARANTEED_VHOST_BYTES: usize = 1 << 20;
+const GUARANTEED_VHOST_QUEUES: usize = 256;
 /// Maximum steps for matching all policies of a virtual host against all its objects, which a start
 /// or the deletion of a policy can take. A step is one byte read by an automaton.
 const MAX_MATCHING_STEPS: usize = 100_000_000;
@@ -130,7 +132,7 @@ impl State {
             _ => return Ok(()),
         };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
-        let queues_full = vhost.queues.len() * QUEUE_BYTES >= GUARANTEED_VHOST_BYTES
+        let queues_full = vhost.queues.len() >= GUARANTEED_VHOST_QUEUES
             && self.queues_by_id.len() * QUEUE_BYTES >= capacity;
         let objects_full =
             vhost.footprint >= GUARANTEED_VHOST_BYTES && self.footprint() >= capacity;
@@ -216,7 +218,7 @@ impl Footprint for Exchange {
 impl Footprint for Queue {
     /// Counts only unusually large arguments, because the number of queues is limited separately.
     fn footprint(&self) -> usize {
-        (2 * table_size(&self.arguments).bytes).saturating_sub(2 * QUEUE_BYTES)
+        2 * table_size(&self.arguments).bytes.saturating_sub(ORDINARY_ARGUMENTS_BYTES)
     }
 }
 

@@ -208,7 +208,7 @@ settings! {
             duration_or_none(Milliseconds, Duration::from_millis(100), Duration::from_hours(24));
         /// Soft limit on the number of quorum queues that are awake on a node. Above it, the
         /// least recently used queues hibernate after one second of idle time. They also do so
-        /// while they use more than a quarter of memory.limit, at 0.1 to 1.1 MiB each.
+        /// while they use more than about an eighth of memory.limit, at 0.1 to 1.1 MiB each.
         awake_max: Option<u64> = "unlimited", limit(0, 1_000_000);
     }
 
@@ -291,7 +291,7 @@ settings! {
         message_cache: u64 = "32MiB", size(MIB, 1024 * GIB);
         /// Messages at the head of a classic queue, per priority, whose sizes and expiry times stay
         /// in memory. Those of later messages are read from the journal as consumers approach them.
-        resident_messages: usize = 1024, count(1, 1_000_000);
+        resident_messages: usize = 1024, count(16, 1_000_000);
         /// Memory for the history of statistics that charts show. When it is full, the objects
         /// with the most changes lose their oldest samples.
         sample_history: u64 = "16MiB", size(MIB, GIB);

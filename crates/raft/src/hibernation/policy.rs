@@ -34,6 +34,8 @@ pub(crate) fn instance_bytes(entries: u64) -> u64 {
 
 /// Idle timeout while the awake groups exceed a limit of the policy.
 pub(crate) const OVER_LIMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Idle timeout while they use half as much memory again as allowed, as when a backup visits them all.
+pub(crate) const SHORT_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 /// Leaders that proposals may wake at the same time on one node. Without a limit, closing a connection with
 /// thousands of consumers starts enough tasks to delay the heartbeats between nodes. Followers wake
 /// without a limit, because their leaders are waiting for them.
@@ -124,6 +126,9 @@ pub(crate) fn effective_idle_timeout(
     bytes: u64,
 ) -> Option<Duration> {
     let idle_timeout = policy.idle_timeout?;
+    if bytes > policy.max_bytes.saturating_add(policy.max_bytes / 2) {
+        return Some(idle_timeout.min(SHORT_IDLE_TIMEOUT));
+    }
     let is_over_limit = awake > policy.max_awake || bytes > policy.max_bytes;
     Some(if is_over_limit { idle_timeout.min(OVER_LIMIT_IDLE_TIMEOUT) } else { idle_timeout })
 }
@@ -235,6 +240,7 @@ mod tests {
         assert_eq!(effective_idle_timeout(policy, 3, 9), Some(IDLE_TIMEOUT));
         assert_eq!(effective_idle_timeout(policy, 4, 9), Some(OVER_LIMIT_IDLE_TIMEOUT));
         assert_eq!(effective_idle_timeout(policy, 3, 10), Some(OVER_LIMIT_IDLE_TIMEOUT));
+        assert_eq!(effective_idle_timeout(policy, 3, 14), Some(SHORT_IDLE_TIMEOUT));
         for idle_timeout in [Some(Duration::from_millis(20)), None] {
             assert_eq!(
                 effective_idle_timeout(HibernationPolicy { idle_timeout, ..policy }, 4, 9),

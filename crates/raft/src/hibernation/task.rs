@@ -20,13 +20,17 @@ pub(crate) async fn run(shared: Weak<HostShared>) {
     let idle_timeout = shared.upgrade().and_then(|shared| shared.options.hibernation.idle_timeout);
     let Some(idle_timeout) = idle_timeout else { return };
     let interval = (idle_timeout / 4).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
+    let mut is_near_limit = false;
     loop {
-        Types::sleep(interval).await;
+        let longest = if is_near_limit { policy::SHORT_IDLE_TIMEOUT } else { MAX_SCAN_INTERVAL };
+        Types::sleep(interval.min(longest)).await;
         let Some(host) = shared.upgrade() else { return };
         if host.is_closed() {
             return;
         }
         host.flush_bootstraps();
+        let awake = host.awake_groups.lock().len() as u64;
+        is_near_limit = awake * policy::instance_bytes(0) > host.options.hibernation.max_bytes / 2;
         hibernate_idle_groups(&host).await;
     }
 }
