@@ -1,6 +1,6 @@
 //! Regular expressions supplied by users: permissions, policies and the filters of the HTTP API.
 //!
-//! Every such expression is compiled here, to [automata](automata) if possible, which take one step
+//! Every such expression is compiled here, to automata if possible, which take one step
 //! per byte of a name. Other expressions need a backtracking engine, whose steps have no fixed
 //! cost, so only administrators may use them.
 //!
