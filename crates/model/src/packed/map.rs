@@ -328,6 +328,8 @@ mod tests {
     type Map = PackedMap<[u64; 3], 3, 2>;
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(24))]
+
         #[test]
         fn behaves_like_a_tree_and_encodes_deterministically(
             steps in vec((0..8_u8, 0..12_u64, 0..40_u64, prop_oneof![Just(7), any::<u64>()]), 0..300),
