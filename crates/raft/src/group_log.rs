@@ -24,7 +24,7 @@ use model::DecodeError;
 use model::id::{KeyspaceId, Seq};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::api::{BodyRecord, BodyRecords, StateMachine};
 use crate::bootstrap::Bootstrap;
@@ -79,6 +79,8 @@ pub(crate) struct GroupLog {
     state: Mutex<State>,
     /// LSN of the last operation submitted to the journal.
     submitted_lsn: AtomicU64,
+    /// Notified once, when the group stops for good.
+    pub(crate) stopping: Notify,
 }
 
 #[derive(Default)]
@@ -271,7 +273,8 @@ impl GroupLog {
             ..State::default()
         };
         let (state, submitted_lsn) = (Mutex::new(state), AtomicU64::new(0));
-        let log = Self { keyspace, class, storage, state_machine, state, submitted_lsn };
+        let stopping = Notify::new();
+        let log = Self { keyspace, class, storage, state_machine, state, submitted_lsn, stopping };
         log.release(&stale);
         log
     }
@@ -641,7 +644,14 @@ impl GroupLog {
         self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
         // openraft assumes that earlier appends are durable once the vote is, and reports them to
         // the next leader. So also wait for entries that are blocked on a full disk.
-        self.wait_durable(entries_lsn).await
+        tokio::select! {
+            biased;
+            durable = self.wait_durable(entries_lsn) => durable,
+            // openraft cannot shut down meanwhile, and only deleting this log may free the disk.
+            () = self.stopping.notified() => {
+                Err(io::Error::other("the member was stopped while its disk was full"))
+            }
+        }
     }
 
     /// Requests the repair of this replica.

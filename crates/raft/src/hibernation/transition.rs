@@ -406,6 +406,7 @@ impl Group {
                 Err(finished) => drop(finished.await),
             }
         };
+        self.log.stopping.notify_one();
         match previous {
             // An error means that openraft had already stopped.
             Phase::Awake(instance, _) => drop(instance.raft.shutdown().await),

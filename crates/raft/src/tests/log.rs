@@ -262,6 +262,16 @@ async fn save_vote_waits_for_earlier_entries() {
 }
 
 #[tokio::test]
+async fn stop_ends_a_vote_that_waits_for_disk_space() {
+    let log = MemoryJournal::new();
+    let mut store = open(&log, 1 << 20);
+    log.set_full(true);
+    append(&mut store, 1, 0..3).await;
+    store.0.stopping.notify_one();
+    assert!(store.save_vote(&vote(2, 9, false)).now_or_never().unwrap().is_err());
+}
+
+#[tokio::test]
 async fn crash_loses_only_unsynced_entries() {
     let log = MemoryJournal::new();
     let mut store = open(&log, 1 << 20);
