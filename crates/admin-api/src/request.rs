@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use journal_activation::status::{CopyAmendment, NodeAbandonedJournals, NodeCopies};
 use model::id::{NodeId, QueueId};
+use model::mqtt::TopicCursor;
 use model::refusal::Refusal;
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use serde::de::DeserializeOwned;
@@ -93,6 +94,8 @@ requests! {
     Snapshot { queues: Vec<QueueId> } -> Vec<(QueueId, String)>, OPERATION;
     /// Reads messages of a queue that the node leads or hosts.
     Browse { query: BrowseQuery } -> Browsed, PAGE;
+    /// Reads retained messages from a store that the node leads.
+    Retained { store: QueueId, cursor: TopicCursor, max_bytes: u64 } -> Browsed, PAGE;
     /// Lists unacknowledged messages of a queue, if the node leads or hosts it.
     Unacknowledged { query: UnacknowledgedQuery } -> Option<UnacknowledgedPage>, PAGE;
     /// Lists pending messages of a delay queue, if the node leads it.

@@ -13,6 +13,7 @@ pub mod delay;
 pub mod deliver;
 pub mod frame;
 pub mod method;
+pub mod mqtt;
 pub mod output;
 pub mod properties;
 pub mod publish;

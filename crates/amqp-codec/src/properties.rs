@@ -176,6 +176,28 @@ impl<'a> Properties<'a> {
         out
     }
 
+    /// The fields that are limited to 255 bytes, with their names.
+    pub fn short_strings(&self) -> [(&'static str, Option<&'a [u8]>); 10] {
+        [
+            ("content type", self.content_type),
+            ("content encoding", self.content_encoding),
+            ("correlation ID", self.correlation_id),
+            ("reply address", self.reply_to),
+            ("expiration", self.expiration),
+            ("message ID", self.message_id),
+            ("type", self.kind),
+            ("user ID", self.user_id),
+            ("application ID", self.app_id),
+            ("cluster ID", self.cluster_id),
+        ]
+    }
+
+    /// Whether a consumer can receive these encoded properties in a frame of `frame_size` bytes.
+    pub fn fit_in_frame(encoded: &[u8], frame_size: u32) -> bool {
+        const HEADER_FRAME_OVERHEAD: usize = 20;
+        encoded.len() + HEADER_FRAME_OVERHEAD <= frame_size as usize
+    }
+
     /// Extracts the header table from already validated properties without parsing later fields.
     #[inline]
     pub fn find_headers(bytes: &'a [u8]) -> Option<&'a [u8]> {

@@ -83,6 +83,22 @@ pub struct Value<'a> {
 }
 
 impl<'a> Value<'a> {
+    /// A long string.
+    pub fn string(bytes: &'a [u8]) -> Self {
+        Self { tag: b'S', bytes }
+    }
+
+    /// The value of a string, an integer or a boolean, for protocols whose headers are text.
+    pub fn as_text(&self) -> Option<Cow<'a, str>> {
+        match (self.tag, self.bytes) {
+            (b'S', bytes) => {
+                str::from_utf8(bytes).ok().filter(|it| !it.contains('\0')).map(Cow::from)
+            }
+            (b't', bytes) => Some(if bytes == [0] { "false" } else { "true" }.into()),
+            _ => Some(self.as_integer()?.to_string().into()),
+        }
+    }
+
     /// The content of a long string.
     pub fn as_string(&self) -> Option<&'a [u8]> {
         (self.tag == b'S').then_some(self.bytes)
@@ -212,6 +228,11 @@ pub fn put_value(out: &mut Vec<u8>, Value { tag, bytes }: Value<'_>) {
 /// Panics if `name` is longer than 255 bytes, and like [`put_value`].
 pub fn set(table: &mut Vec<u8>, name: &str, value: Value<'_>) {
     *table = without_key(table, name);
+    append(table, name, value);
+}
+
+/// Like [`set`], for a name that the table does not have.
+pub fn append(table: &mut Vec<u8>, name: &str, value: Value<'_>) {
     table.push(u8::try_from(name.len()).expect("a field name is a short string"));
     table.extend_from_slice(name.as_bytes());
     put_value(table, value);

@@ -3,6 +3,7 @@
 //! `cargo run --release -p amqp --example session_cost`
 
 #![expect(clippy::print_stdout, reason = "reports results on stdout")]
+#![expect(clippy::disallowed_methods, reason = "measures time")]
 #![expect(clippy::cast_precision_loss, reason = "approximate figures for display")]
 
 use std::hint::black_box;
@@ -13,6 +14,7 @@ use amqp::config::SessionConfig;
 use amqp::session::Session;
 use bytes::BytesMut;
 use client_api::request::{Delivery, Event, Reply, Request};
+use connection_driver::session::Session as _;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
@@ -73,7 +75,7 @@ fn open_session() -> Session {
 fn drain(session: &mut Session) -> usize {
     use bytes::Buf;
     let length = session.output().remaining();
-    session.on_written(length, |written| {
+    session.on_written(length, &mut |written| {
         black_box(written);
     });
     length

@@ -10,6 +10,7 @@
 use amqp_codec::content::MessageAssembler;
 use client_api::request::{ChannelId, Outcome, Request, Unsettled};
 use client_api::status::ChannelCounts;
+use connection_driver::protocol::InputUsage;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
@@ -45,7 +46,7 @@ pub(crate) struct AckDeadline {
 pub(crate) struct Channel {
     pub(crate) counts: ChannelCounts,
     pub(crate) content: ContentState,
-    /// This channel's part of [`Channels::input_held`].
+    /// This channel's part of [`Channels::input_usage`].
     input_held: u64,
     /// The last delivery tag.
     pub(crate) last_tag: u64,
@@ -147,13 +148,11 @@ pub(crate) struct Channels {
     slots: Vec<ChannelSlot>,
     in_use: usize,
     /// Bytes of open transactions and announced bytes of partial messages.
-    pub(crate) input_held: u64,
-    /// The sum of all decreases of `input_held`.
-    pub(crate) input_released: u64,
+    pub(crate) input_usage: InputUsage,
 }
 
 impl Channels {
-    /// Updates `input_held` after a channel's content or transaction has changed.
+    /// Updates `input_usage` after a channel's content or transaction has changed.
     pub(crate) fn update_input_held(&mut self, number: ChannelId) {
         let Some(channel) = self.get_mut(number) else { return };
         let partial = match &channel.content {
@@ -162,8 +161,7 @@ impl Channels {
         };
         let held = partial + channel.transaction.as_deref().map_or(0, Transaction::bytes);
         let before = std::mem::replace(&mut channel.input_held, held);
-        self.input_held = self.input_held + held - before;
-        self.input_released += before.saturating_sub(held);
+        self.input_usage.replace(before, held);
     }
 
     /// The number of running or closing channels.
@@ -201,8 +199,7 @@ impl Channels {
             self.in_use -= 1;
         }
         let ChannelSlot::Running(channel) = std::mem::replace(slot, new_state) else { return None };
-        self.input_held -= channel.input_held;
-        self.input_released += channel.input_held;
+        self.input_usage.replace(channel.input_held, 0);
         Some(*channel)
     }
 

@@ -2,7 +2,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use client_api::status::SaslMechanism;
-use runtime::memory::MemoryBudget;
+use connection_driver::protocol::Limits;
 
 /// The smallest `frame_max` that a client may ask for.
 pub const MIN_FRAME_MAX: u32 = 4096;
@@ -12,42 +12,26 @@ pub const MIN_CHANNEL_MAX: u16 = 1;
 /// Limits and server properties, shared by all sessions of a listener.
 #[derive(Debug, Clone)]
 pub struct SessionConfig {
-    /// Maximum frame size in bytes; 0 means unlimited. Default 131072.
-    pub frame_max: u32,
-    /// Maximum frame size in bytes before authentication. Default 8192.
-    pub initial_frame_max: u32,
+    /// `frame_size` is proposed as `frame_max`.
+    pub limits: Limits,
     /// Maximum number of channels per connection; 0 means 65535. Default 2047.
     pub channel_max: u16,
     /// Proposed heartbeat interval in seconds; 0 disables heartbeats. Default 60.
     pub heartbeat: u16,
-    /// Maximum message body size in bytes. Default 16 MiB.
-    pub max_message_size: u64,
-    /// Maximum number of consumers per channel. Default: unlimited.
-    pub max_consumers: Option<usize>,
-    /// Time allowed from accepting the socket (or completing the TLS handshake) to
-    /// `connection.open-ok`. Default 10,000.
-    pub handshake_timeout_ms: u64,
     /// Mechanisms to offer, in order. Default `PLAIN` and `AMQPLAIN`.
     pub mechanisms: Vec<SaslMechanism>,
     /// `server_properties` of `connection.start`, see [`server_properties`].
     pub server_properties: FieldTable,
-    /// The memory budget of the node. Used by the server; sessions do not reserve from it.
-    pub memory: MemoryBudget,
 }
 
 impl Default for SessionConfig {
     fn default() -> Self {
         Self {
-            frame_max: 131_072,
-            initial_frame_max: 8192,
+            limits: Limits::default(),
             channel_max: 2047,
             heartbeat: 60,
-            max_message_size: 16 * 1024 * 1024,
-            max_consumers: None,
-            handshake_timeout_ms: 10_000,
             mechanisms: vec![SaslMechanism::Plain, SaslMechanism::Amqplain],
             server_properties: server_properties("0", "4.3.0", "leveret"),
-            memory: MemoryBudget::default(),
         }
     }
 }

@@ -1,20 +1,9 @@
-//! The state machine of one connection: bytes in, requests out; replies and events in, bytes out.
+//! The state machine of one connection.
 //!
 //! ```text
-//!            bytes                          requests
-//!   client ─────────►  next_request  ─────────────────────►  broker
-//!          ◄─────────  output        ◄── on_reply, on_event ──
-//!
 //!   AwaitingHeader ► Starting ► Tuning ► Opening ► Running ► Closing ► Closed
 //!                       └─────────────── Lingering ──────────────────────┘
 //! ```
-//!
-//! The session is deterministic and performs no I/O. The driver sets the time with
-//! [`Session::on_tick`], passes input to [`Session::next_request`] until that returns `None`,
-//! performs each request before pulling the next, and writes [`Session::output`] to the socket.
-//!
-//! No input is parsed while a reply is pending, an alarm blocks the connection, or the client
-//! leaves too much output unread.
 
 mod ack_timeout;
 mod basic;
@@ -23,58 +12,45 @@ mod connection;
 mod content;
 mod event;
 mod malformed;
-mod memory;
 mod method;
 mod reply;
 mod status;
-mod timers;
 
 use std::sync::Arc;
 
 use amqp_codec::frame::{self, FrameError, FrameKind, ProtocolHeader};
-use amqp_codec::output::OutputBuffer;
 use bytes::{Buf, BytesMut};
-use client_api::request::{ChannelId, Error, MethodFailure, Publish, Request, WrittenDeliveries};
+use client_api::request::{ChannelId, Delivery, Error, Event, MethodFailure, Publish, Reply};
+use client_api::status::SessionStatus;
+use connection_driver::protocol::{self, CloseResponder, Core, InputUsage, Protocol, Step};
+use model::id::ConsumerId;
 use model::refusal::code;
 
 use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;
-use crate::outbox::Outbox;
-use crate::request_queue::RequestQueue;
-
-/// Input pauses when buffered replies, confirms and returns exceed this size. One read may contain
-/// thousands of `basic.get` methods that each return a large message.
-const MAX_UNREAD_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The AMQP 0.9.1 protocol state of one connection and its channels.
 #[derive(Debug)]
 pub struct Session {
+    core: Core,
     config: Arc<SessionConfig>,
     phase: Phase,
     sent_close_ok: bool,
     /// The size limit for received frames; small until the client has authenticated.
     frame_max_in: u32,
+    frame_max_out: u32,
+    /// The negotiated interval in seconds; 0 means disabled.
+    heartbeat: u16,
     /// The bytes of an invalid frame that are still to be discarded.
     bytes_to_skip: u64,
     channel_max: u16,
     client: connection::ClientInfo,
     channels: Channels,
-    requests: RequestQueue,
     pending: Option<reply::PendingRequest>,
-    outbox: Outbox,
     /// Channels with confirms that are not written yet.
     channels_with_confirms: Vec<ChannelId>,
     /// The highest confirm number passed to the broker on any channel.
     max_confirm_number: u64,
-    alarm: connection::AlarmState,
-    timers: timers::Timers,
-    /// State of the consumer tag generator.
-    rng_state: u64,
-    frames_in: u64,
-    /// Why the connection ended, for the log.
-    close_reason: Option<String>,
-    /// Channel errors that the driver has not collected for the log yet.
-    channel_failures: Vec<MethodFailure>,
 }
 
 /// The lifecycle phase of a connection.
@@ -115,127 +91,47 @@ impl Phase {
 /// The result of handling a frame: the publish that the frame completes, if any.
 type FrameResult = Result<Option<Publish>, MethodFailure>;
 
-enum Step {
-    /// Input was consumed; requests may have been queued.
-    Consumed,
-    /// A complete publish was decoded.
-    Publish(Publish),
-    NeedMoreInput,
-}
-
 impl Session {
     /// Creates a session that expects the protocol header. `seed` is used to generate consumer tags
     /// and must differ between sessions. `now_ms` is a monotonic time.
     pub fn new(config: Arc<SessionConfig>, seed: u64, now_ms: u64) -> Self {
-        let mut outbox = Outbox::default();
-        outbox.frame_max = config.initial_frame_max;
         Self {
+            core: Core::new(config.limits, seed, now_ms),
             phase: Phase::AwaitingHeader,
             sent_close_ok: false,
-            frame_max_in: config.initial_frame_max,
+            frame_max_in: config.limits.initial_frame_size,
+            frame_max_out: config.limits.initial_frame_size,
+            heartbeat: 0,
             bytes_to_skip: 0,
             channel_max: config.channel_max,
             client: connection::ClientInfo::default(),
             channels: Channels::default(),
-            requests: RequestQueue::default(),
             pending: None,
-            outbox,
             channels_with_confirms: Vec::new(),
             max_confirm_number: 0,
-            alarm: connection::AlarmState::default(),
-            timers: timers::Timers::new(now_ms, config.handshake_timeout_ms),
-            rng_state: seed,
-            frames_in: 0,
-            close_reason: None,
-            channel_failures: Vec::new(),
             config,
         }
     }
 
-    /// Returns the next request, or `None` if more input is needed, a reply is pending or input is
-    /// paused ([`Session::wants_read`]).
-    ///
-    /// Consumes from `input`. Unconsumed bytes must be passed again in the next call.
-    pub fn next_request(&mut self, input: &mut BytesMut) -> Option<Request> {
-        loop {
-            if let Some(request) = self.requests.pop() {
-                return Some(request);
-            }
-            if self.pending.is_some() || !self.wants_read() {
-                self.requests.flush_batch();
-                return self.requests.pop();
-            }
-            match self.step(input) {
-                Step::Consumed => {}
-                Step::Publish(publish) => {
-                    if !self.requests.has_batch() {
-                        return Some(Request::Publish(publish));
-                    }
-                    self.requests.push(Request::Publish(publish));
-                }
-                Step::NeedMoreInput => {
-                    self.requests.flush_batch();
-                    return self.requests.pop();
-                }
-            }
-        }
+    /// A session for the driver. The cast compiles the driver's generic code in this crate, which
+    /// every profile optimises.
+    pub fn boxed(
+        config: Arc<SessionConfig>,
+        seed: u64,
+    ) -> Box<dyn connection_driver::session::Session> {
+        Box::new(Self::new(config, seed, 0))
     }
 
-    /// Whether the driver should read input. `false` while an alarm blocks the connection, while
-    /// the client does not read its replies, and after the session has ended.
-    pub fn wants_read(&self) -> bool {
-        !self.alarm.blocked
-            && !matches!(self.phase, Phase::Lingering | Phase::Closed)
-            && !self.has_unread_replies()
-    }
-
-    /// Whether enough replies, confirms and returns are buffered to pause reading.
-    pub fn has_unread_replies(&self) -> bool {
-        self.outbox.unmarked_len() > MAX_UNREAD_BYTES
-    }
-
-    /// Whether the socket is to be closed as soon as the output is written.
-    pub fn wants_close(&self) -> bool {
-        self.phase == Phase::Closed
-    }
-
-    /// Whether the handshake has completed and the connection is not closing.
-    pub fn is_running(&self) -> bool {
-        self.phase == Phase::Running
-    }
-
-    /// Whether the connection is running and the channel is open.
-    pub(crate) fn is_channel_open(&self, number: ChannelId) -> bool {
-        self.is_running() && matches!(self.channels.slot(number), ChannelSlot::Running(_))
-    }
-
-    /// Handles the broker's refusal of the most recently pulled publish.
-    pub fn on_publish_refused(&mut self, channel: ChannelId, error: Error) {
-        self.fail(MethodFailure { channel, ids: amqp_codec::publish::IDS, error });
-    }
-
-    /// Encodes the unsent confirms and returns the output to write.
-    pub fn output(&mut self) -> &OutputBuffer {
-        self.flush_confirms();
-        self.outbox.output()
-    }
-
-    pub fn has_output(&self) -> bool {
-        !self.outbox.is_empty() || !self.channels_with_confirms.is_empty()
-    }
-
-    /// Consumes `count` bytes of output and calls `report` for completely written deliveries.
-    pub fn on_written(&mut self, count: usize, report: impl FnMut(WrittenDeliveries)) {
-        self.outbox.advance(count, report);
-    }
-
-    /// Releases buffer capacity left over from a burst.
-    pub fn trim(&mut self) {
-        self.outbox.trim();
+    /// Refuses a channel's last publish if the connection now holds more than its share.
+    fn check_input_held(&mut self, channel: ChannelId) -> Result<(), MethodFailure> {
+        self.channels.update_input_held(channel);
+        let result = self.core.check_input_usage(self.channels.input_usage);
+        result.map_err(|error| MethodFailure { channel, ids: amqp_codec::publish::IDS, error })
     }
 
     /// Processes the protocol header, frame or complete publish at the start of `input`.
-    fn step(&mut self, input: &mut BytesMut) -> Step {
+    #[inline]
+    fn decode(&mut self, input: &mut BytesMut) -> Step {
         if self.phase == Phase::AwaitingHeader {
             match frame::decode_protocol_header(input) {
                 None => return Step::NeedMoreInput,
@@ -249,11 +145,6 @@ impl Session {
             input.advance(count);
             self.bytes_to_skip -= count as u64;
             return if count == 0 { Step::NeedMoreInput } else { Step::Consumed };
-        }
-        // The frame stays in `input`. Otherwise each new connection could add one message.
-        if self.alarm.is_active() && self.is_running() && self.starts_with_publish(input) {
-            self.block();
-            return Step::NeedMoreInput;
         }
         if let Some(result) = self.try_decode_publish(input) {
             return self.finish_step(result);
@@ -273,7 +164,7 @@ impl Session {
         if self.should_wait_for_body(input, frame) {
             return Step::NeedMoreInput;
         }
-        self.frames_in += 1;
+        self.core.frames_in += 1;
         let result = self.on_frame(frame.kind, frame.channel, frame.payload);
         input.advance(length);
         self.finish_step(result)
@@ -317,6 +208,121 @@ impl Session {
             }
             ChannelSlot::Free => self.on_free_channel_frame(kind, number, payload).map(|()| None),
         }
+    }
+}
+
+impl Protocol for Session {
+    fn core(&self) -> &Core {
+        &self.core
+    }
+
+    fn core_mut(&mut self) -> &mut Core {
+        &mut self.core
+    }
+
+    fn phase(&self) -> protocol::Phase {
+        match self.phase {
+            Phase::AwaitingHeader | Phase::Starting | Phase::Tuning | Phase::Opening => {
+                protocol::Phase::Opening
+            }
+            Phase::Running => protocol::Phase::Running,
+            Phase::Closing => protocol::Phase::Closing,
+            Phase::Lingering => protocol::Phase::Lingering,
+            Phase::Closed => protocol::Phase::Closed,
+        }
+    }
+
+    fn step(&mut self, input: &mut BytesMut) -> Step {
+        self.decode(input)
+    }
+
+    fn starts_with_publish(&mut self, input: &[u8]) -> bool {
+        self.is_publish_frame(input)
+    }
+
+    fn input_usage(&self) -> InputUsage {
+        self.channels.input_usage
+    }
+
+    fn handle_reply(&mut self, reply: Reply) {
+        self.complete_request(reply);
+    }
+
+    fn wants_events_before_reply(&self) -> bool {
+        !self.pending.as_ref().is_some_and(reply::PendingRequest::precedes_events)
+    }
+
+    fn handle_event(&mut self, event: Event) {
+        self.apply_event(event);
+    }
+
+    fn on_delivery(&mut self, delivery: &Delivery) -> Option<bool> {
+        self.deliver(delivery)
+    }
+
+    fn on_publish_refused(&mut self, channel: ChannelId, error: Error) {
+        self.fail(MethodFailure { channel, ids: amqp_codec::publish::IDS, error });
+    }
+
+    fn on_blocked(&mut self, reason: Option<&str>) {
+        self.notify_blocked(reason);
+    }
+
+    fn flush(&mut self) {
+        self.flush_confirms();
+    }
+
+    fn write_heartbeat(&mut self) {
+        self.core.outbox.buffer().tail().extend_from_slice(&frame::HEARTBEAT);
+    }
+
+    fn on_deadline(&mut self) {
+        self.check_ack_timeouts();
+    }
+
+    fn close(&mut self, error: &Error) {
+        // Unauthenticated clients get no `connection.close`.
+        if matches!(self.phase, Phase::AwaitingHeader | Phase::Starting) {
+            self.close_now(&error.text);
+        } else {
+            self.close_connection(error, (0, 0));
+        }
+    }
+
+    fn close_now(&mut self, reason: &str) {
+        self.core.set_close_reason(reason);
+        self.close_all_channels();
+        self.phase = Phase::Closed;
+    }
+
+    fn handle_disconnect(&mut self) {
+        self.pending = None;
+        // A client that has sent nothing is a port probe, which is not an error.
+        if matches!(self.phase, Phase::Starting | Phase::Tuning | Phase::Opening) {
+            self.core.set_close_reason("client closed the connection during the handshake");
+        }
+        self.close_all_channels();
+        self.phase = Phase::Closed;
+    }
+
+    /// Clients that read on a separate thread report a lost connection if they see the end of the
+    /// stream before they have processed `close-ok`.
+    fn close_responder(&self) -> Option<CloseResponder> {
+        self.sent_close_ok.then_some(close::answer_repeated_close)
+    }
+
+    fn describe_consumer(&mut self, channel: ChannelId, id: ConsumerId) -> Option<(&str, &str)> {
+        let consumer = self.channels.get_mut(channel)?.consumers.get_mut(id)?;
+        Some((&consumer.queue_name, &consumer.tag))
+    }
+
+    fn is_channel_open(&self, number: ChannelId) -> bool {
+        self.phase == Phase::Running
+            && matches!(self.channels.slot(number), ChannelSlot::Running(_))
+    }
+
+    fn describe(&self, status: &mut SessionStatus) {
+        self.complete_status(status);
     }
 }
 

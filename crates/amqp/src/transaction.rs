@@ -19,7 +19,7 @@ impl Transaction {
         let message = publish.message.detach();
         self.bytes += message.buffer_len() + size_of::<Publish>();
         let &Publish { channel, confirm, mandatory, .. } = publish;
-        self.publishes.push(Publish { channel, confirm, mandatory, message });
+        self.publishes.push(Publish { channel, confirm, mandatory, message, options: None });
     }
 
     /// Memory used by the buffered publishes.

@@ -39,6 +39,8 @@ pub struct Login<'a> {
     pub from_loopback: bool,
     /// The names that are refused unless `from_loopback` is set.
     pub loopback_users: &'a [String],
+    /// The client ID of an MQTT client, on which its permissions may depend.
+    pub client_id: Option<&'a str>,
 }
 
 /// The result of authentication, before a backend authorises the user.
@@ -115,7 +117,9 @@ impl Authenticator {
                     Ok(_) | Err(LoginRefusal::InvalidToken(_) | LoginRefusal::Unavailable)
                 );
             let result = match identified {
-                Ok(identity) => self.authorize(state, entry, identity, login.address).await,
+                Ok(identity) => {
+                    self.authorize(state, entry, identity, login.address, login.client_id).await
+                }
                 Err(reason) => Err(reason),
             };
             match result {
@@ -159,7 +163,7 @@ impl Authenticator {
             return Err(LoginRefusal::InvalidToken("it belongs to another user"));
         }
         principal.refreshed(state).ok_or(LoginRefusal::UnknownUser)?;
-        self.authorize(state, entry, Identity::Token(Arc::new(new)), address).await
+        self.authorize(state, entry, Identity::Token(Arc::new(new)), address, None).await
     }
 
     async fn identify(
@@ -186,7 +190,7 @@ impl Authenticator {
             }
             (Backend::Http, _) if (1..=MAX_NAME_BYTES).contains(&user.len()) => {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
-                let tags = backend.log_in(user, password).await?;
+                let tags = backend.log_in(user, password, login.client_id).await?;
                 Ok(Identity::Http { name: user.to_owned(), tags })
             }
             _ => Err(LoginRefusal::UnknownUser),
@@ -199,6 +203,7 @@ impl Authenticator {
         entry: ChainEntry,
         identity: Identity,
         address: IpAddr,
+        client_id: Option<&str>,
     ) -> Result<Principal, LoginRefusal> {
         let (name, mut account, http_tags, token) = match identity {
             Identity::Internal(user) => (user.name.to_string(), Some(user), None, None),
@@ -215,9 +220,9 @@ impl Authenticator {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
                 let tags = match http_tags {
                     Some(tags) => tags,
-                    None => backend.log_in(&name, None).await?,
+                    None => backend.log_in(&name, None, client_id).await?,
                 };
-                let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address);
+                let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address, client_id);
                 (external_user(&name, tags), Authority::Http(Arc::new(remote)))
             }
             Backend::OAuth2 => {
@@ -225,6 +230,13 @@ impl Authenticator {
                 (external_user(&name, scopes.tags.clone()), Authority::Scopes(Arc::clone(scopes)))
             }
         };
-        Ok(Principal { user, authority, entry: Some(entry), account, token })
+        Ok(Principal {
+            user,
+            authority,
+            entry: Some(entry),
+            account,
+            token,
+            client_id: client_id.map(Arc::from),
+        })
     }
 }

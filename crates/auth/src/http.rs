@@ -46,8 +46,9 @@ impl HttpBackend {
         &self,
         user: &str,
         password: Option<&[u8]>,
+        client_id: Option<&str>,
     ) -> Result<Vec<String>, LoginRefusal> {
-        let mut form = encode(&[("username", user)]);
+        let mut form = encode(&[("username", user)]) + &client_parameter(client_id);
         if let Some(password) = password {
             // A service could mistake an empty password for a login by certificate.
             if password.is_empty() {
@@ -96,6 +97,11 @@ impl HttpBackend {
     }
 }
 
+/// The `client_id` parameter with a leading `&`, or nothing.
+fn client_parameter(client_id: Option<&str>) -> String {
+    client_id.map(|id| format!("&{}", encode(&[("client_id", id)]))).unwrap_or_default()
+}
+
 fn encode(pairs: &[(&str, &str)]) -> String {
     form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
 }
@@ -133,6 +139,7 @@ pub(crate) struct HttpUser {
     /// Separated by spaces.
     tags: String,
     address: IpAddr,
+    client_id: Option<String>,
     cache: Mutex<Cache>,
 }
 
@@ -142,9 +149,17 @@ impl HttpUser {
         name: &str,
         tags: &[String],
         address: IpAddr,
+        client_id: Option<&str>,
     ) -> Self {
         let (name, tags) = (name.to_owned(), tags.join(" "));
-        Self { backend, name, tags, address, cache: Mutex::default() }
+        Self {
+            backend,
+            name,
+            tags,
+            address,
+            client_id: client_id.map(str::to_owned),
+            cache: Mutex::default(),
+        }
     }
 
     pub(crate) fn cache_ttl(&self) -> Duration {
@@ -200,7 +215,8 @@ impl HttpUser {
             tracing::warn!(?endpoint, "auth.http has no path for this check; access is denied");
             return false;
         };
-        let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())]);
+        let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())])
+            + &client_parameter(self.client_id.as_deref());
         let is_allowed =
             match self.backend.request(client, url, format!("{user}&{parameters}")).await {
                 Ok(_) => true,
@@ -254,6 +270,8 @@ impl ExternalPermissions for Decisions {
                 ("variable_map.username", self.user.name.as_str()),
                 ("variable_map.vhost", vhost),
             ]);
+            parameters
+                .extend(self.user.client_id.as_deref().map(|id| ("variable_map.client_id", id)));
         }
         let question = (endpoint, encode(&parameters));
         let mut answers = self.answers.lock();

@@ -27,6 +27,8 @@ pub struct Principal {
     /// The internal user that authenticated or authorises the login, if any.
     pub(crate) account: Option<Arc<User>>,
     pub(crate) token: Option<Arc<Token>>,
+    /// The client ID, if this is the login of an MQTT client.
+    pub client_id: Option<Arc<str>>,
 }
 
 /// The source of a user's permissions.
@@ -69,6 +71,7 @@ impl Principal {
             entry: Some(ChainEntry::INTERNAL),
             account: Some(Arc::clone(user)),
             token: None,
+            client_id: None,
         }
     }
 
@@ -80,6 +83,7 @@ impl Principal {
             entry: None,
             account: None,
             token: None,
+            client_id: None,
         }
     }
 
@@ -149,7 +153,9 @@ impl Principal {
         let refusal = || access::vhost_access_error(vhost, &self.user.name);
         let user = self.refreshed(state).ok_or_else(refusal)?.user;
         let permissions: Arc<dyn ExternalPermissions> = match &self.authority {
-            Authority::Metadata => return state.access(&user.name, vhost),
+            Authority::Metadata => {
+                return Ok(state.access(&user.name, vhost)?.for_client(self.client_id.clone()));
+            }
             Authority::Unrestricted => Arc::new(Constant(true)),
             Authority::Scopes(scopes) if scopes.allows_vhost(vhost) => {
                 Arc::clone(scopes) as Arc<dyn ExternalPermissions>

@@ -78,7 +78,7 @@ pub(crate) async fn config(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
 
 pub(crate) fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
     let address = Ipv4Addr::LOCALHOST.into();
-    Login { user, secret, address, from_loopback: false, loopback_users: &[] }
+    Login { user, secret, address, from_loopback: false, loopback_users: &[], client_id: None }
 }
 
 async fn may_read(principal: &Principal, state: &State, queue: &str) -> bool {

@@ -1,93 +1,171 @@
-//! Connects the AMQP listeners to the node.
+//! Connects the client listeners to the node.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use admin_api::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
 use amqp::config::{SessionConfig, server_properties};
-use amqp::listener::{ConnectionHandler, PeerInfo};
-use amqp::server::{CloseSummary, Connection};
 use client_api::mailbox::Mailbox;
+use client_api::mqtt::SessionExpiry;
 use client_api::session::BoxFuture;
-use client_api::status::SaslMechanism;
+use client_api::status::{ClientProtocol, SaslMechanism};
+use connection_driver::driver::{CloseSummary, Connection};
+use connection_driver::listener::{ConnectionHandler, PeerInfo};
+use connection_driver::login::ImplicitLogin;
+use connection_driver::protocol;
+use connection_driver::session::Session;
+use connection_driver::websocket::WebSocketConfig;
 use gateway::{ClientEndpoint, Gateway};
+use metadata::objects::queue::QueueKind;
 use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
-use crate::config::Limits;
+use crate::config::transport::ClientListener;
+use crate::config::{Config, Limits};
 use crate::node::Node;
 
-/// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
-/// listener.
+/// Registers each accepted connection and creates its session and its [`Gateway`]. There is one
+/// acceptor per listener.
 #[derive(Debug)]
-pub(crate) struct AmqpAcceptor {
+pub(crate) struct Acceptor {
     node: Arc<Node>,
-    tls: bool,
-    /// The cached session configuration and the cluster name and limits it was built with.
-    session: Mutex<(String, Limits, Arc<SessionConfig>)>,
+    listener: ClientListener,
+    websocket: Option<WebSocketConfig>,
+    /// The cached AMQP configuration, and the cluster name and limits it was built with.
+    amqp: Mutex<Option<(String, Limits, Arc<SessionConfig>)>>,
 }
 
-impl AmqpAcceptor {
-    pub(crate) fn new(node: Arc<Node>, tls: bool) -> Self {
-        let name = node.cluster_name();
-        let limits = *node.limits.lock();
-        let session = Arc::new(session_config(&node, &name, &limits, tls));
-        Self { node, tls, session: Mutex::new((name, limits, session)) }
+impl Acceptor {
+    pub(crate) fn new(node: Arc<Node>, listener: ClientListener) -> Self {
+        let Config { web_mqtt, web_stomp, .. } = &node.config;
+        let (subprotocol, path, origins) = match listener.protocol {
+            ClientProtocol::Mqtt => (mqtt::SUBPROTOCOL, &web_mqtt.path, &web_mqtt.allow_origins),
+            _ => (stomp::SUBPROTOCOL, &web_stomp.path, &web_stomp.allow_origins),
+        };
+        let websocket = listener.is_websocket.then(|| WebSocketConfig {
+            subprotocol,
+            path: path.clone(),
+            allow_origins: origins.clone(),
+        });
+        Self { node, listener, websocket, amqp: Mutex::default() }
     }
 
-    /// Returns the configuration for a new session, rebuilding it if its inputs have changed.
-    fn current_session_config(&self) -> Arc<SessionConfig> {
-        let name = self.node.cluster_name();
-        let limits = *self.node.limits.lock();
-        let mut cached = self.session.lock();
-        if cached.0 != name || cached.1 != limits {
-            let session = Arc::new(session_config(&self.node, &name, &limits, self.tls));
-            *cached = (name, limits, session);
+    fn session(&self, client: &ClientEndpoint) -> Box<dyn Session> {
+        let (config, limits, seed) = (&self.node.config, *self.node.limits.lock(), rand::random());
+        let implicit_login = |certificate_login: bool, allow_anonymous: bool| {
+            if certificate_login && client.certificate_user.is_some() {
+                ImplicitLogin::Certificate
+            } else if allow_anonymous && config.auth.anonymous_user.is_some() {
+                ImplicitLogin::Anonymous
+            } else {
+                ImplicitLogin::Disabled
+            }
+        };
+        match self.listener.protocol {
+            ClientProtocol::Amqp => amqp::session::Session::boxed(self.amqp_config(limits), seed),
+            ClientProtocol::Stomp => {
+                let stomp = &config.stomp;
+                let config = stomp::Config {
+                    limits: session_limits(config, &limits),
+                    implicit_login: implicit_login(stomp.certificate_login, true),
+                    vhost: stomp.vhost.clone(),
+                    topic_exchange: stomp.topic_exchange.clone(),
+                    nack_requeue: stomp.nack_requeue,
+                    server: format!("RabbitMQ/{RABBITMQ_VERSION}"),
+                };
+                stomp::Session::boxed(config, seed)
+            }
+            ClientProtocol::Mqtt => {
+                let mqtt = &config.mqtt;
+                let implicit_login = implicit_login(mqtt.certificate_login, mqtt.allow_anonymous);
+                let max_expiry =
+                    mqtt.max_session_expiry.and_then(|max| max.as_secs().try_into().ok());
+                let config = mqtt::Config {
+                    limits: session_limits(config, &limits),
+                    implicit_login,
+                    vhost: self
+                        .mapped_vhost(client, implicit_login)
+                        .unwrap_or_else(|| mqtt.vhost.clone()),
+                    vhost_in_user_name: !mqtt.ignore_colons_in_username,
+                    exchange: mqtt.exchange.clone(),
+                    replicates_sessions: mqtt.durable_queue_type == QueueKind::Quorum,
+                    max_session_expiry: max_expiry.map_or(SessionExpiry::NEVER, SessionExpiry),
+                    prefetch: mqtt.prefetch,
+                    disconnect_on_unauthorized: mqtt.disconnect_on_unauthorized,
+                };
+                mqtt::Session::boxed(config, seed)
+            }
         }
-        Arc::clone(&cached.2)
+    }
+
+    /// The virtual host that a global parameter assigns to an MQTT client's certificate or port.
+    fn mapped_vhost(&self, client: &ClientEndpoint, login: ImplicitLogin) -> Option<String> {
+        let state = self.node.router.state();
+        let look_up = |parameter, key: &str| {
+            Some(state.global_parameter(parameter)?.value.get(key)?.as_str()?.to_owned())
+        };
+        let user = client.certificate_user.as_ref().filter(|_| login == ImplicitLogin::Certificate);
+        user.and_then(|user| look_up("mqtt_default_vhosts", user))
+            .or_else(|| look_up("mqtt_port_to_vhost_mapping", &client.local.port().to_string()))
+    }
+
+    /// Returns the configuration for a new AMQP session, rebuilding it if its inputs have changed.
+    fn amqp_config(&self, limits: Limits) -> Arc<SessionConfig> {
+        let (config, name) = (&self.node.config, self.node.cluster_name());
+        let mut cached = self.amqp.lock();
+        cached.take_if(|cached| cached.0 != name || cached.1 != limits);
+        let (.., session) = cached.get_or_insert_with(|| {
+            let mut mechanisms = config.auth.mechanisms.clone();
+            mechanisms.retain(|mechanism| match mechanism {
+                SaslMechanism::Plain | SaslMechanism::Amqplain => true,
+                SaslMechanism::External => self.listener.is_tls,
+                SaslMechanism::Anonymous => config.auth.anonymous_user.is_some(),
+            });
+            let heartbeat = config.heartbeat.unwrap_or_default();
+            let session = SessionConfig {
+                limits: session_limits(config, &limits),
+                channel_max: limits.channels_per_connection,
+                heartbeat: u16::try_from(heartbeat.as_secs()).unwrap_or(u16::MAX),
+                mechanisms,
+                server_properties: server_properties(PRODUCT_VERSION, RABBITMQ_VERSION, &name),
+            };
+            (name, limits, Arc::new(session))
+        });
+        Arc::clone(session)
     }
 }
 
-fn session_config(node: &Node, cluster_name: &str, limits: &Limits, tls: bool) -> SessionConfig {
-    let config = &node.config;
-    let mut mechanisms = config.auth.mechanisms.clone();
-    mechanisms.retain(|mechanism| match mechanism {
-        SaslMechanism::Plain | SaslMechanism::Amqplain => true,
-        SaslMechanism::External => tls,
-        SaslMechanism::Anonymous => config.auth.anonymous_user.is_some(),
-    });
-    let heartbeat = config.heartbeat.unwrap_or_default();
-    let max_consumers = limits.consumers_per_channel;
-    SessionConfig {
-        frame_max: limits.frame_size,
-        initial_frame_max: limits.initial_frame_size,
-        channel_max: limits.channels_per_connection,
-        heartbeat: u16::try_from(heartbeat.as_secs()).unwrap_or(u16::MAX),
-        max_message_size: limits.message_size,
-        max_consumers: max_consumers.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
-        handshake_timeout_ms: u64::try_from(config.handshake_timeout.as_millis())
-            .unwrap_or(u64::MAX),
-        mechanisms,
-        server_properties: server_properties(PRODUCT_VERSION, RABBITMQ_VERSION, cluster_name),
-        memory: node.memory.clone(),
+fn session_limits(config: &Config, limits: &Limits) -> protocol::Limits {
+    protocol::Limits {
+        initial_frame_size: limits.initial_frame_size,
+        frame_size: limits.frame_size,
+        message_size: limits.message_size,
+        consumers: limits.consumers_per_channel.and_then(|limit| limit.try_into().ok()),
+        handshake_timeout_ms: config.handshake_timeout.as_millis().try_into().unwrap_or(u64::MAX),
     }
 }
 
-impl ConnectionHandler for AmqpAcceptor {
+impl ConnectionHandler for Acceptor {
+    fn websocket(&self) -> Option<&WebSocketConfig> {
+        self.websocket.as_ref()
+    }
+
     fn on_connected(&self, peer: &PeerInfo) -> Option<Connection> {
         if self.node.gateway.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
             return None;
         }
-        let certificate_user =
-            peer.tls.as_ref().and_then(|tls| self.node.config.tls.certificate_user(tls));
+        let certificate = peer.tls.as_ref().filter(|_| !peer.is_cross_site);
         let endpoint = ClientEndpoint {
+            protocol: self.listener.protocol,
             local: peer.local,
             remote: peer.address,
-            is_proxied: peer.is_proxied,
+            is_proxied: peer.is_proxied || peer.is_cross_site,
             tls: peer.tls.clone(),
-            certificate_user,
+            certificate_user: certificate
+                .and_then(|tls| self.node.config.tls.certificate_user(tls)),
         };
+        let session = self.session(&endpoint);
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
         let record = self.node.gateway.connections.add(endpoint, |id| ConnectionHandle {
@@ -100,8 +178,8 @@ impl ConnectionHandler for AmqpAcceptor {
         Some(Connection {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),
             mailbox,
-            config: self.current_session_config(),
-            seed: rand::random(),
+            session,
+            memory: self.node.memory.clone(),
         })
     }
 

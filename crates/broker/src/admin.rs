@@ -11,6 +11,7 @@ mod moves;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
+pub(crate) mod retained;
 pub(crate) mod rpc;
 mod stream;
 mod views;
@@ -181,7 +182,7 @@ impl admin_api::AdminApi for AdminBackend {
     ) -> Result<Principal, LoginRefusal> {
         let source = from.unwrap_or(ClientAddress::direct(Ipv4Addr::UNSPECIFIED.into()));
         let secret = password.map_or(Secret::Session, Secret::Password);
-        let attempt = Attempt { protocol: Protocol::Http, source, user, secret };
+        let attempt = Attempt { protocol: Protocol::Http, source, user, secret, client_id: None };
         login::authenticate(&self.node.gateway, attempt).await
     }
 

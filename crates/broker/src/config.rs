@@ -31,7 +31,7 @@ use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 use gateway::context::NodeLimits;
 use journal_pair::config::JournalConfig;
-pub use keys::{Definitions, Disk, Limits, Log, Memory, Node};
+pub use keys::{Definitions, Disk, Limits, Log, Memory, Mqtt, Node, Stomp, WebMqtt, WebStomp};
 use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::queue::QueueKind;
@@ -81,6 +81,10 @@ pub struct Config {
     /// `shovels.suspended`
     pub shovels_suspended: bool,
     pub interceptors: gateway::interceptors::Interceptors,
+    pub mqtt: Mqtt,
+    pub web_mqtt: WebMqtt,
+    pub stomp: Stomp,
+    pub web_stomp: WebStomp,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
     pub tls: Tls,
@@ -305,6 +309,10 @@ impl EffectiveConfig {
             definitions,
             shovels,
             interceptors,
+            mqtt,
+            web_mqtt,
+            stomp,
+            web_stomp,
             log,
             ..
         } = settings;
@@ -319,7 +327,25 @@ impl EffectiveConfig {
         if let Err(reason) = crate::logging::check_filter(&log.level) {
             reject("log.level", &format!("invalid filter {:?}: {reason}", log.level));
         }
+        for (table, path, origins) in [
+            ("web_mqtt", &web_mqtt.path, &web_mqtt.allow_origins),
+            ("web_stomp", &web_stomp.path, &web_stomp.allow_origins),
+        ] {
+            if !path.starts_with('/') {
+                reject(&format!("{table}.path"), "must start with '/'");
+            }
+            for origin in origins.iter().filter(|it| *it == "*" || !is_valid_cors_origin(it)) {
+                reject(
+                    &format!("{table}.allow_origins"),
+                    &format!("{origin:?} is not SCHEME://HOST[:PORT]"),
+                );
+            }
+        }
         let config = Config {
+            mqtt,
+            web_mqtt,
+            stomp,
+            web_stomp,
             node,
             data_dir: paths.data_dir,
             listeners,

@@ -1,4 +1,4 @@
-//! Opens the AMQP, HTTP and metrics listeners and the control socket.
+//! Opens the client, HTTP and metrics listeners and the control socket.
 
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use runtime::sockets::transport::{Listener, Transport};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::acceptor::AmqpAcceptor;
+use crate::acceptor::Acceptor;
 use crate::admin::AdminBackend;
 use crate::config::Config;
 use crate::config::transport::ListenerTls;
@@ -39,13 +39,6 @@ impl<'a> ListenerConfig<'a> {
         tls: Option<&'a ListenerTls>,
     ) -> Self {
         Self { name, protocol, addresses, tls }
-    }
-
-    fn amqp(Config { listeners, tls, .. }: &'a Config) -> [Self; 2] {
-        [
-            Self::new("amqp", "amqp", &listeners.amqp, None),
-            Self::new("amqps", "amqp/ssl", &listeners.amqps, tls.amqps.as_ref()),
-        ]
     }
 
     fn http(Config { listeners, tls, .. }: &'a Config) -> [Self; 2] {
@@ -88,7 +81,9 @@ pub(crate) async fn pause_listeners_during_maintenance(
             listener.abort();
             drop(listener.await);
         }
-        node.listeners.lock().retain(|bound| !bound.protocol.starts_with("amqp"));
+        let is_client =
+            |label| node.config.listeners.clients.iter().any(|(it, _)| it.label == label);
+        node.listeners.lock().retain(|bound| !is_client(bound.protocol));
         if maintenance.wait_for(|on| !*on).await.is_err() {
             return;
         }
@@ -99,15 +94,24 @@ pub(crate) async fn pause_listeners_during_maintenance(
     }
 }
 
-/// Opens the configured AMQP and AMQPS listeners.
+/// Opens the configured listeners of messaging clients: all, or none.
 pub(crate) async fn open_client_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>, String> {
-    let mut tasks = Vec::new();
-    for listener in open(node, ListenerConfig::amqp(&node.config)).await? {
-        let is_tls = listener.transport.tls.is_some();
-        let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), is_tls));
-        tasks.push(amqp::listener::listen(listener, acceptor, node.sockets.clone()));
-    }
-    Ok(tasks)
+    let Config { listeners: config, tls, .. } = &node.config;
+    let configs = config.clients.iter().map(|(kind, addresses)| {
+        ListenerConfig::new(
+            kind.name,
+            kind.label,
+            addresses,
+            tls.clients.as_ref().filter(|_| kind.is_tls),
+        )
+    });
+    let listeners = open(node, configs.collect::<Vec<_>>()).await?;
+    let kinds = config.clients.iter().flat_map(|(kind, addresses)| addresses.iter().map(|_| *kind));
+    let listen = |(listener, kind)| {
+        let acceptor = Arc::new(Acceptor::new(Arc::clone(node), kind));
+        connection_driver::listener::listen(listener, acceptor, node.sockets.clone())
+    };
+    Ok(listeners.into_iter().zip(kinds).map(listen).collect())
 }
 
 /// Opens the configured HTTP API and metrics listeners and the control socket.
@@ -174,7 +178,7 @@ pub(crate) fn check_tls_files(config: &Config) -> Vec<String> {
         certificate_table: "cluster.tls",
     });
     let mut errors = Vec::new();
-    let all = [&config.tls.amqps, &config.tls.https, &config.tls.metrics, &peer];
+    let all = [&config.tls.clients, &config.tls.https, &config.tls.metrics, &peer];
     for tls in all.into_iter().flatten() {
         // Listeners can share a certificate.
         if let Err(error) = load_tls(tls)
@@ -201,7 +205,10 @@ fn load_tls(tls: &ListenerTls) -> Result<TlsLoader, String> {
 }
 
 /// Binds listeners and adds them to the node's listings.
-async fn open(node: &Node, configs: [ListenerConfig<'_>; 2]) -> Result<Vec<Listener>, String> {
+async fn open(
+    node: &Node,
+    configs: impl IntoIterator<Item = ListenerConfig<'_>>,
+) -> Result<Vec<Listener>, String> {
     let (listeners, bound) = bind(&node.config, configs).await?;
     for BoundListener { protocol, address, .. } in &bound {
         tracing::info!(%address, "{protocol} listener started");
@@ -213,7 +220,7 @@ async fn open(node: &Node, configs: [ListenerConfig<'_>; 2]) -> Result<Vec<Liste
 /// Binds all addresses of `configs`, or none.
 async fn bind(
     config: &Config,
-    configs: [ListenerConfig<'_>; 2],
+    configs: impl IntoIterator<Item = ListenerConfig<'_>>,
 ) -> Result<(Vec<Listener>, Vec<BoundListener>), String> {
     let (mut listeners, mut bound) = (Vec::new(), Vec::new());
     for ListenerConfig { name, protocol, addresses, tls } in configs {
@@ -292,7 +299,7 @@ mod tests {
 
     #[test]
     fn tls_file_errors_name_the_key_once() {
-        let testdata = concat!(env!("CARGO_MANIFEST_DIR"), "/../amqp/testdata");
+        let testdata = concat!(env!("CARGO_MANIFEST_DIR"), "/../connection-driver/testdata");
         let settings = [
             "listeners.https=127.0.0.1:0".to_owned(),
             format!("tls.certificate={testdata}/server.pem"),

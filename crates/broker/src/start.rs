@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fmt, io};
 
+use client_api::status::ClientProtocol;
 use cluster::alarms::Alarms;
 use cluster::clock::ClusterClock;
 use cluster::declaration_allowance::DeclarationAllowance;
@@ -70,6 +71,7 @@ use runtime::{clock, disk};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
+use crate::admin::retained::LeaderReader;
 use crate::config::Config;
 use crate::limits::usage::Usage;
 use crate::limits::{ResourceLimits, Sampler};
@@ -484,7 +486,10 @@ impl OpenedStorage {
         let reconciler =
             Arc::new(Reconciler::new(Arc::clone(&members), config.quorum_queues.reconciliation));
         let memory = runtime::memory::MemoryBudget::new(resource_limits.memory_limit);
+        let retained_reader = LeaderReader::default();
         let gateway = Arc::new(GatewayContext {
+            client_ids: Arc::clone(&subsystems.client_ids),
+            retained_reader: Box::new(retained_reader.clone()),
             config: gateway_config(&config),
             memory: memory.clone(),
             shards: Arc::clone(&shards),
@@ -547,6 +552,7 @@ impl OpenedStorage {
             });
         }
         node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
+        retained_reader.0.get_or_init(|| Arc::downgrade(&node));
         let set_ids = Arc::clone(&gateway).init_id_generators(number.clone(), local.boot);
         // Clients are accepted once the number is published. Other nodes find the consumers of this
         // node by the number in their connection IDs, so no ID may be generated without it.
@@ -612,6 +618,11 @@ impl OpenedStorage {
         let limits = node.resource_limits.subscribe();
         let monitor = crate::limits::run_monitor(sampler, limits, alarms_sender, usage_sender);
         let loss_monitor = integrity::watch_loss_log(data_dir, loss_sender);
+        let sweeper = node
+            .config
+            .listeners
+            .has(ClientProtocol::Mqtt)
+            .then(|| Arc::clone(&gateway).close_replaced_connections());
         let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let stall_watch = crate::maintenance::leave_stalled_disk(Arc::clone(&node));
@@ -628,6 +639,7 @@ impl OpenedStorage {
             spawn_critical("ballast", failed, ballast),
             spawn_critical("stalled disk watch", failed, stall_watch),
         ];
+        tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT takeovers", failed, sweeper)));
         tasks.extend(components.tasks);
         let reconciler_task = spawn_critical("reconciler", failed, reconciler.run());
         let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
@@ -657,6 +669,7 @@ fn gateway_config(config: &Config) -> GatewayConfig {
         anonymous_user: config.auth.anonymous_user.clone(),
         interceptors: config.interceptors,
         frame_size: config.limits.frame_size,
+        mqtt_exchange: config.mqtt.exchange.clone(),
         node_name: qualified_node_name(&config.node.name),
     }
 }
@@ -805,7 +818,7 @@ fn read_delivery_marks(kv: &dyn KvStore, identity: &NodeIdentity) -> Option<Hash
 }
 
 async fn wait_until_disconnected(node: &Node) {
-    while node.gateway.connections.count() > 0 {
+    while node.gateway.connections.count() > 0 || !node.gateway.client_ids.is_empty() {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
@@ -833,6 +846,7 @@ impl RunningNode {
         node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";
         node.gateway.connections.close(reason, |_| true);
+        node.gateway.client_ids.stop();
         if tokio::time::timeout(timeout, wait_until_disconnected(&node)).await.is_err() {
             tracing::warn!(
                 connections = node.gateway.connections.count(),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cluster::observer::{ControllerObserver, PeerEvent, PeerObserver};
 use cluster::{Cluster, channel};
 use gateway::connection_limits::ConnectionLimits;
+use gateway::mqtt::client_ids::ClientIds;
 use gateway::reply_to::ReplyToRegistry;
 use journal::journal::Journal;
 use journal_pair::registry::PairRegistry;
@@ -31,6 +32,7 @@ pub(crate) struct Subsystems {
     pub(crate) triggers: Arc<Triggers>,
     pub(crate) reply_to: Arc<ReplyToRegistry>,
     pub(crate) connection_limits: Arc<ConnectionLimits>,
+    pub(crate) client_ids: Arc<ClientIds>,
 }
 
 impl Subsystems {
@@ -58,6 +60,7 @@ impl Subsystems {
             queues,
             pairs,
             triggers,
+            client_ids: Arc::default(),
             reply_to: Arc::new(ReplyToRegistry::new(Arc::clone(cluster), discards)),
             connection_limits: Arc::new(ConnectionLimits::new(Arc::clone(cluster))),
         });
@@ -67,6 +70,7 @@ impl Subsystems {
         cluster.register_handler(channel::PAIRS, &this.pairs);
         cluster.register_handler(channel::DIRECT_REPLIES, &this.reply_to);
         cluster.register_handler(channel::CLIENT_COUNTS, &this.connection_limits);
+        cluster.register_handler(channel::SESSION_TAKEOVERS, &this.client_ids);
         cluster.set_observer(&this);
         this
     }

@@ -5,6 +5,7 @@
 //! [`mailbox::Mailbox`].
 
 pub mod mailbox;
+pub mod mqtt;
 pub mod request;
 pub mod session;
 pub mod status;

@@ -8,8 +8,11 @@ use amq_protocol::types::FieldTable;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
+use model::mqtt::TopicCursor;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
+
+use crate::mqtt::{CloseSession, OpenSession, StoredSession};
 
 /// A channel number, 1 to the negotiated maximum.
 pub type ChannelId = u16;
@@ -118,35 +121,33 @@ pub enum Request {
     /// The client sent `connection.close`. The broker must delete the connection's exclusive queues
     /// before replying with [`Reply::Done`], which triggers `close-ok`.
     Closing,
+    /// Answered by [`Reply::Session`] or an error.
+    OpenSession(Box<OpenSession>),
+    /// Takes effect when the connection has closed. No reply.
+    CloseSession(CloseSession),
+    /// Reads retained messages. Answered by [`Reply::Retained`] or an error.
+    ReadRetained {
+        channel: ChannelId,
+        cursor: TopicCursor,
+        /// Their maximum total size; see [`Reply::TooLarge`].
+        max_bytes: u64,
+    },
 }
 
 impl Request {
     /// Whether the session waits for a [`Reply`] before it continues.
+    #[inline]
     pub fn expects_reply(&self) -> bool {
-        match self {
+        !matches!(
+            self,
             Self::Publish(_)
-            | Self::Settle { .. }
-            | Self::RequireGrants { .. }
-            | Self::Grant { .. }
-            | Self::ConsumerEnded { .. }
-            | Self::ChannelClosed { .. } => false,
-            Self::Authenticate { .. }
-            | Self::Open { .. }
-            | Self::UpdateSecret { .. }
-            | Self::ChannelOpen { .. }
-            | Self::ExchangeDeclare(_)
-            | Self::ExchangeDelete { .. }
-            | Self::Bind(_)
-            | Self::Unbind(_)
-            | Self::QueueDeclare(_)
-            | Self::QueuePurge { .. }
-            | Self::QueueDelete { .. }
-            | Self::Consume(_)
-            | Self::Cancel { .. }
-            | Self::Get { .. }
-            | Self::Commit { .. }
-            | Self::Closing => true,
-        }
+                | Self::Settle { .. }
+                | Self::RequireGrants { .. }
+                | Self::Grant { .. }
+                | Self::ConsumerEnded { .. }
+                | Self::ChannelClosed { .. }
+                | Self::CloseSession(_)
+        )
     }
 }
 
@@ -164,6 +165,17 @@ pub enum SaslCredentials {
     External,
     /// `ANONYMOUS`: logs in as the configured anonymous user.
     Anonymous,
+}
+
+impl SaslCredentials {
+    /// The name of the mechanism.
+    pub fn mechanism(&self) -> &'static str {
+        match self {
+            Self::Password { name, .. } => name,
+            Self::External => "EXTERNAL",
+            Self::Anonymous => "ANONYMOUS",
+        }
+    }
 }
 
 /// `exchange.declare`.
@@ -247,7 +259,7 @@ pub enum Flow {
 }
 
 /// `basic.publish` with its content.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Publish {
     pub channel: ChannelId,
     /// The confirm number, if the channel is in confirm mode. Never reused for a channel number of
@@ -256,6 +268,27 @@ pub struct Publish {
     /// Return the message if it is unroutable.
     pub mandatory: bool,
     pub message: Message,
+    pub options: Option<Box<PublishOptions>>,
+}
+
+impl Publish {
+    /// See [`PublishOptions::retain`].
+    #[inline]
+    pub fn is_retained(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.retain)
+    }
+}
+
+/// What other protocols can request in addition to `basic.publish`.
+#[derive(Debug, Clone, Default)]
+pub struct PublishOptions {
+    /// Refuse with 404 if the routing key names no queue.
+    pub requires_queue: bool,
+    /// Also store the message as the retained message of its topic; an empty body deletes that.
+    /// Needs `ClientSession::authorize_and_publish`.
+    pub retain: bool,
+    /// See [`model::mqtt::alternative_keys`]. They select only the queues of MQTT subscriptions.
+    pub alternative_keys: Vec<String>,
 }
 
 /// Identifies a message that was delivered but not yet settled.
@@ -296,7 +329,7 @@ pub struct CreditRequest {
 #[derive(Debug)]
 pub enum Reply {
     Done,
-    /// The next message has this size, which exceeds `max_bytes` of the [`Request::Get`], and stays
+    /// The next message has this size, which exceeds `max_bytes` of the request, and stays
     /// in its queue. The driver reserves memory and retries.
     TooLarge(u64),
     Authenticated {
@@ -320,6 +353,12 @@ pub enum Reply {
     },
     /// `basic.get`: a message, or `None` if the queue is empty.
     Get(Option<FetchedMessage>),
+    Session(Box<StoredSession>),
+    Retained {
+        messages: Vec<Message>,
+        /// Where to continue; `None` after the last message.
+        next: Option<TopicCursor>,
+    },
     Refused(Error),
 }
 
@@ -409,6 +448,15 @@ pub enum Event {
 }
 
 impl Event {
+    /// The number of the publish that the event confirms, if any, and whether it was accepted.
+    pub fn confirm(&self) -> Option<(u64, bool)> {
+        match *self {
+            Self::Confirmed { number, accepted, .. } => Some((number, accepted)),
+            Self::ConfirmedUnrouted { number, .. } => Some((number, true)),
+            _ => None,
+        }
+    }
+
     /// The consumer that the event ends, if any, and why.
     pub fn cancellation(&self) -> Option<(ChannelId, ConsumerId, CancelReason)> {
         match *self {

@@ -29,8 +29,8 @@ pub trait ClientSession: Send {
         false
     }
 
-    /// Like [`ClientSession::publish`], after asking an external service for permission. The
-    /// connection neither reads nor writes meanwhile, which preserves the order of its requests.
+    /// Like [`ClientSession::publish`], after asking an external service for permission, or creating the
+    /// store for a retained message. The connection neither reads nor writes meanwhile, which preserves the order of its requests.
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(std::future::ready(self.publish(publish)))
     }

@@ -19,9 +19,14 @@ pub struct ConnectionStatus {
     pub is_throttled: bool,
 }
 
+/// The [`SessionStatus::protocol`] of AMQP 0.9.1.
+pub const AMQP_PROTOCOL: &str = "AMQP 0-9-1";
+
 /// A snapshot of a connection.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct SessionStatus {
+    /// The protocol and its version as RabbitMQ names them, such as `Web MQTT 5-0`.
+    pub protocol: String,
     /// `starting`, `tuning`, `opening`, `running`, `blocking` (an alarm is active, but the
     /// connection has not published), `blocked`, `closing` or `closed`.
     pub state: &'static str,
@@ -111,6 +116,25 @@ pub struct ConsumerStatus {
     pub exclusive: bool,
     /// The per-consumer prefetch count; 0 means unlimited.
     pub prefetch: u16,
+}
+
+/// The protocol of a client listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientProtocol {
+    Amqp,
+    Mqtt,
+    Stomp,
+}
+
+impl ClientProtocol {
+    /// The value of `protocol` in logs.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Amqp => "amqp",
+            Self::Mqtt => "mqtt",
+            Self::Stomp => "stomp",
+        }
+    }
 }
 
 /// A SASL mechanism.

@@ -47,8 +47,10 @@ pub(crate) const CLOCKS: u8 = PRIORITY | 16;
 pub(crate) const PROBES: u8 = PRIORITY | 0x11;
 /// Announcements of a clean stop.
 pub(crate) const STOPPING: u8 = PRIORITY | 0x12;
+/// Requests to close an MQTT connection and hand over its session.
+pub const SESSION_TAKEOVERS: u8 = 19;
 /// One more than the highest channel that can have a [`ChannelHandler`].
-pub(super) const COUNT: usize = STREAM_READS as usize + 1;
+pub(super) const COUNT: usize = SESSION_TAKEOVERS as usize + 1;
 
 /// Receives the traffic of one or more channels, in the order sent. The methods run on the link's
 /// task and must not block. By default they log and drop the traffic.

@@ -280,7 +280,7 @@ impl ClusterController {
         self.remove_unregistered_members().await;
         let state = self.metadata.state();
         let mut boots = self.cluster.expired_boots();
-        boots.retain(|boot| has_transient_queues(&state, *boot));
+        boots.retain(|boot| has_transient_objects(&state, *boot));
         if boots.is_empty() {
             return true;
         }
@@ -389,9 +389,9 @@ pub fn removable_incarnations(
 }
 
 /// Returns whether `boot` is the last boot of its node, and still owns transient objects.
-fn has_transient_queues(state: &State, boot: NodeBoot) -> bool {
+fn has_transient_objects(state: &State, boot: NodeBoot) -> bool {
     let node = state.node(boot.node).filter(|node| !node.lost && node.boot <= boot.boot);
-    node.is_some_and(|node| state.has_transient_queues(node))
+    node.is_some_and(|node| state.has_transient_objects(node))
 }
 
 impl Cluster {
@@ -400,7 +400,8 @@ impl Cluster {
     pub async fn end_boot(&self) {
         let (metadata, NodeBoot { node, boot }) =
             (&self.metadata_group.replica.metadata, self.local);
-        if self.connected_peers().is_empty() || !has_transient_queues(&metadata.state(), self.local)
+        if self.connected_peers().is_empty()
+            || !has_transient_objects(&metadata.state(), self.local)
         {
             return;
         }
@@ -681,7 +682,7 @@ mod tests {
         let mut state = State::new();
         state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
         state.apply(put_node(3)).expect("register node");
-        assert!(!has_transient_queues(&state, DEAD));
+        assert!(!has_transient_objects(&state, DEAD));
         let owner = ConnectionId::new(1, 3, 1);
         let declare = DeclareQueue {
             vhost: "/".into(),
@@ -697,9 +698,9 @@ mod tests {
             offline_members: Vec::new(),
         };
         state.apply(Command::DeclareQueue(declare)).expect("declare queue");
-        assert!(has_transient_queues(&state, DEAD));
-        assert!(!has_transient_queues(&state, NodeBoot { boot: 2, ..DEAD }));
+        assert!(has_transient_objects(&state, DEAD));
+        assert!(!has_transient_objects(&state, NodeBoot { boot: 2, ..DEAD }));
         state.apply(Command::BootEnded { id: 7, boot: 3 }).expect("end boot");
-        assert!(!has_transient_queues(&state, DEAD));
+        assert!(!has_transient_objects(&state, DEAD));
     }
 }

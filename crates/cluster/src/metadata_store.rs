@@ -604,7 +604,7 @@ impl MetadataStore {
 /// Returns whether the result of `command` waits until other nodes have applied it. Locks must be
 /// renewed promptly after a node has failed, and their users read them through the log.
 fn needs_propagation(command: &Command) -> bool {
-    !matches!(command, Command::Coordinate(_))
+    !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId(_))
 }
 
 /// Returns whether `command` must be applied even after a timeout, because a queue's Raft group
@@ -675,7 +675,9 @@ fn needs_sync(state: &State, command: &Command) -> bool {
                     Destination::Exchange(name) => is_durable_exchange(&binding.vhost, name),
                 }
         }
-        Command::DeleteExclusiveQueues { .. } => false,
+        Command::DeleteExclusiveQueues { .. }
+        | Command::ClaimClientId(_)
+        | Command::ReleaseClientId(_) => false,
         _ => true,
     }
 }

@@ -55,7 +55,12 @@ impl Gateway {
                 self.on_close().await;
                 Ok(Reply::Done)
             }
+            Request::OpenSession(open) => self.open_session(*open).await,
+            Request::ReadRetained { cursor, max_bytes, .. } => {
+                self.read_retained(cursor, max_bytes).await
+            }
             Request::Publish(_)
+            | Request::CloseSession(_)
             | Request::Settle { .. }
             | Request::RequireGrants { .. }
             | Request::Grant { .. }

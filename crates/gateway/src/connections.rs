@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
+use client_api::status::ClientProtocol;
 use metadata::access::Access;
 use metadata::state::State;
 use model::id::ConnectionId;
@@ -70,8 +71,11 @@ impl ConnectionRecord {
 
     /// Closes the connection with 320 (`CONNECTION_FORCED`).
     pub fn close(&self, reason: &str) {
+        self.close_with(Error::new(code::CONNECTION_FORCED, reason));
+    }
+
+    pub(crate) fn close_with(&self, error: Error) {
         self.force_closed.store(true, Ordering::Relaxed);
-        let error = Error::new(code::CONNECTION_FORCED, reason);
         self.handle.sink.post_one(Event::Close(error));
     }
 }
@@ -134,6 +138,7 @@ impl Connections {
             id,
             name: "operator".to_owned(),
             peer: ClientEndpoint {
+                protocol: ClientProtocol::Amqp,
                 local: unspecified,
                 remote: unspecified,
                 is_proxied: false,
@@ -169,6 +174,10 @@ impl Connections {
     /// Returns the open connections, oldest first.
     pub fn all(&self) -> Vec<Arc<ConnectionRecord>> {
         self.open.lock().records.values().map(Arc::clone).collect()
+    }
+
+    pub(crate) fn has_alarm(&self) -> bool {
+        self.open.lock().alarm.is_some()
     }
 
     pub fn count(&self) -> usize {

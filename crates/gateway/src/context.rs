@@ -26,6 +26,8 @@ use crate::exchange_counts::ExchangeCounts;
 use crate::id_generator::IdGenerator;
 use crate::login::Throttle;
 use crate::message_sizes::SizeHistogram;
+use crate::mqtt::client_ids::ClientIds;
+use crate::mqtt::retained::RetainedReader;
 use crate::reply_to::ReplyToRegistry;
 
 /// The limits of a node that can change at runtime. `None` means unlimited.
@@ -53,6 +55,8 @@ pub struct GatewayConfig {
     pub interceptors: crate::interceptors::Interceptors,
     /// `limits.frame_size`, in bytes.
     pub frame_size: u32,
+    /// `mqtt.exchange`
+    pub mqtt_exchange: String,
     /// Such as `leveret@a`.
     pub node_name: String,
 }
@@ -74,6 +78,8 @@ pub struct GatewayContext {
     pub cluster: Arc<Cluster>,
     pub reply_to: Arc<ReplyToRegistry>,
     pub connection_limits: Arc<ConnectionLimits>,
+    pub client_ids: Arc<ClientIds>,
+    pub retained_reader: Box<dyn RetainedReader>,
     pub replica_health: Box<dyn ReplicaHealth>,
     pub totals: Arc<Totals>,
     pub exchange_counts: Arc<ExchangeCounts>,

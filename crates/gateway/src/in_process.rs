@@ -1,7 +1,7 @@
 //! Connections of clients inside the node, such as shovels.
 //!
 //! They take the same steps as an AMQP connection, so they are listed, limited, closed and notified
-//! like one. [`LocalConnection`] does what the AMQP server otherwise does for the node: it reports
+//! like one. [`LocalConnection`] does what the connection driver otherwise does for the node: it reports
 //! the status of the connection, from which revocation learns its consumers.
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +14,9 @@ use client_api::request::{
     ChannelId, Consume, Error, Event, Flow, QueueDeclare, Reply, Request, SaslCredentials,
 };
 use client_api::session::ClientSession;
-use client_api::status::{ChannelStatus, ConnectionStatus, ConsumerStatus, SessionStatus};
+use client_api::status::{
+    AMQP_PROTOCOL, ChannelStatus, ClientProtocol, ConnectionStatus, ConsumerStatus, SessionStatus,
+};
 use model::refusal::code;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
@@ -63,6 +65,7 @@ impl LocalConnection {
         let ip = if is_loopback { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
         let address = SocketAddr::from((ip, 0));
         let peer = ClientEndpoint {
+            protocol: ClientProtocol::Amqp,
             local: address,
             remote: address,
             is_proxied: false,
@@ -194,6 +197,7 @@ impl LocalConnection {
     fn status(&self) -> ConnectionStatus {
         let Gateway { user, session, .. } = &*self.gateway;
         let session = SessionStatus {
+            protocol: AMQP_PROTOCOL.to_owned(),
             state: "running",
             user: user.as_deref().unwrap_or_default().to_owned(),
             vhost: session.as_ref().map(|session| session.vhost.to_string()).unwrap_or_default(),

@@ -30,6 +30,7 @@ pub mod interceptors;
 mod lifecycle;
 pub mod login;
 pub mod message_sizes;
+pub mod mqtt;
 mod pacing;
 mod publish;
 mod queue_reaper;
@@ -48,7 +49,7 @@ use client_api::request::{
     Request, Unsettled, WrittenDeliveries,
 };
 use client_api::session::{BoxFuture, ClientSession};
-use client_api::status::TlsPeer;
+use client_api::status::{ClientProtocol, TlsPeer};
 use journal::op::Lsn;
 use metadata::access::Access;
 use metadata::objects::Name;
@@ -85,9 +86,10 @@ pub const SHOVEL_NAME_PREFIX: &str = "Shovel ";
 /// The addresses and TLS identity of a connection, as reported by its listener.
 #[derive(Debug, Clone)]
 pub struct ClientEndpoint {
+    pub protocol: ClientProtocol,
     pub local: SocketAddr,
     pub remote: SocketAddr,
-    /// Whether the connection comes from a trusted proxy.
+    /// See [`model::address::ClientAddress::is_proxied`].
     pub is_proxied: bool,
     /// The result of the TLS handshake; `None` for plain TCP.
     pub tls: Option<TlsPeer>,
@@ -173,6 +175,8 @@ pub struct Gateway {
     last_timeout: Option<(QueueId, Option<Millis>)>,
     /// The direct reply-to consumer of each channel, with its reply address.
     reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
+    /// Present once an MQTT client has asked for its client ID.
+    mqtt: Option<Box<mqtt::OpenedSession>>,
     /// This connection's share of the base credit of the node.
     consumer_credit: runtime::memory::Pool,
     pending_counters: Counters,
@@ -248,6 +252,7 @@ impl Gateway {
             last_route: CachedRoute::default(),
             last_timeout: None,
             reply_consumers: BTreeMap::new(),
+            mqtt: None,
             pending_counters: Counters::default(),
             meter: TrafficMeter::default(),
             sizes: message_sizes::SizeMeter::default(),
@@ -573,6 +578,7 @@ impl ClientSession for Gateway {
         Box::pin(async move {
             self.stage_detached();
             let remote_access = self.authorize_remotely(&publish.message).await?;
+            self.create_retained_store(&publish).await?;
             self.handle_publish(publish, remote_access.as_ref())
         })
     }
@@ -610,6 +616,7 @@ impl ClientSession for Gateway {
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.on_channel_closed(channel, consumers, unsettled);
             }
+            Request::CloseSession(close) => self.on_session_closed(close),
             other => {
                 debug_assert!(false, "{other:?} requires a reply and must be sent with `call`");
             }
@@ -699,6 +706,7 @@ impl ClientSession for Gateway {
         Box::pin(async move {
             self.flush_all().await;
             self.on_close().await;
+            self.end_session().await;
             self.disconnected = true;
         })
     }

@@ -7,11 +7,12 @@ use std::sync::atomic::Ordering;
 use amq_protocol_types::FieldTable;
 use auth::{Principal, Secret};
 use client_api::request::{Error, Reply, SaslCredentials};
+use client_api::status::ClientProtocol;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
 use model::address::ClientAddress;
-use model::refusal::code;
+use model::refusal::{RefusalKind, code};
 
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
@@ -25,28 +26,36 @@ impl Gateway {
         mechanism: SaslCredentials,
         client_properties: FieldTable,
     ) -> Result<Reply, Error> {
-        let client_name = arguments::string(&client_properties, "connection_name");
-        self.client_name = client_name.map(|name| login::truncate_for_log(&name).to_owned());
-        if self.client_name.as_ref().is_some_and(|name| name.starts_with(SHOVEL_NAME_PREFIX)) {
+        let protocol = self.record.peer.protocol;
+        let property = |key| {
+            let value = arguments::string(&client_properties, key)?;
+            Some(login::truncate_for_log(&value).to_owned())
+        };
+        let client_name = property("connection_name");
+        if client_name.as_ref().is_some_and(|name| name.starts_with(SHOVEL_NAME_PREFIX)) {
             self.handle.is_shovel.store(true, Ordering::Relaxed);
         }
+        let client_id = property("client_id").filter(|_| protocol == ClientProtocol::Mqtt);
+        self.client_name = client_name.or_else(|| client_id.clone());
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
         self.cx.cluster.admit_client().await?;
-        let (name, user, secret) = match &mechanism {
-            SaslCredentials::Password { name, user, password } => {
-                (*name, Some(user), Secret::Password(password))
+        let name = mechanism.mechanism();
+        let (user, secret) = match &mechanism {
+            SaslCredentials::Password { user, password, .. } => {
+                (Some(user), Secret::Password(password))
             }
             SaslCredentials::External => {
-                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), Secret::Preauthenticated)
+                (self.record.peer.certificate_user.as_ref(), Secret::Preauthenticated)
             }
             SaslCredentials::Anonymous => {
-                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), Secret::Preauthenticated)
+                (self.cx.config.anonymous_user.as_ref(), Secret::Preauthenticated)
             }
         };
         let attempt = Attempt {
-            protocol: Protocol::Amqp { mechanism: name },
+            protocol: Protocol::Client { protocol, mechanism: name },
+            client_id: client_id.as_deref(),
             source: ClientAddress {
                 ip: self.record.peer.remote.ip(),
                 is_proxied: self.record.peer.is_proxied,
@@ -95,16 +104,17 @@ impl Gateway {
             slots.reserve(Counter::NodeConnections, self.cx.node_limits().connections).await;
         let node_permit = node_permit.map_err(|limit| {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
-            Error::not_allowed(text)
+            limit_reached(Error::not_allowed(text))
         })?;
-        state.check_vhost(vhost)?;
+        state.check_vhost(vhost).map_err(|error| Error { kind: RefusalKind::NotFound, ..error })?;
         let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
         let vhost_permit = slots.reserve(Counter::VhostConnections(vhost.into()), limit).await;
-        let vhost_permit = vhost_permit
-            .map_err(|limit| access::vhost_connection_limit_error(vhost, &user, limit))?;
+        let vhost_permit = vhost_permit.map_err(|limit| {
+            limit_reached(access::vhost_connection_limit_error(vhost, &user, limit))
+        })?;
         let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxConnections).await;
-        let user_permit =
-            user_permit.map_err(|limit| access::user_connection_limit_error(&user, limit))?;
+        let user_permit = user_permit
+            .map_err(|limit| limit_reached(access::user_connection_limit_error(&user, limit)))?;
         let access = access?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
@@ -138,13 +148,14 @@ impl Gateway {
         let node_permit =
             slots.reserve(Counter::NodeChannels, self.cx.node_limits().channels).await;
         let node_permit = node_permit.map_err(|limit| {
-            Error::not_allowed(format!(
+            limit_reached(Error::not_allowed(format!(
                 "number of channels opened on the node has reached its limit ({limit})"
-            ))
+            )))
         })?;
         let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxChannels).await;
-        let user_permit = user_permit
-            .map_err(|limit| access::user_channel_limit_error(&principal.name, limit))?;
+        let user_permit = user_permit.map_err(|limit| {
+            limit_reached(access::user_channel_limit_error(&principal.name, limit))
+        })?;
         self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit)));
         self.pending_counters.channels_opened += 1;
         Ok(())
@@ -205,6 +216,11 @@ impl Gateway {
     pub(super) fn schedule_cleanup(&self) {
         self.cx.metadata_store.submit_detached(Command::DeleteExclusiveQueues { owner: self.id() });
     }
+}
+
+/// AMQP has one code for limits and for denied access, but other protocols tell them apart.
+fn limit_reached(error: Error) -> Error {
+    Error { kind: RefusalKind::LimitReached, ..error }
 }
 
 /// Reserves a slot under a user limit. Returns `None` for external users, who have no limits.

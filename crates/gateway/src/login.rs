@@ -1,10 +1,11 @@
-//! Authentication for AMQP and HTTP. Failed logins are logged, counted and throttled here.
+//! Authentication for all protocols. Failed logins are logged, counted and throttled here.
 
 pub mod throttle;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use auth::{Login, Principal, Secret};
+use client_api::status::ClientProtocol;
 use metadata::access::LoginRefusal;
 use model::address::ClientAddress;
 use queue_shard::totals::Counters;
@@ -16,7 +17,7 @@ use crate::context::GatewayContext;
 /// The listener that a login arrived on.
 #[derive(Debug, Clone, Copy)]
 pub enum Protocol {
-    Amqp { mechanism: &'static str },
+    Client { protocol: ClientProtocol, mechanism: &'static str },
     Http,
 }
 
@@ -26,6 +27,8 @@ pub struct Attempt<'a> {
     pub source: ClientAddress,
     pub user: &'a str,
     pub secret: Secret<'a>,
+    /// Present for an MQTT client.
+    pub client_id: Option<&'a str>,
 }
 
 /// Authenticates a client, after a delay if its source address is throttled.
@@ -37,7 +40,7 @@ pub async fn authenticate(
     cx: &GatewayContext,
     attempt: Attempt<'_>,
 ) -> Result<Principal, LoginRefusal> {
-    let Attempt { protocol, source, user, secret } = attempt;
+    let Attempt { protocol, source, user, secret, client_id } = attempt;
     let from_loopback = source.is_local();
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
     let source = source.ip.to_canonical();
@@ -46,6 +49,7 @@ pub async fn authenticate(
         secret,
         address: source,
         from_loopback,
+        client_id,
         loopback_users: &cx.config.loopback_users,
     };
     let result = if matches!(secret, Secret::Password(_)) {
@@ -63,9 +67,9 @@ pub async fn authenticate(
     let failures = u64::from(failure.is_some());
     let mut counters = Counters::default();
     let (protocol, mechanism) = match protocol {
-        Protocol::Amqp { mechanism } => {
+        Protocol::Client { protocol, mechanism } => {
             (counters.auth_attempts, counters.auth_failures) = (1, failures);
-            ("amqp", Some(mechanism))
+            (protocol.label(), Some(mechanism))
         }
         Protocol::Http => {
             (counters.http_auth_attempts, counters.http_auth_failures) = (1, failures);

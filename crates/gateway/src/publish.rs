@@ -13,6 +13,7 @@ use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
 use model::id::QueueId;
 use model::message::Message;
+use model::mqtt;
 use model::refusal::code;
 use model::time::Millis;
 use queue_shard::cc_bcc;
@@ -25,9 +26,6 @@ use tokio::sync::oneshot;
 
 use crate::pacing::PacedCommands;
 use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to};
-
-/// The bytes of a content header frame besides the properties.
-const HEADER_FRAME_OVERHEAD: usize = 20;
 
 /// How the outcome of a publish is reported.
 enum ConfirmMode {
@@ -155,7 +153,11 @@ impl Gateway {
             let properties = parse_properties(&publish.message)?;
             let plain = properties.headers.is_none()
                 && properties.user_id.is_none()
-                && properties.reply_to.is_none();
+                && properties.reply_to.is_none()
+                && publish
+                    .options
+                    .as_ref()
+                    .is_none_or(|it| !it.retain && it.alternative_keys.is_empty());
             if plain {
                 let options = delivery_options(&properties, expiration(&properties)?);
                 let targets = std::mem::take(&mut self.last_route.targets);
@@ -173,7 +175,7 @@ impl Gateway {
         let (config, now_ms) = (&self.cx.config, clock::to_wall_time(clock::now().0));
         let properties =
             self.interceptors.apply(parse_properties(message)?, &config.node_name, now_ms);
-        if properties.len() + HEADER_FRAME_OVERHEAD > config.frame_size as usize {
+        if !Properties::fit_in_frame(&properties, config.frame_size) {
             return Err(Error::precondition(format!(
                 "with the headers of the interceptors, the properties of the message exceed the \
                  frame size of {} bytes; use smaller headers",
@@ -240,7 +242,7 @@ impl Gateway {
             );
             return Err(Error::precondition(text));
         }
-        let targets: Vec<Target> = self.routes.targets().to_vec();
+        let mut targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.depends_only_on_keys
             && extra_keys.is_empty()
             && properties.headers.is_none()
@@ -249,6 +251,29 @@ impl Gateway {
             self.last_route.route.clear();
             self.last_route.route.extend_from_slice(message.route());
             self.last_route.targets.clone_from(&targets);
+        }
+        if let Some(extra) = &publish.options {
+            let key = message.routing_key();
+            if extra.requires_queue
+                && state.queue(&vhost, key).is_none_or(|queue| queue.is_internal())
+            {
+                return Err(Error::not_found(format!("no queue '{key}' in vhost '{vhost}'")));
+            }
+            if !extra.alternative_keys.is_empty() {
+                let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
+                self.routes.clear();
+                self.routing_steps +=
+                    routes.route_keys(&exchange, &keys, &content, &mut self.routes).steps;
+                targets.extend(self.routes.targets().iter().filter(|target| {
+                    state
+                        .queue_by_id(target.id)
+                        .is_some_and(|it| mqtt::is_subscription_queue(&it.name))
+                }));
+                targets.sort_unstable();
+                targets.dedup();
+            }
+            let store = state.queue(&vhost, mqtt::RETAINED_QUEUE).filter(|_| extra.retain);
+            targets.extend(store.map(|store| Target { id: store.id, durable: true }));
         }
         self.dispatch_routed(publish, &options, &targets, mode);
         Ok(())
@@ -465,10 +490,25 @@ impl Gateway {
 
     /// Publishes a mandatory message and waits until its queues have accepted or rejected it.
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
+        self.complete_publish(Publish {
+            channel: 0,
+            confirm: None,
+            mandatory: true,
+            message,
+            options: None,
+        })
+        .await
+    }
+
+    /// Like [`Self::publish_and_wait`]. A message that is not mandatory always counts as routed.
+    pub(crate) async fn complete_publish(
+        &mut self,
+        publish: Publish,
+    ) -> Result<PublishOutcome, Error> {
         let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
-        let remote_access = self.authorize_remotely(&message).await?;
-        let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
+        let remote_access = self.authorize_remotely(&publish.message).await?;
+        self.create_retained_store(&publish).await?;
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
         let is_returned = self.events[earlier_events..]
             .iter()

@@ -23,7 +23,7 @@ use runtime::task::AbortOnDrop;
 
 use crate::connections::{ConnectionRecord, LoginState};
 use crate::context::GatewayContext;
-use crate::reply_to;
+use crate::{mqtt, reply_to};
 
 /// Runs for the lifetime of the node.
 pub async fn run(cx: Arc<GatewayContext>) {
@@ -95,6 +95,16 @@ pub(crate) async fn cancel_forbidden_consumers(
     let Ok(status) = mailbox.request_status().await else { return };
     let LoginState { user: Some(user), access: Some(mut access) } = record.login() else { return };
     access.refresh(&cx.router.state());
+    if let Some(client_id) = &user.client_id {
+        // Unlike an AMQP binding, an MQTT subscription belongs to its client.
+        let (state, exchange) = (cx.router.state(), &cx.config.mqtt_exchange);
+        for binding in mqtt::subscriptions(&state, &access.vhost, exchange, client_id) {
+            let check = |access: &Access| mqtt::check_subscription(&state, access, &binding);
+            if let Err(refusal) = user.reauthorize(&access, check).await {
+                return record.close_with(refusal);
+            }
+        }
+    }
     let mut cancellations = Vec::new();
     for channel in status.session.channels {
         for consumer in channel.consumers {

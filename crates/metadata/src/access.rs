@@ -30,6 +30,8 @@ pub struct Access {
     /// The permissions of an external user. With neither, access was revoked and every check fails.
     external_permissions: Option<Arc<dyn ExternalPermissions>>,
     topic_permissions: Vec<Arc<CompiledTopicPermission>>,
+    /// See [`Access::for_client`].
+    client_id: Option<Name>,
 }
 
 /// A class of operations on an exchange or queue.
@@ -148,6 +150,7 @@ impl State {
             permission: Some(Arc::clone(permission)),
             external_permissions: None,
             topic_permissions,
+            client_id: None,
         })
     }
 
@@ -169,6 +172,7 @@ impl State {
             permission: None,
             external_permissions: Some(permissions),
             topic_permissions: Vec::new(),
+            client_id: None,
         })
     }
 }
@@ -212,9 +216,35 @@ impl Access {
         }
         let identity = |access: &Self| (access.user.incarnation, access.vhost_incarnation);
         match state.access(&self.user.name, &self.vhost) {
-            Ok(current) if identity(&current) == identity(self) => *self = current,
+            Ok(current) if identity(&current) == identity(self) => {
+                *self = current.expand(self.client_id.clone(), &self.topic_permissions);
+            }
             _ => self.permission = None,
         }
+    }
+
+    /// Replaces `{client_id}` in the topic permissions by the ID of an MQTT client.
+    #[must_use]
+    pub fn for_client(self, client_id: Option<Name>) -> Self {
+        self.expand(client_id, &[])
+    }
+
+    /// Reuses the permissions of `expanded` that are unchanged, because compiling is expensive.
+    fn expand(
+        mut self,
+        client_id: Option<Name>,
+        expanded: &[Arc<CompiledTopicPermission>],
+    ) -> Self {
+        let Some(id) = &client_id else { return self };
+        for topic in self.topic_permissions.iter_mut().filter(|topic| topic.depends_on_client()) {
+            let permission = Arc::clone(&topic.permission);
+            let known =
+                expanded.iter().find(|it| Arc::ptr_eq(&it.permission, &permission)).cloned();
+            *topic = known.unwrap_or_else(|| {
+                Arc::new(CompiledTopicPermission::for_client(permission, Some(id)))
+            });
+        }
+        Self { client_id, ..self }
     }
 
     /// Returns a copy in which `permissions` replace those of an external user, unless access was
@@ -230,7 +260,10 @@ impl Access {
     /// Whether both snapshots share a permission that was neither revoked nor set again between
     /// them.
     pub fn has_same_permission(&self, other: &Self) -> bool {
-        matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
+        let topics = [self, other].map(|it| it.topic_permissions.iter().map(Arc::as_ptr));
+        let [own_topics, other_topics] = topics;
+        (matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
+            && own_topics.eq(other_topics))
             || matches!(
                 (&self.external_permissions, &other.external_permissions),
                 (Some(a), Some(b)) if Arc::ptr_eq(a, b)

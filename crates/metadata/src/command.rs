@@ -7,7 +7,7 @@
 //! Field tables are embedded as base64 of their AMQP encoding, so that floats, decimals and
 //! non-UTF-8 bytes round-trip exactly.
 
-use amq_protocol_types::FieldTable;
+use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,7 @@ use crate::coordination::CoordinationCommand;
 use crate::ids;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
+use crate::objects::client_claim::ClientClaim;
 use crate::objects::exchange::ExchangeKind;
 use crate::objects::limit::{UserLimit, VhostLimit};
 use crate::objects::member::Member;
@@ -96,6 +97,16 @@ pub enum Command {
     DeleteExclusiveQueues {
         owner: ConnectionId,
     },
+    /// Replaces or removes the `x-expires` of a queue, for an MQTT session whose client has asked
+    /// for another expiry. A no-op for an unknown queue.
+    SetQueueExpiry {
+        queue: QueueId,
+        expires_ms: Option<u64>,
+    },
+    /// Replaces any earlier claim to the client ID.
+    ClaimClientId(ClientClaim),
+    /// Removes the claim, unless it was replaced.
+    ReleaseClientId(ClientClaim),
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
     Bind(Binding),
     /// `queue.unbind` or `exchange.unbind`. A no-op if the binding does not exist.
@@ -370,6 +381,27 @@ impl DeclareExchange {
     /// Whether this declares an `x-delayed-message` exchange.
     pub fn is_delayed(&self) -> bool {
         *self.kind == *ExchangeKind::Delayed.as_str()
+    }
+}
+
+impl DeclareQueue {
+    /// Declares the queue that stores the retained MQTT messages of `vhost`.
+    pub fn retained_store(vhost: Name, user: Name) -> Self {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        Self {
+            vhost,
+            name: model::mqtt::RETAINED_QUEUE.into(),
+            generated: true,
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments,
+            user,
+            home: NodeId(0),
+            members: Vec::new(),
+            offline_members: Vec::new(),
+        }
     }
 }
 

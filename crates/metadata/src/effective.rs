@@ -75,6 +75,8 @@ pub struct TargetSizeSources {
 }
 
 const TARGET_SIZE_KEY: &str = "target-group-size";
+/// The retained messages of a virtual host without an operator policy. Their topics stay in memory.
+const DEFAULT_MAX_RETAINED: u64 = 100_000;
 const MAX_LENGTH_KEY: &str = "max-length";
 const MAX_BYTES_KEY: &str = "max-length-bytes";
 pub(crate) const MAX_AGE_KEY: &str = "max-age";
@@ -84,18 +86,21 @@ impl State {
     pub fn effective_queue(&self, queue: &Queue) -> QueueSettings {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
         let [policy, operator] = vhost.policies_of(queue);
-        if let Some(exchange) = &queue.delayed_exchange {
-            // A policy meant for ordinary queues, such as a TTL, must not drop pending messages.
+        if queue.is_internal() {
+            // A policy meant for ordinary queues, such as a TTL, must not drop these messages.
             // The operator's length limits apply, because they only refuse publishes here.
             let limits = operator.cloned().map(|mut policy| {
                 policy.definition.retain(|key, _| key == MAX_LENGTH_KEY || key == MAX_BYTES_KEY);
                 policy
             });
+            let settings = resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref());
+            let default_length = queue.is_retained_store().then_some(DEFAULT_MAX_RETAINED);
             return QueueSettings {
                 overflow: Overflow::RejectPublish,
-                dead_letter_exchange: Some(Name::clone(exchange)),
-                dead_letters_at_least_once: true,
-                ..resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref())
+                max_length: settings.max_length.or(default_length),
+                dead_letter_exchange: queue.delayed_exchange.clone(),
+                dead_letters_at_least_once: queue.delayed_exchange.is_some(),
+                ..settings
             };
         }
         resolve_settings(queue.kind, &queue.arguments, policy, operator)

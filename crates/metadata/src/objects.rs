@@ -1,6 +1,7 @@
 //! The objects stored in the metadata.
 
 pub mod binding;
+pub mod client_claim;
 pub mod exchange;
 pub mod journal;
 pub mod limit;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::id::QueueId;
+use model::id::{ConnectionId, QueueId};
 
 use crate::coordination::CoordinationResult;
 use crate::objects::Name;
@@ -24,6 +24,8 @@ pub struct Outcome {
     pub deleted: bool,
     /// The queue that [`crate::command::Command::DeclareQueue`] created or found.
     pub queue: Option<Arc<Queue>>,
+    /// The connection whose claim [`crate::command::Command::ClaimClientId`] has replaced.
+    pub previous_owner: Option<ConnectionId>,
     /// The result of a lock or register command.
     pub coordination: Option<CoordinationResult>,
     /// The driver must start these queues.

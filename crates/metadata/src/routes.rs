@@ -145,10 +145,12 @@ impl VhostRoutes {
 
     /// A delay queue is reachable only through its exchange, which must have been added.
     pub(crate) fn add_queue(&mut self, queue: &Queue) {
-        if let Some(exchange) = &queue.delayed_exchange {
-            if let Some(routes) = self.exchanges.get_mut(exchange) {
-                Arc::make_mut(routes).delay_queue = Some(Target { id: queue.id, durable: true });
-            }
+        if let Some(exchange) = &queue.delayed_exchange
+            && let Some(routes) = self.exchanges.get_mut(exchange)
+        {
+            Arc::make_mut(routes).delay_queue = Some(Target { id: queue.id, durable: true });
+        }
+        if queue.is_internal() {
             return;
         }
         let route =

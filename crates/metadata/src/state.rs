@@ -11,6 +11,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use crate::access::topic::CompiledTopicPermission;
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
+use crate::objects::client_claim::ClientClaim;
 use crate::objects::exchange::Exchange;
 use crate::objects::journal::Journal;
 use crate::objects::limit::{UserLimit, VhostLimit};
@@ -68,6 +69,9 @@ pub(crate) struct VhostState {
     pub(crate) queues: OrdMap<Name, Arc<Queue>>,
     pub(crate) by_source: OrdSet<BySource>,
     pub(crate) by_destination: OrdSet<ByDestination>,
+    /// The bindings that have a [`Binding::member_queue`].
+    pub(crate) by_member: OrdSet<(Name, ByDestination)>,
+    pub(crate) client_claims: OrdMap<Name, Arc<ClientClaim>>,
     pub(crate) permissions: OrdMap<Name, Arc<CompiledPermission>>,
     /// Keyed by user and exchange.
     pub(crate) topic_permissions: OrdMap<(Name, Name), Arc<CompiledTopicPermission>>,
@@ -269,6 +273,27 @@ impl State {
         bindings.into_iter().flatten()
     }
 
+    /// Returns the bindings whose [`Binding::member_queue`] is `queue`.
+    pub fn memberships(&self, vhost: &str, queue: &str) -> impl Iterator<Item = &Arc<Binding>> {
+        let state = self.vhosts.get(vhost).filter(|state| !state.by_member.is_empty());
+        let members = state.map(|state| {
+            let first =
+                ByDestination::lower_bound(&state.vhost.name, &Destination::Queue("".into()));
+            state.by_member.range((Name::from(queue), first)..)
+        });
+        let members = members.into_iter().flatten();
+        members.take_while(move |(member, _)| **member == *queue).map(|(_, entry)| &entry.0)
+    }
+
+    pub fn client_claim(&self, vhost: &str, client_id: &str) -> Option<&Arc<ClientClaim>> {
+        self.vhosts.get(vhost)?.client_claims.get(client_id)
+    }
+
+    /// Whether the owner of `claim` still holds its client ID.
+    pub fn has_claim(&self, claim: &ClientClaim) -> bool {
+        self.client_claim(&claim.vhost, &claim.client_id).is_some_and(|it| it.owner == claim.owner)
+    }
+
     /// Whether exactly this binding exists.
     pub fn has_binding(&self, binding: &Binding) -> bool {
         let Some(vhost) = self.vhosts.get(&binding.vhost) else { return false };
@@ -381,6 +406,8 @@ impl VhostState {
             queues: OrdMap::new(),
             by_source: OrdSet::new(),
             by_destination: OrdSet::new(),
+            by_member: OrdSet::new(),
+            client_claims: OrdMap::new(),
             permissions: OrdMap::new(),
             topic_permissions: OrdMap::new(),
             policies: OrdMap::new(),

@@ -8,6 +8,7 @@ mod coordination;
 mod exchanges;
 mod journals;
 mod members;
+mod mqtt;
 mod nodes;
 mod parameters;
 mod policies;
@@ -58,6 +59,11 @@ impl State {
                 self.delete_queue(&vhost, &name, id, term, out)?;
             }
             Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
+            Command::SetQueueExpiry { queue, expires_ms } => {
+                self.set_queue_expiry(queue, expires_ms, out);
+            }
+            Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
+            Command::ReleaseClientId(claim) => self.release_client_id(&claim, out),
             Command::Bind(binding) => self.bind(binding, out)?,
             Command::Unbind(binding) => self.unbind(binding, out),
             Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,

@@ -11,6 +11,7 @@ pub mod discards;
 pub mod id;
 pub mod latency;
 pub mod message;
+pub mod mqtt;
 pub mod packed;
 pub mod refusal;
 pub mod sequencing;

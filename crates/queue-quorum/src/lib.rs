@@ -1,5 +1,5 @@
-//! The queue types that are replicated with Raft, with one group per queue: quorum queues, streams
-//! and the delay queues of delayed exchanges.
+//! The queue types that are replicated with Raft, with one group per queue: quorum queues, streams,
+//! the delay queues of delayed exchanges and the stores of retained MQTT messages.
 //!
 //! ```text
 //!                 ┌──────────────── queue ─────────────────┐

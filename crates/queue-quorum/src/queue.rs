@@ -171,7 +171,10 @@ impl QuorumQueue {
             name: Arc::clone(&spec.name),
             keyspace,
             is_stream_queue: matches!(spec.settings, TypeSettings::Stream(_)),
-            is_unordered: matches!(spec.settings, TypeSettings::Delay(_)),
+            is_unordered: matches!(
+                spec.settings,
+                TypeSettings::Delay(_) | TypeSettings::Retained(_)
+            ),
             shards,
             body_index: Arc::clone(&body_index),
         };
@@ -508,7 +511,10 @@ impl RpcQueue for QuorumQueue {
     type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
-        matches!(spec.settings, TypeSettings::Quorum { .. } | TypeSettings::Delay(_))
+        matches!(
+            spec.settings,
+            TypeSettings::Quorum { .. } | TypeSettings::Delay(_) | TypeSettings::Retained(_)
+        )
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {

@@ -33,6 +33,7 @@ use crate::replica::snapshot;
 use crate::state_machine::QueueStateMachine;
 use crate::state_machine::delay::DelayStore;
 use crate::state_machine::queue::{QueueStore, new_message};
+use crate::state_machine::retained::RetainedStore;
 use crate::state_machine::store::Store;
 use crate::state_machine::stream::StreamStore;
 
@@ -120,6 +121,7 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &TypeSettings) -> io:
         }
         FoundStore::Stream(store) => Store::Stream(store),
         FoundStore::Delay(store) => Store::Delay(store),
+        FoundStore::Retained(store) => Store::Retained(store),
     };
     let count =
         store.message_count() + store.backlog().map_or(0, |backlog| backlog.totals().messages);
@@ -144,6 +146,7 @@ enum FoundStore {
     Queue(Box<Queue>, BTreeMap<Seq, MessageMeta>),
     Stream(StreamStore),
     Delay(DelayStore),
+    Retained(RetainedStore),
 }
 
 impl FoundMessages {
@@ -180,6 +183,7 @@ impl FoundMessages {
                 store.retain(is_stored);
                 FoundStore::Delay(store)
             }
+            Store::Retained(store) => FoundStore::Retained(store.filtered(is_stored)),
         };
         Self {
             settings: machine.settings().unwrap_or(settings).clone(),
@@ -256,6 +260,9 @@ impl FoundMessages {
             (FoundStore::Delay(store), TypeSettings::Delay(settings)) => {
                 store.settings = settings.clone();
             }
+            (FoundStore::Retained(store), TypeSettings::Retained(settings)) => {
+                store.settings = *settings;
+            }
             _ => return,
         }
         self.settings = settings;
@@ -270,6 +277,7 @@ impl FoundMessages {
             }
             FoundStore::Stream(store) => store.append(timestamp, seq, publish),
             FoundStore::Delay(store) => store.add_salvaged(timestamp, seq, publish),
+            FoundStore::Retained(store) => store.add_salvaged(timestamp, seq, publish),
         }
     }
 }

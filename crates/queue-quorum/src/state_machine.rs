@@ -1,12 +1,13 @@
-//! The replicated state machine of a quorum queue, a stream or a delay queue.
+//! The replicated state machine of every queue type that has a Raft group.
 //!
 //! ```text
-//!                                                 ┌─► queue:  ready and unsettled messages
-//!  log entry ─► DedupTable: new, duplicate, gap ──┼─► stream: retained messages, offsets   ─► outputs
-//!                                                 └─► delay:  pending and due messages
+//!                                                 ┌─► queue:    ready and unsettled messages
+//!  log entry ─► DedupTable: new, duplicate, gap ──┼─► stream:   retained messages, offsets   ─► outputs
+//!                                                 ├─► delay:    pending and due messages
+//!                                                 └─► retained: the last message of each MQTT topic
 //! ```
 //!
-//! This module has what the three types share: it applies each command once, repeats the replies to
+//! This module has what the types share: it applies each command once, repeats the replies to
 //! resent commands, drops duplicate messages and registers subscriptions. The messages themselves
 //! belong to the `MessageStore` of the type.
 //!
@@ -22,6 +23,7 @@ mod deduplication;
 pub(crate) mod delay;
 mod keys;
 pub(crate) mod queue;
+pub(crate) mod retained;
 pub mod stats;
 pub(crate) mod store;
 pub(crate) mod stream;
@@ -474,6 +476,9 @@ impl QueueStateMachine {
             }
             QueueCommand::ConnectionLost { connection } => {
                 self.detach_matching(cx, &|owner| owner == (sender, connection), true);
+            }
+            QueueCommand::Evict { connection } => {
+                self.detach_matching(cx, &|(_, owner)| owner == connection, false);
             }
             QueueCommand::ForgetKeys { keep } => self.forget_keys(keep),
             QueueCommand::Count => cx.reply(self.count_reply()),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use model::cursor::Cursor;
 use model::id::Seq;
 use model::message::Message;
+use model::mqtt::TopicCursor;
 use model::time::Timestamp;
 use queue_core::meta::MessageMeta;
 use queue_core::queue::Queue;
@@ -24,6 +25,9 @@ const MAX_BATCH_MESSAGES: usize = 512;
 #[derive(Debug)]
 pub struct BrowseRequest {
     pub cursor: Cursor,
+    /// Replaces `cursor` in a store of retained messages. The last entry may be one that does not
+    /// match, and only tells where to continue.
+    pub topics: Option<TopicCursor>,
     pub max_messages: usize,
     /// The last message may exceed this limit.
     pub max_bytes: u64,

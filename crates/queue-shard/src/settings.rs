@@ -17,6 +17,7 @@ pub enum TypeSettings {
     Quorum { queue: Settings, deduplication: Option<Deduplication> },
     Stream(StreamSettings),
     Delay(DelaySettings),
+    Retained(RetainedSettings),
 }
 
 /// The settings of a stream.
@@ -39,6 +40,15 @@ pub struct DelaySettings {
     pub max_length_bytes: Option<u64>,
 }
 
+/// The limits of a store of retained messages. It refuses a publish that would exceed one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RetainedSettings {
+    /// Maximum number of topics. `None` means no limit.
+    pub max_length: Option<u64>,
+    /// Maximum total size of the bodies. `None` means no limit.
+    pub max_length_bytes: Option<u64>,
+}
+
 impl TypeSettings {
     /// Selects the `effective` settings that apply to the type of `queue`.
     pub(crate) fn new(
@@ -52,6 +62,10 @@ impl TypeSettings {
                 max_length: effective.max_length,
                 max_length_bytes: effective.max_bytes,
             });
+        }
+        if queue.is_retained_store() {
+            let (max_length, max_length_bytes) = (effective.max_length, effective.max_bytes);
+            return Self::Retained(RetainedSettings { max_length, max_length_bytes });
         }
         let queue_settings = |semantics| Settings {
             max_length: effective.max_length,
@@ -90,7 +104,7 @@ impl TypeSettings {
     pub fn queue(&self) -> Option<&Settings> {
         match self {
             Self::Classic(queue) | Self::Quorum { queue, .. } => Some(queue),
-            Self::Stream(_) | Self::Delay(_) => None,
+            Self::Stream(_) | Self::Delay(_) | Self::Retained(_) => None,
         }
     }
 
@@ -99,7 +113,7 @@ impl TypeSettings {
         match self {
             Self::Quorum { deduplication, .. } => deduplication.as_ref(),
             Self::Stream(stream) => stream.deduplication.as_ref(),
-            Self::Classic(_) | Self::Delay(_) => None,
+            Self::Classic(_) | Self::Delay(_) | Self::Retained(_) => None,
         }
     }
 

@@ -43,6 +43,9 @@ pub struct MemoryBudget {
     /// Messages that shovels have received and that are not yet confirmed: 1/16, but at least
     /// 40 MiB or 1/4, whichever is less.
     pub shovels: Pool,
+    /// Wills and delivery state of MQTT clients that have disconnected: 1/16. Each virtual host has
+    /// a [share](Pool::share).
+    pub mqtt_sessions: Pool,
     /// The deduplication windows of the node's members, by queue ID: 1/4.
     pub deduplication: Quota,
 }
@@ -65,6 +68,7 @@ impl MemoryBudget {
             dead_letters: share(16),
             moves: share(16),
             shovels: at_least(MIN_SHOVEL_BYTES),
+            mqtt_sessions: share(16),
             deduplication: Quota::new(share(4).capacity()),
         }
     }
@@ -79,7 +83,7 @@ impl MemoryBudget {
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 11] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 12] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
@@ -92,6 +96,7 @@ impl MemoryBudget {
             ("dead_letters", &self.dead_letters),
             ("moves", &self.moves),
             ("shovels", &self.shovels),
+            ("mqtt_sessions", &self.mqtt_sessions),
         ]
     }
 }

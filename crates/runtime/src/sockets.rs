@@ -35,7 +35,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_HTTP_CONNECTIONS: usize = 1024;
 /// Maximum HTTP connections of one tenant that are protected from eviction.
 const MAX_TENANT_CONNECTIONS: usize = 64;
-/// Descriptors that AMQP connections leave for health checks, operators and metrics scrapers.
+/// Descriptors that client connections leave for health checks, operators and metrics scrapers.
 const OPERATOR_RESERVE: usize = 64;
 /// Maximum concurrent handshakes on the peer listener.
 const MAX_PEER_HANDSHAKES: usize = 64;
@@ -43,15 +43,15 @@ const MAX_PEER_HANDSHAKES: usize = 64;
 /// The use of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
-    /// AMQP, with or without TLS.
-    Amqp,
+    /// Messaging clients of any protocol.
+    Client,
     /// The HTTP API.
     Http,
     /// Prometheus metrics. These connections never authenticate.
     Metrics,
     /// Other nodes.
     Peer,
-    /// Outgoing AMQP connections. They also count against the limit of [`Self::Amqp`].
+    /// Outgoing AMQP connections. They also count against the limit of [`Self::Client`].
     Shovel,
 }
 
@@ -59,7 +59,7 @@ impl Protocol {
     /// Estimated memory of an unauthenticated connection with full buffers, in bytes.
     fn handshake_bytes(self) -> u64 {
         match self {
-            Self::Amqp | Self::Shovel => 40 << 10,
+            Self::Client | Self::Shovel => 40 << 10,
             Self::Http | Self::Metrics | Self::Peer => 96 << 10,
         }
     }
@@ -128,19 +128,19 @@ impl SocketBudget {
     /// Maximum number of sockets of one protocol.
     pub fn limit(&self, protocol: Protocol) -> usize {
         match protocol {
-            Protocol::Amqp => self.capacity - OPERATOR_RESERVE.min(self.capacity / 4),
+            Protocol::Client => self.capacity - OPERATOR_RESERVE.min(self.capacity / 4),
             Protocol::Http | Protocol::Metrics => MAX_HTTP_CONNECTIONS.min(self.capacity / 4),
             Protocol::Peer => self.capacity,
-            Protocol::Shovel => self.limit(Protocol::Amqp) / 2,
+            Protocol::Shovel => self.limit(Protocol::Client) / 2,
         }
     }
 
     fn is_at_limit(&self, state: &State, protocol: Protocol) -> bool {
         let open = |protocol| state.open[protocol as usize];
-        let is_amqp = matches!(protocol, Protocol::Amqp | Protocol::Shovel);
+        let is_client = matches!(protocol, Protocol::Client | Protocol::Shovel);
         open(protocol) >= self.limit(protocol)
-            || (is_amqp
-                && open(Protocol::Amqp) + open(Protocol::Shovel) >= self.limit(Protocol::Amqp))
+            || (is_client
+                && open(Protocol::Client) + open(Protocol::Shovel) >= self.limit(Protocol::Client))
     }
 
     /// Reserves a descriptor for a connection that a shovel opens, if the budget has room.

@@ -11,7 +11,7 @@ const LAYERS: &[&[&str]] = &[
     &["metadata"],
     &["auth"],
     &["amqp-client", "client-api"],
-    &["admin-api"],
+    &["admin-api", "connection-driver"],
     &["journal", "peer", "queue-core", "reconciler-planner"],
     &["raft", "stream-core"],
     &["cluster", "queue-shard"],
@@ -23,14 +23,23 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// These reach the node through the API crates, and may use nothing above those.
-const FRONT_ENDS: &[&str] = &["amqp", "management"];
+const FRONT_ENDS: &[&str] = &["amqp", "management", "mqtt", "stomp"];
 
 /// Libraries that only one crate may use.
 const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
 
 /// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
-const PURE: &[&str] =
-    &["journal-activation", "metadata", "model", "queue-core", "reconciler-planner", "stream-core"];
+const PURE: &[&str] = &[
+    "amqp",
+    "journal-activation",
+    "metadata",
+    "model",
+    "mqtt",
+    "queue-core",
+    "reconciler-planner",
+    "stomp",
+    "stream-core",
+];
 
 /// Dependencies that provide clocks, randomness, I/O, locks or threads.
 const IMPURE: &[&str] =

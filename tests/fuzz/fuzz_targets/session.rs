@@ -9,6 +9,9 @@
 use std::io::IoSlice;
 use std::sync::Arc;
 
+use connection_driver::protocol::Protocol as _;
+use connection_driver::session::Session as _;
+use connection_driver::protocol::Limits;
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
@@ -43,9 +46,12 @@ impl Choices<'_> {
 fn run_session(mut choices: Choices<'_>, broker_choices: Choices<'_>) {
     let frame_max = if choices.one_in(3) { 4096 } else { 131_072 };
     let config = SessionConfig {
-        frame_max,
-        max_message_size: 20_000,
-        max_consumers: choices.one_in(4).then_some(2),
+        limits: Limits {
+            frame_size: frame_max,
+            message_size: 20_000,
+            consumers: choices.one_in(4).then_some(2),
+            ..Limits::default()
+        },
         ..SessionConfig::default()
     };
     let frames = generate_frames(&mut choices, frame_max);
@@ -105,7 +111,7 @@ fn check_output(session: &mut Session, choices: &mut Choices<'_>, frame_max: u32
     let mut length = bytes.len();
     while length > 0 {
         let chunk = length - choices.below(length);
-        session.on_written(chunk, |written| assert!(written.count > 0));
+        session.on_written(chunk, &mut |written| assert!(written.count > 0));
         length -= chunk;
     }
     assert!(!session.has_output());

@@ -27,6 +27,8 @@ pub struct ConnectionInfo {
     pub peer_port: u16,
     /// Present if the connection is encrypted.
     pub tls: Option<TlsInfo>,
+    /// Such as `AMQP 0-9-1` or `Web MQTT 5-0`.
+    pub protocol: String,
     /// SASL mechanism, such as `PLAIN`.
     pub auth_mechanism: String,
     pub state: ConnectionState,

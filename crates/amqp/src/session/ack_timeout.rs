@@ -22,14 +22,13 @@ impl Session {
         if channel.ack_deadlines.len() > channel.prune_deadlines_at {
             prune(channel);
         }
-        let expires_at = self.timers.now.saturating_add(timeout.0);
+        let expires_at = self.core.timers.now().saturating_add(timeout.0);
         channel.ack_deadlines.push(AckDeadline { tag, expires_at, timeout });
-        self.timers.next_ack_check = self.timers.next_ack_check.min(expires_at);
+        self.core.timers.protocol_deadline = self.core.timers.protocol_deadline.min(expires_at);
     }
 
     /// Closes the channels that have a timed-out delivery, and schedules the next check.
     pub(super) fn check_ack_timeouts(&mut self) {
-        self.timers.next_ack_check = u64::MAX;
         for number in self.channels.running_ids() {
             let Some(channel) = self.channels.get_mut(number) else { continue };
             prune(channel);
@@ -37,14 +36,16 @@ impl Session {
             let Some(&earliest) = earliest else {
                 continue;
             };
-            if earliest.expires_at > self.timers.now {
-                self.timers.next_ack_check = self.timers.next_ack_check.min(earliest.expires_at);
+            if earliest.expires_at > self.core.timers.now() {
+                self.core.timers.protocol_deadline =
+                    self.core.timers.protocol_deadline.min(earliest.expires_at);
                 continue;
             }
             // A timeout does not count as a failed delivery, but closing the channel would.
-            let is_overdue = |deadline: &&AckDeadline| deadline.expires_at <= self.timers.now;
+            let is_overdue =
+                |deadline: &&AckDeadline| deadline.expires_at <= self.core.timers.now();
             for overdue in channel.ack_deadlines.iter().filter(is_overdue) {
-                let batch = self.requests.settle_batch(number, Outcome::Return);
+                let batch = self.core.requests.settle_batch(number, Outcome::Return);
                 batch.extend(channel.unsettled.take(overdue.tag));
             }
             self.close_channel(number, &Error::ack_timeout(number, earliest.timeout.0), (0, 0));

@@ -6,6 +6,7 @@ use client_api::request::{ChannelId, Consume, Error, Flow, Outcome, Request};
 
 use super::Session;
 use super::reply::{ClientResponse, PendingConsumer};
+use crate::frames::Frames as _;
 use crate::unsettled::TaggedMessage;
 
 /// The pseudo queue of direct reply-to.
@@ -15,7 +16,7 @@ impl Session {
     pub(super) fn on_qos(&mut self, number: ChannelId, qos: &basic::Qos) {
         let Some(channel) = self.channels.get_mut(number) else { return };
         if qos.global {
-            let requests = &mut self.requests;
+            let requests = &mut self.core.requests;
             channel.set_global_prefetch(qos.prefetch_count, |consumer, queue| {
                 requests.push(Request::RequireGrants { consumer, queue });
             });
@@ -23,7 +24,7 @@ impl Session {
             channel.prefetch = qos.prefetch_count;
         }
         let ok = basic::AMQPMethod::QosOk(basic::QosOk {});
-        self.outbox.write_method(number, &AMQPClass::Basic(ok));
+        self.core.outbox.write_method(number, &AMQPClass::Basic(ok));
         self.issue_grants(number);
     }
 
@@ -36,9 +37,9 @@ impl Session {
         let queue = self.resolve_queue_name(number, consume.queue.into())?;
         let mut tag = String::from(consume.consumer_tag);
         if tag.is_empty() {
-            tag = self.generate_consumer_tag();
+            tag = self.core.generate_name("amq.ctag-");
         }
-        let max_consumers = self.config.max_consumers;
+        let max_consumers = self.core.limits.consumers;
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         if queue == REPLY_TO_QUEUE {
             if !consume.no_ack {
@@ -93,7 +94,9 @@ impl Session {
             self.submit_request(number, ids, request, response);
         } else if !no_wait {
             let ok = basic::CancelOk { consumer_tag: tag.into() };
-            self.outbox.write_method(number, &AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)));
+            self.core
+                .outbox
+                .write_method(number, &AMQPClass::Basic(basic::AMQPMethod::CancelOk(ok)));
         }
     }
 
@@ -132,7 +135,7 @@ impl Session {
         if !multiple {
             let message = channel.unsettled.take(tag).map_err(unknown_tag)?;
             channel.count_accepted(outcome, unsettled_before);
-            self.requests.settle_batch(number, outcome).push(message);
+            self.core.requests.settle_batch(number, outcome).push(message);
             if channel.limiter.is_active() {
                 channel.count_settled(&[message]);
                 self.issue_grants(number);
@@ -142,7 +145,7 @@ impl Session {
         if channel.unsettled.len() == 0 && tag == 0 {
             return Ok(());
         }
-        let batch = self.requests.settle_batch(number, outcome);
+        let batch = self.core.requests.settle_batch(number, outcome);
         let before = batch.len();
         channel
             .unsettled
@@ -162,36 +165,11 @@ impl Session {
             return Err(Error::not_implemented("requeue=false"));
         }
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
-        let batch = self.requests.settle_batch(number, Outcome::Return);
+        let batch = self.core.requests.settle_batch(number, Outcome::Return);
         let before = batch.len();
         channel.unsettled.take_all(|tagged| batch.push(tagged.message));
         channel.count_settled(&batch[before..]);
         self.issue_grants(number);
         Ok(())
-    }
-
-    /// Returns `amq.ctag-` followed by 22 random characters.
-    fn generate_consumer_tag(&mut self) -> String {
-        const ALPHABET: &[u8; 64] =
-            b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-        let mut tag = String::from("amq.ctag-");
-        for _ in 0..2 {
-            let mut bits = self.next_random();
-            for _ in 0..11 {
-                // 64 bits yield 11 characters of 6 bits; the last gets only 4 bits.
-                tag.push(char::from(ALPHABET[(bits & 63) as usize]));
-                bits >>= 6;
-            }
-        }
-        tag
-    }
-
-    /// `SplitMix64`: consumer tags must be unique, but need not be unpredictable.
-    fn next_random(&mut self) -> u64 {
-        self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut bits = self.rng_state;
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        bits ^ (bits >> 31)
     }
 }

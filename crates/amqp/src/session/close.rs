@@ -1,13 +1,16 @@
 //! Error handling and the closing of channels and connections.
 
 use amq_protocol::protocol::{AMQPClass, channel, connection};
-use amqp_codec::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
+use amqp_codec::frame::{self, FrameError, FrameKind, PROTOCOL_HEADER};
 use amqp_codec::method;
+use bytes::BytesMut;
 use client_api::request::{ChannelId, Error, MethodFailure, Request};
 use model::refusal::{code, is_channel_error};
 
 use super::{Phase, Session};
 use crate::channel::ChannelSlot;
+use crate::config::MIN_FRAME_MAX;
+use crate::frames::Frames as _;
 
 /// How long the socket stays open after a refused login or a framing error.
 const LINGER_MS: u64 = 3_000;
@@ -28,7 +31,7 @@ impl Session {
         if !matches!(self.phase, Phase::Closing | Phase::Lingering | Phase::Closed) {
             self.close_connection(&Error::new(code::FRAME_ERROR, error.to_string()), (0, 0));
             // A client that sends invalid frames is unlikely to send `close-ok`.
-            self.timers.close_within(LINGER_MS);
+            self.core.timers.close_within(LINGER_MS);
         }
     }
 
@@ -36,15 +39,21 @@ impl Session {
     pub(super) fn close_channel(&mut self, number: ChannelId, error: &Error, ids: (u16, u16)) {
         self.flush_confirms();
         let Some(closed) = self.channels.take(number, ChannelSlot::Closing) else { return };
-        self.requests.push(closed.into_close_request(number));
-        self.channel_failures.push(MethodFailure { channel: number, ids, error: error.clone() });
+        self.core.requests.push(closed.into_close_request(number));
+        self.core.channel_failures.push(MethodFailure {
+            channel: number,
+            ids,
+            error: error.clone(),
+        });
         let close = channel::Close {
             reply_code: error.code,
             reply_text: error.reply_text().into(),
             class_id: ids.0,
             method_id: ids.1,
         };
-        self.outbox.write_method(number, &AMQPClass::Channel(channel::AMQPMethod::Close(close)));
+        self.core
+            .outbox
+            .write_method(number, &AMQPClass::Channel(channel::AMQPMethod::Close(close)));
     }
 
     /// Closes all channels and sends `connection.close`.
@@ -59,37 +68,30 @@ impl Session {
         }
         self.close_all_channels();
         let text = error.reply_text();
-        self.close_reason.get_or_insert_with(|| format!("{} {text}", error.code));
+        self.core.close_reason.get_or_insert_with(|| format!("{} {text}", error.code));
         let close = connection::Close {
             reply_code: error.code,
             reply_text: text.into(),
             class_id: ids.0,
             method_id: ids.1,
         };
-        self.outbox.write_method(0, &AMQPClass::Connection(connection::AMQPMethod::Close(close)));
+        self.core
+            .outbox
+            .write_method(0, &AMQPClass::Connection(connection::AMQPMethod::Close(close)));
         self.phase = Phase::Closing;
-        // Resume reading, so that a blocked publisher's `close-ok` is received.
-        self.alarm.blocked = false;
-        self.timers.close_within(CLOSE_OK_TIMEOUT_MS);
+        self.core.timers.close_within(CLOSE_OK_TIMEOUT_MS);
     }
 
     /// Closes the connection after a delay, without sending `connection.close`.
     pub(super) fn linger(&mut self, reason: String) {
-        self.close_reason.get_or_insert(reason);
+        self.core.close_reason.get_or_insert(reason);
         self.phase = Phase::Lingering;
-        self.timers.close_within(LINGER_MS);
-    }
-
-    /// Closes the connection immediately, without the close handshake.
-    pub(super) fn close_now(&mut self, reason: &str) {
-        self.close_reason.get_or_insert_with(|| reason.to_owned());
-        self.close_all_channels();
-        self.phase = Phase::Closed;
+        self.core.timers.close_within(LINGER_MS);
     }
 
     pub(super) fn refuse_protocol_header(&mut self, bytes: [u8; 8]) {
-        self.close_reason = Some(describe_protocol_header(bytes));
-        self.outbox.write_raw(&PROTOCOL_HEADER);
+        self.core.close_reason = Some(describe_protocol_header(bytes));
+        self.core.outbox.buffer().tail().extend_from_slice(&PROTOCOL_HEADER);
         self.phase = Phase::Closed;
     }
 
@@ -98,36 +100,9 @@ impl Session {
         self.flush_confirms();
         for number in self.channels.running_ids() {
             if let Some(closed) = self.channels.take(number, ChannelSlot::Free) {
-                self.requests.push(closed.into_close_request(number));
+                self.core.requests.push(closed.into_close_request(number));
             }
         }
-    }
-
-    /// Handles the loss of the socket. Afterwards, [`Session::next_request`] returns the remaining
-    /// cleanup requests and then `None`.
-    pub fn on_disconnected(&mut self) {
-        self.pending = None;
-        match self.phase {
-            Phase::Running => self.close_now("client unexpectedly closed the connection"),
-            Phase::Starting | Phase::Tuning | Phase::Opening => {
-                self.close_now("client closed the connection during the handshake");
-            }
-            // Either a port probe, which is not an error, or the reason is already recorded.
-            Phase::AwaitingHeader | Phase::Closing | Phase::Lingering | Phase::Closed => {
-                self.close_all_channels();
-                self.phase = Phase::Closed;
-            }
-        }
-    }
-
-    /// The errors that have closed channels since the last call, for the log.
-    pub fn take_channel_failures(&mut self) -> Vec<MethodFailure> {
-        std::mem::take(&mut self.channel_failures)
-    }
-
-    /// Why the connection closed, for the log; `None` if the client closed it cleanly.
-    pub fn close_reason(&self) -> Option<&str> {
-        self.close_reason.as_deref()
     }
 
     /// Handles a frame after `channel.close` was sent. Discards all but `close` and `close-ok`.
@@ -145,7 +120,7 @@ impl Session {
             Some((20, 40)) => {
                 // Both sides closed simultaneously; the client's `close-ok` is still expected.
                 let ok = channel::AMQPMethod::CloseOk(channel::CloseOk {});
-                self.outbox.write_method(number, &AMQPClass::Channel(ok));
+                self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
             }
             _ => {}
         }
@@ -155,16 +130,16 @@ impl Session {
     pub(super) fn on_channel_close(&mut self, number: ChannelId) {
         self.flush_confirms();
         let Some(closed) = self.channels.take(number, ChannelSlot::Free) else { return };
-        self.requests.push(closed.into_close_request(number));
+        self.core.requests.push(closed.into_close_request(number));
         let ok = channel::AMQPMethod::CloseOk(channel::CloseOk {});
-        self.outbox.write_method(number, &AMQPClass::Channel(ok));
+        self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
     }
 
     /// Handles `connection.close` from the client.
     pub(super) fn on_connection_close(&mut self) {
         if self.phase == Phase::Running {
             self.close_all_channels();
-            self.requests.push(Request::Closing);
+            self.core.requests.push(Request::Closing);
             self.pending = Some(super::reply::PendingRequest::Closing);
         } else {
             self.send_close_ok();
@@ -173,15 +148,26 @@ impl Session {
 
     pub(super) fn send_close_ok(&mut self) {
         let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
-        self.outbox.write_method(0, &AMQPClass::Connection(ok));
+        self.core.outbox.write_method(0, &AMQPClass::Connection(ok));
         self.phase = Phase::Closed;
         self.sent_close_ok = true;
     }
+}
 
-    /// Whether the session ended by answering the client's `connection.close`. Closing the socket
-    /// is then up to the client.
-    pub fn sent_close_ok(&self) -> bool {
-        self.sent_close_ok
+/// Answers each `connection.close` that a client sends after `close-ok`, and discards the rest.
+pub(super) fn answer_repeated_close(input: &mut BytesMut, output: &mut BytesMut) {
+    loop {
+        match frame::decode(input, MIN_FRAME_MAX) {
+            Ok(Some(frame)) => {
+                if frame.kind == FrameKind::Method && method::ids(&frame.payload) == Some((10, 50))
+                {
+                    let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
+                    method::write_method(output, 0, &AMQPClass::Connection(ok));
+                }
+            }
+            Ok(None) => return,
+            Err(_) => return input.clear(),
+        }
     }
 }
 

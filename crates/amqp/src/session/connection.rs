@@ -12,6 +12,7 @@ use super::malformed::malformed_method;
 use super::reply::PendingRequest;
 use super::{Phase, Session, unexpected_frame, unknown_frame};
 use crate::config::{MIN_CHANNEL_MAX, MIN_FRAME_MAX};
+use crate::frames::Frames as _;
 
 /// The client's identity and capabilities, from the handshake.
 #[derive(Debug, Default)]
@@ -26,26 +27,6 @@ pub(super) struct ClientInfo {
     /// The client expects `connection.close` when its login is refused.
     pub(super) supports_auth_failure_close: bool,
     pub(super) mechanism: Option<SaslMechanism>,
-    pub(super) user: String,
-    pub(super) vhost: String,
-}
-
-/// The effect of resource alarms on this connection.
-#[derive(Debug, Default)]
-pub(super) struct AlarmState {
-    /// Present while an alarm is active.
-    reason: Option<String>,
-    /// The connection has published during the alarm, so reading is paused.
-    pub(super) blocked: bool,
-    /// `connection.blocked` was sent.
-    notified: bool,
-}
-
-impl AlarmState {
-    #[inline]
-    pub(super) fn is_active(&self) -> bool {
-        self.reason.is_some()
-    }
 }
 
 impl Session {
@@ -64,7 +45,7 @@ impl Session {
     }
 
     pub(super) fn send_connection_method(&mut self, method: connection::AMQPMethod) {
-        self.outbox.write_method(0, &AMQPClass::Connection(method));
+        self.core.outbox.write_method(0, &AMQPClass::Connection(method));
     }
 
     pub(super) fn on_connection_frame(
@@ -113,13 +94,13 @@ impl Session {
             (M::TuneOk(tune_ok), Phase::Tuning) => self.on_tune_ok(&tune_ok)?,
             (M::Open(open), Phase::Opening) => {
                 let vhost = String::from(open.virtual_host);
-                self.client.vhost.clone_from(&vhost);
-                self.requests.push(Request::Open { vhost });
+                self.core.vhost.clone_from(&vhost);
+                self.core.requests.push(Request::Open { vhost });
                 self.pending = Some(PendingRequest::Open);
             }
             (M::UpdateSecret(update), Phase::Running) => {
                 let secret = update.new_secret.as_bytes().to_vec();
-                self.requests.push(Request::UpdateSecret { secret });
+                self.core.requests.push(Request::UpdateSecret { secret });
                 self.pending = Some(PendingRequest::UpdateSecret);
             }
             (M::Close(_), _) => self.on_connection_close(),
@@ -159,17 +140,17 @@ impl Session {
             return Ok(());
         };
         let client_properties = start_ok.client_properties;
-        self.requests.push(Request::Authenticate { mechanism, client_properties });
+        self.core.requests.push(Request::Authenticate { mechanism, client_properties });
         self.pending = Some(PendingRequest::Authenticate);
         Ok(())
     }
 
     pub(super) fn on_authenticated(&mut self, user: String) {
-        self.client.user = user;
-        self.frame_max_in = self.config.frame_max;
+        self.core.user = user;
+        self.frame_max_in = self.config.limits.frame_size;
         self.send_connection_method(connection::AMQPMethod::Tune(connection::Tune {
             channel_max: self.config.channel_max,
-            frame_max: self.config.frame_max,
+            frame_max: self.config.limits.frame_size,
             heartbeat: self.config.heartbeat,
         }));
         self.phase = Phase::Tuning;
@@ -183,7 +164,7 @@ impl Session {
             let text = format!(
                 "Login was refused using authentication mechanism {mechanism}. For details see the broker logfile."
             );
-            self.close_reason = Some(format!("login refused: {reason}"));
+            self.core.close_reason = Some(format!("login refused: {reason}"));
             self.close_connection(&Error::new(code::ACCESS_REFUSED, text), (0, 0));
         } else {
             self.linger(format!("login refused: {reason}"));
@@ -192,13 +173,15 @@ impl Session {
 
     fn on_tune_ok(&mut self, tune_ok: &connection::TuneOk) -> Result<(), Error> {
         let config = &self.config;
-        check_negotiated("frame_max", tune_ok.frame_max, MIN_FRAME_MAX, config.frame_max)?;
+        check_negotiated("frame_max", tune_ok.frame_max, MIN_FRAME_MAX, config.limits.frame_size)?;
         let (client, server) = (tune_ok.channel_max.into(), config.channel_max.into());
         check_negotiated("channel_max", client, MIN_CHANNEL_MAX.into(), server)?;
         self.frame_max_in = tune_ok.frame_max;
-        self.outbox.frame_max = tune_ok.frame_max;
+        self.frame_max_out = tune_ok.frame_max;
         self.channel_max = tune_ok.channel_max;
-        self.timers.set_heartbeat(tune_ok.heartbeat);
+        self.heartbeat = tune_ok.heartbeat;
+        let interval_ms = u64::from(tune_ok.heartbeat) * 1000;
+        self.core.timers.set_heartbeats(interval_ms, 2 * interval_ms);
         self.phase = Phase::Opening;
         Ok(())
     }
@@ -206,34 +189,21 @@ impl Session {
     pub(super) fn on_opened(&mut self) {
         self.send_connection_method(connection::AMQPMethod::OpenOk(connection::OpenOk {}));
         self.phase = Phase::Running;
-        self.timers.end_handshake();
+        self.core.timers.end_handshake();
     }
 
-    pub(super) fn on_alarm(&mut self, reason: String) {
-        self.alarm.reason = Some(reason);
-    }
-
-    pub(super) fn on_alarm_cleared(&mut self) {
-        let notified = self.alarm.notified;
-        self.alarm = AlarmState::default();
-        if notified && self.phase == Phase::Running {
-            self.send_connection_method(connection::AMQPMethod::Unblocked(
-                connection::Unblocked {},
-            ));
-        }
-    }
-
-    /// Pauses reading because the client has published during an alarm.
-    pub(super) fn block(&mut self) {
-        self.alarm.blocked = true;
-        if self.alarm.notified || !self.client.supports_blocked {
+    /// Sends `connection.blocked`, or `connection.unblocked` if there is no reason.
+    pub(super) fn notify_blocked(&mut self, reason: Option<&str>) {
+        if !self.client.supports_blocked {
             return;
         }
-        self.alarm.notified = true;
-        let mut reason = self.alarm.reason.clone().unwrap_or_default();
-        reason.truncate(reason.floor_char_boundary(255));
-        let blocked = connection::Blocked { reason: reason.into() };
-        self.send_connection_method(connection::AMQPMethod::Blocked(blocked));
+        self.send_connection_method(match reason {
+            Some(reason) => {
+                let reason = reason.split_at(reason.floor_char_boundary(255)).0.into();
+                connection::AMQPMethod::Blocked(connection::Blocked { reason })
+            }
+            None => connection::AMQPMethod::Unblocked(connection::Unblocked {}),
+        });
     }
 }
 

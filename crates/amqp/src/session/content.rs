@@ -26,13 +26,13 @@ impl Session {
             return None;
         }
         let decoded = publish::decode_complete(input, self.frame_max_in)?;
-        self.frames_in += 1;
+        self.core.frames_in += 1;
         if decoded.immediate {
             return Some(Err(immediate_not_implemented(decoded.channel)));
         }
         let size = decoded.message.body().len() as u64;
-        if size > self.config.max_message_size {
-            return Some(Err(self.message_too_large(decoded.channel, size)));
+        if let Err(failure) = self.check_size(decoded.channel, size) {
+            return Some(Err(failure));
         }
         Some(self.on_message_complete(decoded.channel, decoded.mandatory, decoded.message))
     }
@@ -71,7 +71,7 @@ impl Session {
         };
         if header.last() != Some(&frame::END)
             || (content.class, content.weight) != (60, 0)
-            || content.body_size > self.config.max_message_size
+            || content.body_size > self.core.limits.message_size
         {
             return false;
         }
@@ -126,9 +126,7 @@ impl Session {
                     return Err(expected_header(number, "non content header frame"));
                 }
                 // Refuse before the body arrives; the closing channel discards the body frames.
-                if header.body_size > self.config.max_message_size {
-                    return Err(self.message_too_large(number, header.body_size));
-                }
+                self.check_size(number, header.body_size)?;
                 let publish = publish::parse(&method)
                     .map_err(|error| malformed_method(number, &method, &error))?;
                 let assembly = MessageAssembler::new(&publish, &header);
@@ -177,22 +175,22 @@ impl Session {
         channel.counts.published += 1;
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.allocate_number());
         self.max_confirm_number = self.max_confirm_number.max(confirm.unwrap_or(0));
-        let publish = Publish { channel: number, confirm, mandatory, message };
+        let publish = Publish { channel: number, confirm, mandatory, message, options: None };
         let Some(transaction) = &mut channel.transaction else { return Ok(Some(publish)) };
         transaction.publish(&publish);
         self.check_input_held(number)?;
         Ok(None)
     }
 
-    fn message_too_large(&self, channel: ChannelId, size: u64) -> MethodFailure {
-        let max = self.config.max_message_size;
-        let text = format!("message size {size} is larger than configured max size {max}");
-        MethodFailure { channel, ids: publish::IDS, error: Error::precondition(text) }
+    #[inline]
+    fn check_size(&self, channel: ChannelId, size: u64) -> Result<(), MethodFailure> {
+        let result = self.core.limits.check_message_size(size);
+        result.map_err(|error| MethodFailure { channel, ids: publish::IDS, error })
     }
 
     /// Whether the first frame of `input` is part of a publish, or commits a transaction that has
     /// publishes.
-    pub(super) fn starts_with_publish(&mut self, input: &[u8]) -> bool {
+    pub(super) fn is_publish_frame(&mut self, input: &[u8]) -> bool {
         const METHOD: u8 = FrameKind::Method as u8;
         match *input {
             [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ..] => true,

@@ -1,22 +1,19 @@
 //! Handles asynchronous events from the broker.
 
 use amq_protocol::protocol::{AMQPClass, basic};
-use amqp_codec::ack::Settlement;
-use amqp_codec::deliver::Deliver;
+use amqp_codec::ack::{self, Settlement};
+use amqp_codec::deliver::{self, Deliver};
 use client_api::request::{ChannelId, Delivery, Event, Outcome, Request, Unsettled};
+use connection_driver::protocol::Protocol as _;
 use model::id::ConsumerId;
 
-use super::{Phase, Session};
+use super::Session;
 use crate::confirms::ConfirmFrame;
-use crate::consumers::Consumer;
+use crate::frames::Frames as _;
 
 impl Session {
-    /// Handles one event. This may queue requests, so call [`Session::next_request`] afterwards.
-    pub fn on_event(&mut self, event: Event) {
+    pub(super) fn apply_event(&mut self, event: Event) {
         match event {
-            Event::Deliver(delivery) => {
-                self.on_delivery(&delivery);
-            }
             Event::Confirmed { channel, number, accepted } => {
                 self.on_confirmed(channel, number, accepted);
             }
@@ -28,7 +25,11 @@ impl Session {
             Event::Returned { channel, reply_code, reply_text, message } => {
                 if let Some(state) = self.channels.get_mut(channel) {
                     state.counts.returned += 1;
-                    self.outbox.write_return(channel, reply_code, reply_text, &message);
+                    let (out, frame_max) = (self.core.outbox.next_frame(), self.frame_max_out);
+                    deliver::write_return(
+                        out, channel, reply_code, reply_text, &message, frame_max,
+                    );
+                    self.core.outbox.record_body(&message, frame_max);
                 }
             }
             Event::ConsumerCancelled { channel, consumer, .. } => {
@@ -48,7 +49,7 @@ impl Session {
                 let Some(timed_out) = state.consumers.get_mut(consumer) else { return };
                 let queue = timed_out.queue;
                 self.cancel_consumer(channel, consumer);
-                self.requests.push(Request::ConsumerEnded { consumer, queue });
+                self.core.requests.push(Request::ConsumerEnded { consumer, queue });
             }
             Event::Demand { channel, consumer } => {
                 let Some(state) = self.channels.get_mut(channel) else { return };
@@ -64,24 +65,13 @@ impl Session {
                 state.limiter.on_unused(count);
                 self.issue_grants(channel);
             }
-            Event::CreditRequest(_) => {}
-            Event::Blocked { reason } => self.on_alarm(reason),
-            Event::Unblocked => self.on_alarm_cleared(),
+            Event::Deliver(_)
+            | Event::CreditRequest(_)
+            | Event::Blocked { .. }
+            | Event::Unblocked => {}
             Event::CloseChannel { channel, error } => self.close_channel(channel, &error, (0, 0)),
-            Event::Close(error) => {
-                // Unauthenticated clients get no `connection.close`.
-                if matches!(self.phase, Phase::AwaitingHeader | Phase::Starting) {
-                    self.close_now(&error.text);
-                } else {
-                    self.close_connection(&error, (0, 0));
-                }
-            }
+            Event::Close(error) => self.close(&error),
         }
-    }
-
-    /// Looks up a consumer that has not ended.
-    pub(crate) fn consumer(&mut self, channel: ChannelId, id: ConsumerId) -> Option<&Consumer> {
-        Some(self.channels.get_mut(channel)?.consumers.get_mut(id)?)
     }
 
     /// Removes a consumer cancelled by the broker and sends `basic.cancel` if the client supports
@@ -91,14 +81,14 @@ impl Session {
         if self.client.supports_cancel_notify {
             let cancel = basic::Cancel { consumer_tag: removed.tag.into(), nowait: true };
             let method = AMQPClass::Basic(basic::AMQPMethod::Cancel(cancel));
-            self.outbox.write_method(channel, &method);
+            self.core.outbox.write_method(channel, &method);
         }
     }
 
     /// Writes a delivery and returns the consumer's `no_ack` flag. Returns `None` if the consumer
     /// no longer exists or has been revoked; the message is then requeued.
     #[inline]
-    pub(crate) fn on_delivery(&mut self, delivery: &Delivery) -> Option<bool> {
+    pub(super) fn deliver(&mut self, delivery: &Delivery) -> Option<bool> {
         let id = delivery.consumer?;
         let channel = self.channels.get_mut(delivery.channel)?;
         let consumer = channel.consumers.get_mut(id)?;
@@ -106,7 +96,11 @@ impl Session {
         // With `no_ack`, the queue may have removed the message already, so it cannot be returned.
         if consumer.is_revoked && !consumer.no_ack {
             let (unsettled, outcome) = (vec![message], Outcome::Return);
-            self.requests.push(Request::Settle { channel: delivery.channel, unsettled, outcome });
+            self.core.requests.push(Request::Settle {
+                channel: delivery.channel,
+                unsettled,
+                outcome,
+            });
             return None;
         }
         channel.last_tag += 1;
@@ -128,7 +122,11 @@ impl Session {
         }
         let redelivered = delivery.redelivered;
         let deliver = Deliver { consumer_tag: &consumer.tag, delivery_tag: tag, redelivered };
-        self.outbox.write_deliver(&deliver, id, delivery);
+        let (outbox, message) = (&mut self.core.outbox, &delivery.message);
+        let (start, frame_max) = (outbox.queued_total(), self.frame_max_out);
+        deliver::write_deliver(outbox.next_frame(), delivery.channel, &deliver, message, frame_max);
+        outbox.record_body(message, frame_max);
+        outbox.mark_delivery(delivery, start);
         Some(consumer.no_ack)
     }
 
@@ -151,7 +149,7 @@ impl Session {
             let Some(channel) = self.channels.get_mut(number) else { continue };
             channel.has_unsent_confirms = false;
             let Some(confirms) = &mut channel.confirms else { continue };
-            let outbox = &mut self.outbox;
+            let outbox = &mut self.core.outbox;
             confirms.flush(|ConfirmFrame { number: tag, multiple, accepted }| {
                 let settlement = if accepted {
                     Settlement::Ack { delivery_tag: tag, multiple }
@@ -159,7 +157,7 @@ impl Session {
                     // `requeue` has no meaning in a confirm, but RabbitMQ sets it.
                     Settlement::Nack { delivery_tag: tag, multiple, requeue: true }
                 };
-                outbox.write_settlement(number, settlement);
+                ack::write(outbox.next_frame().tail(), number, settlement);
             });
         }
     }

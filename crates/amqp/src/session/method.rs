@@ -14,6 +14,7 @@ use super::reply::{ClientResponse, PendingRequest};
 use super::{FrameResult, Session, unknown_frame};
 use crate::channel::ContentState;
 use crate::confirms::ConfirmTracker;
+use crate::frames::Frames as _;
 
 impl Session {
     /// Handles a frame on a channel that is not open. Only `channel.open` is valid.
@@ -51,7 +52,7 @@ impl Session {
             return failure(ids, error);
         }
         method::parse(payload).map_err(|error| malformed_method(number, payload, &error))?;
-        self.requests.push(Request::ChannelOpen { channel: number });
+        self.core.requests.push(Request::ChannelOpen { channel: number });
         self.pending = Some(PendingRequest::ChannelOpen { channel: number });
         Ok(())
     }
@@ -98,7 +99,7 @@ impl Session {
             AMQPClass::Channel(method) => self.on_channel_method(number, &method),
             AMQPClass::Access(access::AMQPMethod::Request(_)) => {
                 let ok = access::AMQPMethod::RequestOk(access::RequestOk {});
-                self.outbox.write_method(number, &AMQPClass::Access(ok));
+                self.core.outbox.write_method(number, &AMQPClass::Access(ok));
                 Ok(())
             }
             AMQPClass::Exchange(method) => self.on_exchange_method(number, ids, method),
@@ -122,7 +123,7 @@ impl Session {
         request: Request,
         response: ClientResponse,
     ) {
-        self.requests.push(request);
+        self.core.requests.push(request);
         self.pending = Some(PendingRequest::Channel { channel, ids, response });
     }
 
@@ -140,7 +141,7 @@ impl Session {
             }
             M::Flow(channel::Flow { active: true }) => {
                 let ok = M::FlowOk(channel::FlowOk { active: true });
-                self.outbox.write_method(number, &AMQPClass::Channel(ok));
+                self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
                 Ok(())
             }
             M::Flow(channel::Flow { active: false }) => Err(Error::not_implemented("active=false")),
@@ -309,7 +310,7 @@ impl Session {
         channel.confirms.get_or_insert_with(|| Box::new(ConfirmTracker::new(offset)));
         if !no_wait {
             let ok = confirm::AMQPMethod::SelectOk(confirm::SelectOk {});
-            self.outbox.write_method(number, &AMQPClass::Confirm(ok));
+            self.core.outbox.write_method(number, &AMQPClass::Confirm(ok));
         }
         Ok(())
     }
@@ -328,7 +329,7 @@ impl Session {
                     return Err(Error::precondition("cannot switch from confirm to tx mode"));
                 }
                 channel.transaction.get_or_insert_default();
-                self.outbox.write_method(number, &AMQPClass::Tx(M::SelectOk(tx::SelectOk {})));
+                self.core.outbox.write_method(number, &AMQPClass::Tx(M::SelectOk(tx::SelectOk {})));
             }
             M::Commit(_) => {
                 let transaction = channel.transaction.as_mut().ok_or_else(not_transactional)?;
@@ -350,7 +351,9 @@ impl Session {
                 drop(transaction.take_publishes());
                 let settled = transaction.take_settled();
                 channel.unsettled.restore(settled);
-                self.outbox.write_method(number, &AMQPClass::Tx(M::RollbackOk(tx::RollbackOk {})));
+                self.core
+                    .outbox
+                    .write_method(number, &AMQPClass::Tx(M::RollbackOk(tx::RollbackOk {})));
             }
             M::SelectOk(_) | M::CommitOk(_) | M::RollbackOk(_) => {
                 return Err(unimplemented_method());
@@ -379,7 +382,7 @@ impl Session {
             M::Recover(basic::Recover { requeue }) => {
                 self.on_recover(number, requeue)?;
                 let ok = AMQPClass::Basic(M::RecoverOk(basic::RecoverOk {}));
-                self.outbox.write_method(number, &ok);
+                self.core.outbox.write_method(number, &ok);
             }
             M::RecoverAsync(basic::RecoverAsync { requeue }) => self.on_recover(number, requeue)?,
             // `on_channel_frame` handles publishes and settlements; only servers send the rest.

@@ -1,14 +1,16 @@
 //! Matches the broker's replies to pending requests and responds to the client.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
+use amqp_codec::deliver;
 use client_api::request::{
-    ChannelId, Error, FetchedMessage, MethodFailure, Outcome, Reply, Request, Unsettled,
+    ChannelId, Delivery, Error, FetchedMessage, MethodFailure, Outcome, Reply, Request, Unsettled,
 };
 use model::id::ConsumerId;
 use model::refusal::code;
 
 use super::{Phase, Session};
 use crate::consumers::Consumer;
+use crate::frames::Frames as _;
 
 /// The request awaiting a reply, with the state needed to handle that reply.
 #[derive(Debug)]
@@ -53,22 +55,22 @@ pub(super) struct PendingConsumer {
     pub(super) no_wait: bool,
 }
 
-impl Session {
-    /// Whether the driver must process queued events before the pending reply.
-    ///
-    /// `false` for `basic.consume`, because `consume-ok` must precede the first delivery, and for
-    /// `queue.delete`, because a client that consumes from the queue expects `delete-ok` before
-    /// `basic.cancel`, as in RabbitMQ.
-    pub fn wants_events_before_reply(&self) -> bool {
-        let Some(PendingRequest::Channel { response, .. }) = &self.pending else { return true };
-        !matches!(response, ClientResponse::Consume(_) | ClientResponse::Delete { .. })
+impl PendingRequest {
+    /// Whether the response must be sent before queued events: `consume-ok` precedes the first
+    /// delivery, and a client that consumes from a queue expects `delete-ok` before `basic.cancel`,
+    /// as in RabbitMQ.
+    pub(super) fn precedes_events(&self) -> bool {
+        let Self::Channel { response, .. } = self else { return false };
+        matches!(response, ClientResponse::Consume(_) | ClientResponse::Delete { .. })
     }
+}
 
+impl Session {
     /// Handles the reply to the pending request.
     ///
     /// # Panics
     /// Panics if no request is pending.
-    pub fn on_reply(&mut self, reply: Reply) {
+    pub(super) fn complete_request(&mut self, reply: Reply) {
         let pending = self.pending.take().expect("received a reply with no pending request");
         // An event closed the connection while the request was pending.
         if matches!(self.phase, Phase::Closing | Phase::Lingering | Phase::Closed)
@@ -97,7 +99,7 @@ impl Session {
             (PendingRequest::ChannelOpen { channel: number }, Reply::Done) => {
                 self.channels.open(number);
                 let ok = channel::AMQPMethod::OpenOk(channel::OpenOk {});
-                self.outbox.write_method(number, &AMQPClass::Channel(ok));
+                self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
             }
             (PendingRequest::OrphanCancel, _) => {}
             (PendingRequest::Channel { channel, ids, response }, reply) => {
@@ -221,13 +223,16 @@ impl Session {
                         self.start_ack_timeout(number, tag, timeout);
                     }
                 }
-                self.outbox.write_get_ok(number, tag, remaining, &delivery);
+                let Delivery { redelivered, message, .. } = &delivery;
+                let (out, max) = (self.core.outbox.next_frame(), self.frame_max_out);
+                deliver::write_get_ok(out, number, tag, *redelivered, remaining, message, max);
+                self.core.outbox.record_body(message, max);
                 return Ok(());
             }
             (_, reply) => return Err(Box::new(reply)),
         };
         if !no_wait {
-            self.outbox.write_method(number, &method);
+            self.core.outbox.write_method(number, &method);
         }
         Ok(())
     }
@@ -236,20 +241,14 @@ impl Session {
     fn release_orphaned_reply(&mut self, channel: ChannelId, reply: Reply) {
         match reply {
             Reply::Consuming { consumer, queue, .. } => {
-                self.requests.push(Request::Cancel { channel, consumer, queue });
+                self.core.requests.push(Request::Cancel { channel, consumer, queue });
                 self.pending = Some(PendingRequest::OrphanCancel);
             }
             Reply::Get(Some(FetchedMessage { delivery, .. })) => {
-                let batch = self.requests.settle_batch(channel, Outcome::Return);
+                let batch = self.core.requests.settle_batch(channel, Outcome::Return);
                 batch.push(Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: None });
             }
-            Reply::Done
-            | Reply::Authenticated { .. }
-            | Reply::QueueDeclared { .. }
-            | Reply::Count(_)
-            | Reply::Get(None)
-            | Reply::TooLarge(_)
-            | Reply::Refused(_) => {}
+            _ => {}
         }
     }
 
@@ -270,7 +269,7 @@ impl Session {
     pub(super) fn issue_grants(&mut self, number: ChannelId) {
         let Some(state) = self.channels.get_mut(number) else { return };
         if state.limiter.is_active() {
-            state.limiter.grant(&mut state.consumers, |grant| self.requests.push(grant));
+            state.limiter.grant(&mut state.consumers, |grant| self.core.requests.push(grant));
         }
     }
 }

@@ -8,38 +8,19 @@ use crate::channel::Channel;
 use crate::transaction::Transaction;
 
 impl Session {
-    /// The user name; empty before authentication.
-    pub fn user(&self) -> &str {
-        &self.client.user
-    }
-
-    /// The virtual host; empty before `open`.
-    pub fn vhost(&self) -> &str {
-        &self.client.vhost
-    }
-
-    /// Takes a snapshot for the management API, in time linear in the number of channels and
-    /// consumers.
-    pub fn status(&self) -> SessionStatus {
-        let state = match self.phase {
-            Phase::Running if self.alarm.blocked => "blocked",
-            Phase::Running if self.alarm.is_active() => "blocking",
-            phase => phase.name(),
-        };
-        SessionStatus {
-            state,
-            user: self.client.user.clone(),
-            vhost: self.client.vhost.clone(),
-            mechanism: self.client.mechanism.map_or("", SaslMechanism::name),
-            client_properties: amqp_codec::table::parse(&self.client.properties)
-                .unwrap_or_default(),
-            frame_max: self.frame_max_in,
-            channel_max: self.channel_max,
-            heartbeat: self.timers.heartbeat_secs(),
-            frames_in: self.frames_in,
-            frames_out: self.outbox.frames_total(),
-            channels: self.channels.iter().map(channel_status).collect(),
+    /// Takes time linear in the number of channels and consumers.
+    pub(super) fn complete_status(&self, status: &mut SessionStatus) {
+        if matches!(self.phase, Phase::Tuning | Phase::Opening) {
+            status.state = self.phase.name();
         }
+        status.protocol = client_api::status::AMQP_PROTOCOL.into();
+        status.mechanism = self.client.mechanism.map_or("", SaslMechanism::name);
+        status.client_properties =
+            amqp_codec::table::parse(&self.client.properties).unwrap_or_default();
+        status.frame_max = self.frame_max_in;
+        status.channel_max = self.channel_max;
+        status.heartbeat = self.heartbeat.into();
+        status.channels = self.channels.iter().map(channel_status).collect();
     }
 }
 

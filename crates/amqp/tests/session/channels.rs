@@ -3,6 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, access, basic, channel};
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, FetchedMessage, Outcome, Reply, Request};
+use connection_driver::session::Session as _;
 use model::cancel::CancelReason::QueueDeleted;
 use model::id::ConsumerId;
 

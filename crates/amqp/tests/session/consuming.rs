@@ -4,6 +4,9 @@ use amq_protocol::protocol::{AMQPClass, basic, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, FetchedMessage, Flow, Outcome, Reply, Request};
+use connection_driver::protocol::Limits;
+use connection_driver::protocol::Protocol as _;
+use connection_driver::session::Session as _;
 use model::cancel::CancelReason::QueueDeleted;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
@@ -72,7 +75,10 @@ fn consumer_tags_are_unique_per_channel() {
 
 #[test]
 fn consumer_limit_is_enforced() {
-    let config = SessionConfig { max_consumers: Some(1), ..SessionConfig::default() };
+    let config = SessionConfig {
+        limits: Limits { consumers: Some(1), ..Limits::default() },
+        ..SessionConfig::default()
+    };
     let mut harness = Harness::open_with(config, &FieldTable::default());
     harness.consume("c", false);
     harness.send_method(1, consume("q", "d", false));

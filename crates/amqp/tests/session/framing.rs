@@ -5,6 +5,8 @@ use amqp::config::SessionConfig;
 use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
 use client_api::request::{Event, Request};
+use connection_driver::protocol::Limits;
+use connection_driver::session::Session as _;
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, close_ok};
 
@@ -268,7 +270,10 @@ fn contents_of_two_channels_interleave() {
 
 #[test]
 fn oversized_messages_are_refused_at_the_header() {
-    let config = SessionConfig { max_message_size: 10, ..SessionConfig::default() };
+    let config = SessionConfig {
+        limits: Limits { message_size: 10, ..Limits::default() },
+        ..SessionConfig::default()
+    };
     let mut harness = Harness::open_with(config, &capabilities());
     harness.take_frames();
     harness.feed(&[publish_method(), header(10), frame(FrameKind::Body, 1, &[0; 10])].concat());
@@ -291,7 +296,10 @@ fn oversized_messages_are_refused_at_the_header() {
 
 #[test]
 fn outgoing_frames_respect_frame_max() {
-    let config = SessionConfig { frame_max: 4096, ..SessionConfig::default() };
+    let config = SessionConfig {
+        limits: Limits { frame_size: 4096, ..Limits::default() },
+        ..SessionConfig::default()
+    };
     let mut harness = Harness::open_with(config, &capabilities());
     let consumer = harness.consume("c", true);
     let body: Vec<u8> = (0..20_000).map(|index| (index % 251) as u8).collect();
@@ -315,7 +323,10 @@ fn outgoing_frames_respect_frame_max() {
 fn properties_larger_than_a_frame_are_delivered_unchanged() {
     use amq_protocol::types::{AMQPValue, FieldArray, FieldTable};
     let deliver = |headers: &FieldTable| {
-        let config = SessionConfig { frame_max: 4096, ..SessionConfig::default() };
+        let config = SessionConfig {
+            limits: Limits { frame_size: 4096, ..Limits::default() },
+            ..SessionConfig::default()
+        };
         let mut harness = Harness::open_with(config, &capabilities());
         let consumer = harness.consume("c", true);
         let table = amqp_codec::table::encode(headers);

@@ -5,6 +5,8 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Reply, Request, SaslCredentials};
 use client_api::status::SaslMechanism;
+use connection_driver::protocol::Limits;
+use connection_driver::session::Session as _;
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, open, start_ok, tune_ok};
 
@@ -310,7 +312,10 @@ fn incomplete_handshake_times_out() {
     assert!(harness.session.wants_close());
     assert_eq!(harness.session.close_reason(), Some("handshake timeout"));
     let mut harness = Harness::open_with(
-        SessionConfig { handshake_timeout_ms: 10, ..SessionConfig::default() },
+        SessionConfig {
+            limits: Limits { handshake_timeout_ms: 10, ..Limits::default() },
+            ..SessionConfig::default()
+        },
         &capabilities(),
     );
     harness.tick(11);

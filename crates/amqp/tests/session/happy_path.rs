@@ -3,6 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, basic, connection, queue};
 use amqp::config::SessionConfig;
 use client_api::request::{Event, Outcome, Request};
+use connection_driver::session::Session as _;
 
 use crate::harness::{
     Harness, ReceivedFrame, ack, capabilities, confirm_select, open, start_ok, tune_ok,

@@ -11,6 +11,8 @@ use amqp_codec::frame::{self, Frame, FrameKind};
 use amqp_codec::method;
 use bytes::BytesMut;
 use client_api::request::{Delivery, Error, Event, Publish, Reply, Request};
+use connection_driver::protocol::Protocol as _;
+use connection_driver::session::Session as _;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
@@ -59,7 +61,7 @@ impl Harness {
     }
 
     pub(crate) fn open_with(config: SessionConfig, properties: &FieldTable) -> Self {
-        let frame_max = config.frame_max;
+        let frame_max = config.limits.frame_size;
         let mut harness = Self::new(config);
         harness.feed(b"AMQP\x00\x00\x09\x01");
         harness.send_method(0, start_ok(properties));
@@ -161,7 +163,7 @@ impl Harness {
         while let chunk @ [_, ..] = bytes::Buf::chunk(self.session.output()) {
             let length = chunk.len();
             self.output.extend_from_slice(chunk);
-            self.session.on_written(length, |_| {});
+            self.session.on_written(length, &mut |_| {});
         }
     }
 

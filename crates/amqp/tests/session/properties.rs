@@ -2,6 +2,7 @@
 
 use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
+use connection_driver::session::Session as _;
 use proptest::prelude::*;
 use proptest::sample::Index;
 

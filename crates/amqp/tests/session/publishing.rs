@@ -4,6 +4,7 @@ use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, Outcome, Publish, Reply, Request};
+use connection_driver::session::Session as _;
 use model::message::Message;
 
 use crate::harness::{Harness, ReceivedFrame, ack, confirm_select, nack};

@@ -39,7 +39,7 @@ pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
 /// A read also fails if the message is settled or relocated meanwhile. A message counts as
 /// unreadable only if the queue keeps listing it.
-const MAX_READ_ATTEMPTS: u32 = 3;
+pub(super) const MAX_READ_ATTEMPTS: u32 = 3;
 
 /// Reads a page from the node that leads or hosts the queue.
 pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, BrowseError> {
@@ -158,12 +158,13 @@ pub(super) async fn read_batch(
     max_bytes: usize,
 ) -> Option<BrowseBatch> {
     let (reply_tx, reply_rx) = oneshot::channel();
-    let request = BrowseRequest { cursor, max_messages, max_bytes: max_bytes as u64, reply_tx };
+    let request =
+        BrowseRequest { cursor, topics: None, max_messages, max_bytes: max_bytes as u64, reply_tx };
     call_local(node, queue, QueueOp::Browse(Box::new(request)), reply_rx).await
 }
 
 /// Sends `op` to the local shard that stores the queue, and waits for the reply.
-async fn call_local<T>(
+pub(super) async fn call_local<T>(
     node: &Node,
     queue: &Queue,
     op: QueueOp,
@@ -182,7 +183,7 @@ async fn call_local<T>(
 }
 
 /// Copies the message, so that the page does not keep whole journal records in memory.
-fn to_browsed(
+pub(super) fn to_browsed(
     BrowseEntry { seq, meta, stage, is_durable, arrived_at, message }: BrowseEntry,
     now: Timestamp,
     max_body_bytes: Option<usize>,

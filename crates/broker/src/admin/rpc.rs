@@ -26,7 +26,7 @@ use peer::identity::Identity;
 use peer::responder::Responder;
 use raft::group::GroupId;
 
-use crate::admin::{browse, delayed, journals, member_health, reconciliation, report};
+use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
 use crate::node::Node;
 use crate::{maintenance, reload};
 
@@ -246,6 +246,9 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::Browse(it) => {
                 it.reply(Ok(Browsed(browse::browse_local(node, it.query).await)))
             }
+            AdminRequest::Retained(it) => it.reply(Ok(Browsed(
+                retained::read_local(node, it.store, it.cursor.clone(), it.max_bytes).await,
+            ))),
             AdminRequest::Unacknowledged(it) => {
                 it.reply(Ok(browse::unacknowledged_local(node, it.query).await))
             }

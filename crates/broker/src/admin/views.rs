@@ -192,6 +192,7 @@ fn connection_info(
             peer_validity: tls.validity.clone(),
             key_exchange: tls.key_exchange.clone(),
         }),
+        protocol: session.protocol,
         auth_mechanism: session.mechanism.to_owned(),
         state,
         channels: u32::try_from(session.channels.len()).unwrap_or(u32::MAX),
@@ -335,10 +336,10 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         disk_alarm: alarms.disk,
         fd_used: usage::open_files(),
         fd_total: resources.open_files,
-        sockets_used: node.sockets.used(runtime::sockets::Protocol::Amqp) as u64,
+        sockets_used: node.sockets.used(runtime::sockets::Protocol::Client) as u64,
         connections,
         connection_limit,
-        amqp_socket_limit: node.sockets.limit(runtime::sockets::Protocol::Amqp) as u64,
+        amqp_socket_limit: node.sockets.limit(runtime::sockets::Protocol::Client) as u64,
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
@@ -417,7 +418,7 @@ pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
 
 /// A certificate without a readable date counts as expired.
 fn expires_at_ms(der: &[u8]) -> u64 {
-    let validity = amqp::certificate::validity(der);
+    let validity = connection_driver::certificate::validity(der);
     validity.and_then(|(_, end)| end.timestamp_millis().try_into().ok()).unwrap_or(0)
 }
 

@@ -142,6 +142,26 @@ settings! {
         /// Listen addresses for AMQP 0.9.1 over TLS (usually port 5671). Requires tls.certificate
         /// and tls.key.
         amqps: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for MQTT without TLS (usually port 1883).
+        mqtt: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for MQTT over TLS (usually port 8883). Requires tls.certificate and
+        /// tls.key.
+        mqtts: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for MQTT over WebSocket (usually port 15675).
+        web_mqtt: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for MQTT over WebSocket with TLS (usually port 15676). Requires
+        /// tls.certificate and tls.key.
+        web_mqtts: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for STOMP without TLS (usually port 61613).
+        stomp: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for STOMP over TLS (usually port 61614). Requires tls.certificate and
+        /// tls.key.
+        stomps: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for STOMP over WebSocket (usually port 15674).
+        web_stomp: Vec<Address> = "none", ADDRESSES;
+        /// Listen addresses for STOMP over WebSocket with TLS (usually port 15673). Requires
+        /// tls.certificate and tls.key.
+        web_stomps: Vec<Address> = "none", ADDRESSES;
         /// Listen addresses for the HTTP API and the web console.
         http: Vec<Address> = "0.0.0.0:15672", ADDRESSES;
         /// Listen addresses for the HTTP API and the web console over TLS (usually port 15671).
@@ -458,6 +478,65 @@ settings! {
         routing_node: Interception = "off", INTERCEPTION;
     }
 
+    mqtt: Mqtt in "mqtt." {
+        /// Virtual host of MQTT clients, unless the user name has the form VHOST:USER, or the global
+        /// parameter mqtt_default_vhosts or mqtt_port_to_vhost_mapping names another.
+        vhost: String = "/", TEXT;
+        /// Topic exchange through which MQTT messages are routed. Use the same value on all nodes.
+        exchange: String = "amq.topic", TEXT;
+        /// Whether clients without credentials are logged in as auth.anonymous_user, if that is set.
+        allow_anonymous: bool = true, FLAG;
+        /// Whether clients without credentials are logged in as the user that their certificate
+        /// names; see tls.login_from.
+        certificate_login: bool = false, FLAG;
+        /// If true, a colon in a user name does not separate a virtual host.
+        ignore_colons_in_username: bool = false, FLAG;
+        /// Type of the queues of sessions that outlive their connections. With "quorum", a session
+        /// survives the loss of a node.
+        durable_queue_type: QueueKind = "classic",
+            choice!["classic" => QueueKind::Classic, "quorum" => QueueKind::Quorum];
+        /// Longest time for which a session outlives its connection. MQTT 3 sessions that are not
+        /// clean are kept this long. "none" sets no limit.
+        max_session_expiry: Option<Duration> = "24h",
+            duration_or_none(Seconds, Duration::from_secs(1), Duration::from_hours(10 * 365 * 24));
+        /// Maximum number of unacknowledged messages per client. An MQTT 5 client can lower it
+        /// with Receive Maximum.
+        prefetch: u16 = 10, count(1, 16_000);
+        /// Whether a connection is closed after a publish or subscription that its user may not
+        /// perform. An MQTT 3 publish cannot be refused otherwise, so that always closes it.
+        disconnect_on_unauthorized: bool = true, FLAG;
+    }
+
+    web_mqtt: WebMqtt in "web_mqtt." {
+        /// Path of the WebSocket endpoint.
+        path: String = "/ws", TEXT;
+        /// If not empty, the only origins whose pages may connect, each as "SCHEME://HOST[:PORT]".
+        /// A page that is neither listed nor served from a loopback host cannot log in as one of
+        /// loopback_users or with a certificate.
+        allow_origins: Vec<String> = [], list(&[]);
+    }
+
+    stomp: Stomp in "stomp." {
+        /// Virtual host of STOMP clients that send no host header.
+        vhost: String = "/", TEXT;
+        /// Exchange of /topic/ destinations.
+        topic_exchange: String = "amq.topic", TEXT;
+        /// Whether a NACK without a requeue header requeues its messages.
+        nack_requeue: bool = true, FLAG;
+        /// Whether clients without credentials are logged in as the user that their certificate
+        /// names; see tls.login_from.
+        certificate_login: bool = false, FLAG;
+    }
+
+    web_stomp: WebStomp in "web_stomp." {
+        /// Path of the WebSocket endpoint.
+        path: String = "/ws", TEXT;
+        /// If not empty, the only origins whose pages may connect, each as "SCHEME://HOST[:PORT]".
+        /// A page that is neither listed nor served from a loopback host cannot log in as one of
+        /// loopback_users or with a certificate.
+        allow_origins: Vec<String> = [], list(&[]);
+    }
+
     logins: Logins in "" {
         /// Users who may log in only from a loopback address, and never through proxy.trusted.
         loopback_users: Vec<String> = ["guest"], list(&[]);
@@ -537,8 +616,8 @@ settings! {
     }
 
     tls: AmqpTls in "tls." {
-        /// PEM file with the server certificate chain for listeners.amqps. Reloaded when the file
-        /// changes.
+        /// PEM file with the server certificate chain for the TLS listeners of AMQP, MQTT and
+        /// STOMP. Reloaded when the file changes.
         certificate: Option<PathBuf> = "", OPTIONAL_PATH;
         /// PEM file with the unencrypted private key for tls.certificate. Reloaded when the file
         /// changes.
@@ -565,9 +644,9 @@ settings! {
         ];
         /// Which of the subject alternative names of that type is the user name, from 0.
         login_san_index: usize = 0, count(0, 1000);
-        /// TLS versions that listeners.amqps accepts.
+        /// TLS versions that these listeners accept.
         versions: Vec<String> = ["1.2", "1.3"], list(&["1.2", "1.3"]);
-        /// Cipher suites that listeners.amqps accepts, by their names in OpenSSL. If empty, all
+        /// Cipher suites that these listeners accept, by their names in OpenSSL. If empty, all
         /// are accepted.
         ciphers: Vec<String> = [], list(CIPHER_NAMES);
     }
@@ -613,7 +692,10 @@ settings! {
         trusted: Vec<String> = [], list(&[]);
         /// Listeners on which connections from proxy.trusted must start with a PROXY protocol
         /// header, version 1 or 2. Other clients connect without one.
-        protocol: Vec<String> = [], list(&["amqp", "amqps", "http", "https"]);
+        protocol: Vec<String> = [], list(&[
+            "amqp", "amqps", "mqtt", "mqtts", "web_mqtt", "web_mqtts", "stomp", "stomps",
+            "web_stomp", "web_stomps", "http", "https",
+        ]);
     }
 
     log: Log in "log." {

@@ -79,7 +79,7 @@ fn reference_file_is_up_to_date_and_matches_defaults() {
 #[test]
 fn defaults_match_rabbitmq() {
     let config = Config::default();
-    assert_eq!(config.listeners.amqp, [Address::parse("0.0.0.0:5672").unwrap()]);
+    assert_eq!(config.listeners.client("amqp"), [Address::parse("0.0.0.0:5672").unwrap()]);
     assert_eq!(config.limits.channels_per_connection, 2047);
     assert_eq!(config.limits.frame_size, 131_072);
     assert_eq!(config.limits.message_size, 16 * 1024 * 1024);
@@ -136,7 +136,7 @@ fn later_sources_override_and_origin_is_reported() {
     assert_eq!(errors, []);
 
     let (config, effective) = Config::from_entries(entries, Vec::new()).unwrap();
-    assert_eq!(config.listeners.amqp, [Address { host: "::1".to_owned(), port: 3 }]);
+    assert_eq!(config.listeners.client("amqp"), [Address { host: "::1".to_owned(), port: 3 }]);
     assert_eq!(config.heartbeat, Some(Duration::from_secs(20)));
     assert_eq!(config.limits.queues, Some(5));
     assert!(config.auth.loopback_users.is_empty());

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use client_api::status::{AlternativeNameType, TlsPeer};
+use client_api::status::{AlternativeNameType, ClientProtocol, TlsPeer};
 use model::address::Address;
 use runtime::sockets::proxy::TrustedProxies;
 use runtime::sockets::tls::{
@@ -12,11 +12,23 @@ use runtime::sockets::tls::{
 use super::keys::Settings;
 use super::{LoginFrom, Reject};
 
+/// One kind of listener for messaging clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClientListener {
+    /// The last part of its key, as in `proxy.protocol`.
+    pub name: &'static str,
+    /// RabbitMQ's name, which the HTTP API reports.
+    pub label: &'static str,
+    pub protocol: ClientProtocol,
+    pub is_websocket: bool,
+    pub is_tls: bool,
+}
+
 /// Listen addresses. A listener without addresses is disabled.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listeners {
-    pub amqp: Vec<Address>,
-    pub amqps: Vec<Address>,
+    /// Every kind of client listener.
+    pub clients: Vec<(ClientListener, Vec<Address>)>,
     /// HTTP API and web console.
     pub http: Vec<Address>,
     pub https: Vec<Address>,
@@ -29,11 +41,23 @@ pub struct Listeners {
     pub control_socket: Option<PathBuf>,
 }
 
+impl Listeners {
+    /// Whether any listener for the protocol is enabled.
+    pub(crate) fn has(&self, protocol: ClientProtocol) -> bool {
+        self.clients.iter().any(|(it, addresses)| it.protocol == protocol && !addresses.is_empty())
+    }
+
+    /// The addresses of the client listener with this name.
+    pub fn client(&self, name: &str) -> &[Address] {
+        self.clients.iter().find(|(it, _)| it.name == name).map_or(&[], |(_, addresses)| addresses)
+    }
+}
+
 /// TLS of the client listeners. Each is set if its listener is enabled or names a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     /// `tls.*`
-    pub amqps: Option<ListenerTls>,
+    pub clients: Option<ListenerTls>,
     /// `management.tls.*`
     pub https: Option<ListenerTls>,
     /// `metrics.tls.*`
@@ -100,21 +124,44 @@ macro_rules! tls_keys {
 }
 
 impl Settings {
+    fn client_listeners(&self) -> Vec<(ClientListener, Vec<Address>)> {
+        use ClientProtocol::{Amqp, Mqtt, Stomp};
+        let keys = &self.listeners;
+        let all = [
+            ("amqp", "amqp", Amqp, &keys.amqp),
+            ("amqps", "amqp/ssl", Amqp, &keys.amqps),
+            ("mqtt", "mqtt", Mqtt, &keys.mqtt),
+            ("mqtts", "mqtt/ssl", Mqtt, &keys.mqtts),
+            ("web_mqtt", "http/web-mqtt", Mqtt, &keys.web_mqtt),
+            ("web_mqtts", "https/web-mqtt", Mqtt, &keys.web_mqtts),
+            ("stomp", "stomp", Stomp, &keys.stomp),
+            ("stomps", "stomp/ssl", Stomp, &keys.stomps),
+            ("web_stomp", "http/web-stomp", Stomp, &keys.web_stomp),
+            ("web_stomps", "https/web-stomp", Stomp, &keys.web_stomps),
+        ];
+        Vec::from(all.map(|(name, label, protocol, addresses)| {
+            let (is_websocket, is_tls) = (name.starts_with("web_"), name.ends_with('s'));
+            (ClientListener { name, label, protocol, is_websocket, is_tls }, addresses.clone())
+        }))
+    }
+
     pub(super) fn listeners(&self, reject: Reject<'_>) -> Listeners {
-        let mut used: Vec<(&'static str, Address)> = Vec::new();
-        let mut claim = |name: &'static str, addresses: &[Address]| {
+        let mut used: Vec<(String, Address)> = Vec::new();
+        let mut claim = |name: &str, addresses: &[Address]| {
             for address in addresses.iter().filter(|address| address.port != 0) {
                 if let Some((earlier, _)) = used.iter().find(|(_, other)| other == address) {
                     reject(name, &format!("{address} is already used by {earlier}"));
                 }
-                used.push((name, address.clone()));
+                used.push((name.to_owned(), address.clone()));
             }
             addresses.to_vec()
         };
-        let keys = &self.listeners;
+        let (keys, clients) = (&self.listeners, self.client_listeners());
+        for (listener, addresses) in &clients {
+            claim(&format!("listeners.{}", listener.name), addresses);
+        }
         Listeners {
-            amqp: claim("listeners.amqp", &keys.amqp),
-            amqps: claim("listeners.amqps", &keys.amqps),
+            clients,
             http: claim("listeners.http", &keys.http),
             https: claim("listeners.https", &keys.https),
             metrics: claim("listeners.metrics", &keys.metrics),
@@ -126,8 +173,12 @@ impl Settings {
 
     pub(super) fn tls(&self, reject: Reject<'_>) -> Tls {
         let listeners = &self.listeners;
-        let [amqps, https, metrics] = [
-            ("listeners.amqps", &listeners.amqps, tls_keys!("tls", self.tls)),
+        let mut enabled = self.client_listeners();
+        enabled.retain(|(listener, addresses)| listener.is_tls && !addresses.is_empty());
+        let (name, addresses) =
+            enabled.first().map_or(("amqps", &listeners.amqps), |(it, all)| (it.name, all));
+        let [clients, https, metrics] = [
+            (&*format!("listeners.{name}"), addresses, tls_keys!("tls", self.tls)),
             ("listeners.https", &listeners.https, tls_keys!("management.tls", self.https_tls)),
             (
                 "listeners.metrics_tls",
@@ -139,7 +190,7 @@ impl Settings {
             self.listener_tls(name, !addresses.is_empty(), &keys, reject)
         });
         let login_san = (self.tls.login_san_type, self.tls.login_san_index);
-        Tls { amqps, https, metrics, login_from: self.tls.login_from, login_san }
+        Tls { clients, https, metrics, login_from: self.tls.login_from, login_san }
     }
 
     fn listener_tls(
@@ -212,9 +263,9 @@ mod tests {
         for setting in
             ["listeners.amqp=[::]:1, 0.0.0.0:1", "listeners.amqp=[\"[::]:1\", \"0.0.0.0:1\"]"]
         {
-            assert_eq!(load(&[setting]).unwrap().listeners.amqp, expected);
+            assert_eq!(load(&[setting]).unwrap().listeners.client("amqp"), expected);
         }
-        assert!(load(&["listeners.amqp=[]"]).unwrap().listeners.amqp.is_empty());
+        assert!(load(&["listeners.amqp=[]"]).unwrap().listeners.client("amqp").is_empty());
     }
 
     #[test]

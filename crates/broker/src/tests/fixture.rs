@@ -87,6 +87,7 @@ impl Fixture {
         let node = &self.running.node;
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
         let peer = ClientEndpoint {
+            protocol: client_api::status::ClientProtocol::Amqp,
             local: address,
             remote: address,
             is_proxied: false,
@@ -152,7 +153,8 @@ impl Client {
             ..amqp_codec::properties::Properties::default()
         };
         let message = Message::from_parts("", queue, &properties.encode(), body);
-        let publish = Publish { channel: 1, confirm: None, mandatory: false, message };
+        let publish =
+            Publish { channel: 1, confirm: None, mandatory: false, message, options: None };
         self.gateway.publish(publish).expect("the publish is accepted");
         self.gateway.end_of_batch();
     }

@@ -71,7 +71,8 @@ async fn a_forced_close_rolls_back_a_commit() {
     client.declare(queue("q")).await;
     fixture.running.node.gateway.connections.all()[0].close("credential expired");
     let message = Message::from_parts("", "q", &[0, 0], b"body");
-    let publishes = vec![Publish { channel: 1, confirm: None, mandatory: false, message }];
+    let publishes =
+        vec![Publish { channel: 1, confirm: None, mandatory: false, message, options: None }];
     let commit = Request::Commit { channel: 1, publishes, settlements: Vec::new() };
     let reply = client.gateway.call(commit).await;
     assert!(matches!(&reply, Reply::Refused(error) if error.code == 320), "{reply:?}");

@@ -50,7 +50,7 @@ response! {
         vhost: &'a str = &info.vhost,
         user: &'a str = &info.user,
         user_who_performed_action: &'a str = &info.user,
-        protocol: &'a str = "AMQP 0-9-1",
+        protocol: &'a str = &info.protocol,
         r#type: &'a str = "network",
         host: &'a str = &info.host,
         port: u16 = info.port,

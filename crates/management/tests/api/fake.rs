@@ -457,6 +457,7 @@ impl AdminApi for FakeNode {
         let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
         let address = from.unwrap_or(ClientAddress::direct([127, 0, 0, 1].into()));
         let login = Login {
+            client_id: None,
             user,
             secret: password.map_or(Secret::Session, Secret::Password),
             address: address.ip,

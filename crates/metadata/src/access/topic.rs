@@ -6,6 +6,8 @@ use crate::access::Right;
 use crate::objects::permission::TopicPermission;
 use crate::pattern::{Matcher, escape};
 
+const CLIENT_ID: &str = "{client_id}";
+
 /// A topic permission with its expressions compiled.
 #[derive(Debug)]
 pub(crate) struct CompiledTopicPermission {
@@ -16,13 +18,25 @@ pub(crate) struct CompiledTopicPermission {
 
 impl CompiledTopicPermission {
     pub(crate) fn new(permission: Arc<TopicPermission>) -> Self {
+        Self::for_client(permission, None)
+    }
+
+    /// Without a client ID, `{client_id}` stays as it is.
+    pub(crate) fn for_client(permission: Arc<TopicPermission>, client_id: Option<&str>) -> Self {
         let matcher = |expression: &str| {
-            let expanded = expand_placeholders(expression, &permission.user, &permission.vhost);
+            let mut expanded = expand_placeholders(expression, &permission.user, &permission.vhost);
+            if let Some(client_id) = client_id {
+                expanded = expanded.replace(CLIENT_ID, &escape(client_id));
+            }
             // Expansion can make a valid pattern invalid. Deny all keys in that case.
             Matcher::permission(&expanded).unwrap_or(Matcher::NOTHING)
         };
         let (write, read) = (matcher(&permission.write), matcher(&permission.read));
         Self { permission, write, read }
+    }
+
+    pub(crate) fn depends_on_client(&self) -> bool {
+        self.permission.write.contains(CLIENT_ID) || self.permission.read.contains(CLIENT_ID)
     }
 
     pub(crate) fn allows_all_writes(&self) -> bool {

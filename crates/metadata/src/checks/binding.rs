@@ -84,11 +84,23 @@ impl State {
         }
         check_not_default_exchange(&binding.source)?;
         if let Some(access) = access {
-            access.check_exchange(Right::Read, &binding.source)?;
-            let source = self.exchange(&binding.vhost, &binding.source);
-            if source.is_some_and(|source| source.routing_kind() == ExchangeKind::Topic) {
-                access.check_topic(Right::Read, &binding.source, &binding.routing_key)?;
-            }
+            self.check_routing_key(access, Right::Read, &binding.source, &binding.routing_key)?;
+        }
+        Ok(())
+    }
+
+    /// Checks a right on an exchange and, if that is a topic exchange, on a key.
+    pub fn check_routing_key(
+        &self,
+        access: &Access,
+        right: Right,
+        exchange: &str,
+        key: &str,
+    ) -> Result {
+        access.check_exchange(right, exchange)?;
+        let record = self.exchange(&access.vhost, exchange);
+        if record.is_some_and(|record| record.routing_kind() == ExchangeKind::Topic) {
+            access.check_topic(right, exchange, key)?;
         }
         Ok(())
     }

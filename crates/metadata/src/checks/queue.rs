@@ -101,9 +101,11 @@ impl State {
             access.check_queue(Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
-        queue.check_client_access().map_err(|refusal| {
-            Refusal::access_refused(format!("{}; delete the exchange instead", refusal.text))
-        })?;
+        if queue.delayed_exchange.is_some() {
+            queue.check_client_access().map_err(|refusal| {
+                Refusal::access_refused(format!("{}; delete the exchange instead", refusal.text))
+            })?;
+        }
         check_exclusive(queue, connection)?;
         Ok(Some(Arc::clone(queue)))
     }

@@ -3,6 +3,7 @@
 use amq_protocol_types::FieldTable;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use model::mqtt::{MEMBER_ARGUMENT, SHARED_QUEUE_PREFIX};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -48,6 +49,15 @@ impl Destination {
 }
 
 impl Binding {
+    /// If the binding makes an MQTT session a member of a shared subscription, the session's queue.
+    /// The binding is removed with that queue.
+    pub fn member_queue(&self) -> Option<Name> {
+        let is_shared = matches!(&self.destination, Destination::Queue(name) if name.starts_with(SHARED_QUEUE_PREFIX));
+        let member = is_shared.then(|| arguments::string(&self.arguments, MEMBER_ARGUMENT))??;
+        // Otherwise a deletion could cascade without bound.
+        (!member.starts_with(SHARED_QUEUE_PREFIX)).then(|| member.into())
+    }
+
     /// Returns the key that the HTTP API uses to distinguish bindings with the same source and
     /// destination: the percent-encoded routing key, `key~hash` if there are arguments, or `~` if
     /// both are empty.

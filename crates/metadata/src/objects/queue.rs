@@ -51,11 +51,29 @@ impl Queue {
         format!("amq.delayed.{exchange}").into()
     }
 
+    /// Whether the queue stores the retained MQTT messages of its virtual host. Clients cannot
+    /// declare a queue of that name.
+    pub fn is_retained_store(&self) -> bool {
+        &*self.name == model::mqtt::RETAINED_QUEUE
+    }
+
+    /// Whether the broker has declared the queue for itself. It is then no definition, and clients
+    /// cannot use it.
+    pub fn is_internal(&self) -> bool {
+        self.delayed_exchange.is_some() || self.is_retained_store()
+    }
+
     /// Checks that clients may address the queue.
     ///
     /// # Errors
-    /// 403 for a delay queue.
+    /// 403 for an internal queue.
     pub fn check_client_access(&self) -> Result {
+        if self.is_retained_store() {
+            return Err(Refusal::access_refused(format!(
+                "{} stores retained MQTT messages and cannot be used directly",
+                quoted::queue(&self.vhost, &self.name)
+            )));
+        }
         let Some(exchange) = &self.delayed_exchange else { return Ok(()) };
         Err(Refusal::access_refused(format!(
             "{} belongs to delayed exchange '{exchange}' and cannot be used directly",

@@ -39,7 +39,7 @@ impl State {
             }
             Some(existing) => {
                 if existing.boot < boot {
-                    self.drop_transient_queues(&existing, out);
+                    self.drop_transient_objects(&existing, out);
                     self.release_locks_of_earlier_boots(id.0, boot, out);
                     if self.is_only_node(id) {
                         self.drop_transient_exchanges(out);
@@ -63,7 +63,7 @@ impl State {
         };
         let replaced = self.nodes().filter(|node| node.name == name && node.id != id && !node.lost);
         for old in replaced.cloned().collect::<Vec<_>>() {
-            self.drop_transient_queues(&old, out);
+            self.drop_transient_objects(&old, out);
             self.insert_node(Node { lost: true, ..Node::clone(&old) }, out);
         }
         let same_boot = self.node(id).filter(|existing| existing.boot == boot);
@@ -119,13 +119,13 @@ impl State {
     pub(super) fn on_boot_ended(&mut self, id: NodeId, boot: u64, out: &mut Outcome) {
         // If a later boot is registered, the transient queues belong to that boot.
         if let Some(node) = self.node(id).filter(|node| node.boot <= boot).cloned() {
-            self.drop_transient_queues(&node, out);
+            self.drop_transient_objects(&node, out);
         }
     }
 
     pub(super) fn forget_node(&mut self, id: NodeId, out: &mut Outcome) -> Result {
         let node = self.require_node(id)?;
-        self.drop_transient_queues(&node, out);
+        self.drop_transient_objects(&node, out);
         self.drop_queues(|queue| queue.is_local_to(id), out);
         self.forget_copies(id, out);
         self.nodes.remove(&id.0);
@@ -148,8 +148,12 @@ impl State {
 
     /// Deletes the queues that do not survive a restart of the node: the exclusive queues of its
     /// connections and the non-durable queues it hosts.
-    fn drop_transient_queues(&mut self, node: &Node, out: &mut Outcome) {
+    /// Also releases the client IDs of its connections.
+    fn drop_transient_objects(&mut self, node: &Node, out: &mut Outcome) {
         self.drop_queues(|queue| is_transient_on(queue, node), out);
+        for claim in self.claims_of(node).cloned().collect::<Vec<_>>() {
+            self.release_client_id(&claim, out);
+        }
     }
 
     fn drop_transient_exchanges(&mut self, out: &mut Outcome) {
@@ -169,9 +173,10 @@ impl State {
         self.nodes().all(|node| node.id == id || node.lost)
     }
 
-    /// Whether any queue would be deleted by a restart of the node.
-    pub fn has_transient_queues(&self, node: &Node) -> bool {
+    /// Whether any queue or claim to a client ID would be deleted by a restart of the node.
+    pub fn has_transient_objects(&self, node: &Node) -> bool {
         self.all_queues().any(|queue| is_transient_on(queue, node))
+            || self.claims_of(node).next().is_some()
     }
 }
 
@@ -302,7 +307,7 @@ mod tests {
         // The end of an earlier boot is ignored.
         let ended = Command::BootEnded { id: 7, boot: 1 };
         assert!(state.apply(ended).unwrap().queues_deleted.is_empty());
-        assert!(state.has_transient_queues(state.node(NodeId(8)).unwrap()));
+        assert!(state.has_transient_objects(state.node(NodeId(8)).unwrap()));
         let mut copy = state.clone();
         let outcome = copy.apply(Command::BootEnded { id: 8, boot: 1 }).unwrap();
         let deleted: Vec<_> = outcome.queues_deleted.iter().map(|queue| &*queue.name).collect();

@@ -71,6 +71,9 @@ impl State {
         let vhost = self.vhost_mut(&binding.vhost).expect("the vhost was checked");
         vhost.footprint += binding.footprint();
         vhost.by_source.insert(BySource(Arc::clone(&binding)));
+        if let Some(member) = binding.member_queue() {
+            vhost.by_member.insert((member, ByDestination(Arc::clone(&binding))));
+        }
         vhost.by_destination.insert(ByDestination(binding));
     }
 
@@ -84,6 +87,10 @@ impl State {
             }
             vhost.footprint -= binding.footprint();
             vhost.by_destination.remove(&ByDestination(Arc::clone(&binding)));
+            let member = binding.member_queue();
+            if let Some(member) = &member {
+                vhost.by_member.remove(&(Arc::clone(member), ByDestination(Arc::clone(&binding))));
+            }
             let was_last = vhost.bindings_from(&binding.source).next().is_none();
             let source = vhost.exchanges.get(&binding.source).cloned();
             self.routes.vhost_mut(&binding.vhost).unbind(&binding);
@@ -93,6 +100,9 @@ impl State {
                 source.filter(|source| was_last && source.is_deleted_when_unbound())
             {
                 to_delete.extend(self.remove_exchange(&source, out));
+            }
+            if member.is_some() {
+                self.drop_empty_group(&binding, out);
             }
             out.bindings_deleted.push(binding);
         }
@@ -140,11 +150,17 @@ impl State {
         }
     }
 
-    /// Removes a queue with all bindings to it.
+    /// Removes a queue with all bindings to it, and its memberships in shared subscriptions.
     pub(super) fn drop_queue(&mut self, queue: &Arc<Queue>, out: &mut Outcome) {
         let destination = Destination::Queue(Arc::clone(&queue.name));
-        let incoming = self.bindings_to(&queue.vhost, &destination).cloned().collect();
-        self.remove_bindings(incoming, out);
+        let incoming = self.bindings_to(&queue.vhost, &destination);
+        let bindings =
+            incoming.chain(self.memberships(&queue.vhost, &queue.name)).cloned().collect();
+        self.remove_bindings(bindings, out);
+        // The queue of a shared subscription is removed with its last member.
+        if self.queue_by_id(queue.id).is_none() {
+            return;
+        }
         if let Some(owner) = queue.exclusive_owner {
             self.exclusive_by_owner.remove(&(owner.0, queue.id.0));
         }

@@ -102,6 +102,7 @@ impl State {
         let permission = Arc::new(permission);
         out.put_record(Record::TopicPermission(&permission));
         out.created = self.insert_topic_permission(permission);
+        out.access_changed = true;
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use crate::checks;
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
+use crate::objects::client_claim::ClientClaim;
 use crate::objects::exchange::Exchange;
 use crate::objects::journal::Journal;
 use crate::objects::limit::{UserLimit, VhostLimit};
@@ -118,6 +119,12 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
                 return Err(corrupt_record(key, &"binding source or destination is missing"));
             }
             state.insert_binding(binding);
+        }
+        record::CLIENT_CLAIM => {
+            let claim: Arc<ClientClaim> = decode(key, value)?;
+            let vhost = state.vhosts.get_mut(&claim.vhost);
+            let vhost = vhost.ok_or_else(|| corrupt_record(key, &MISSING_VHOST))?;
+            Arc::make_mut(vhost).client_claims.insert(Arc::clone(&claim.client_id), claim);
         }
         _ => return Err(corrupt_record(key, &"unknown record type")),
     }

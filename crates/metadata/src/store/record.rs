@@ -13,6 +13,7 @@ use model::id::{NodeId, QueueId};
 use serde_json::to_writer;
 
 use crate::objects::binding::{Binding, Destination};
+use crate::objects::client_claim::ClientClaim;
 use crate::objects::exchange::Exchange;
 use crate::objects::journal::Journal;
 use crate::objects::limit::{UserLimit, VhostLimit};
@@ -54,6 +55,7 @@ pub(super) const LOCK: u8 = b'T';
 pub(super) const REGISTER: u8 = b'U';
 pub(super) const JOURNAL: u8 = b'V';
 pub(super) const FORGOTTEN: u8 = b'W';
+pub(super) const CLIENT_CLAIM: u8 = b'X';
 pub(super) const LAST_INCARNATION: u8 = b'Y';
 
 /// An object about to be written or deleted.
@@ -82,6 +84,7 @@ pub(crate) enum Record<'o> {
     Exchange(&'o Exchange),
     Queue(&'o Queue),
     Binding(&'o Binding),
+    ClientClaim(&'o ClientClaim),
 }
 
 pub(crate) fn put(record: &Record<'_>) -> WriteOp {
@@ -125,6 +128,7 @@ fn encode_key(record: &Record<'_>) -> Vec<u8> {
         }
         Record::Exchange(exchange) => build_key(EXCHANGE, &[&exchange.vhost, &exchange.name]),
         Record::Queue(queue) => build_key(QUEUE, &[&queue.vhost, &queue.name]),
+        Record::ClientClaim(claim) => build_key(CLIENT_CLAIM, &[&claim.vhost, &claim.client_id]),
         Record::Binding(binding) => {
             let kind = match &binding.destination {
                 Destination::Queue(_) => "q",
@@ -172,6 +176,7 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
         Record::Exchange(exchange) => to_writer(writer, exchange),
         Record::Queue(queue) => to_writer(writer, queue),
         Record::Binding(binding) => to_writer(writer, binding),
+        Record::ClientClaim(claim) => to_writer(writer, claim),
     };
     result.expect("records contain only string map keys");
     out
@@ -225,4 +230,5 @@ pub(crate) fn visit_vhost(vhost: &Arc<VhostState>, visit: &mut dyn FnMut(Record<
     vhost.exchanges.values().for_each(|exchange| visit(Record::Exchange(exchange)));
     vhost.queues.values().for_each(|queue| visit(Record::Queue(queue)));
     vhost.by_source.iter().for_each(|entry| visit(Record::Binding(&entry.0)));
+    vhost.client_claims.values().for_each(|claim| visit(Record::ClientClaim(claim)));
 }

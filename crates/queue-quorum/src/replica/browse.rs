@@ -11,13 +11,17 @@ use queue_shard::unacknowledged::UnacknowledgedRequest;
 use super::Replica;
 use super::read::{MAX_READ_BYTES, ReadBatch};
 use crate::queue::QuorumEvent;
+use crate::state_machine::store::Store;
 
 impl Replica {
     /// Serves the request on the leader, and drops it on a follower.
     pub(crate) fn browse(&self, cx: &ShardContext, queue: QueueId, request: BrowseRequest) {
         let Some(leader) = &self.leader else { return };
         let now = cx.now.max(self.machine.timestamp());
-        let messages = self.machine.store().browse(request.cursor);
+        let messages = match (self.machine.store(), &request.topics) {
+            (Store::Retained(store), Some(topics)) => store.find(topics, now),
+            (store, _) => store.browse(request.cursor),
+        };
         let mut batch = request.select(messages, self.machine.last_seq(), &self.bodies, now);
         let (mut reads, body_index) =
             (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());

@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use super::delay::DelayStore;
 use super::queue::QueueStore;
+use super::retained::RetainedStore;
 use super::stats::Stats;
 use super::stream::StreamStore;
 use super::{GetDelivery, Output};
@@ -211,6 +212,7 @@ pub(crate) enum Store {
     Queue(Box<QueueStore>),
     Stream(StreamStore),
     Delay(DelayStore),
+    Retained(RetainedStore),
 }
 
 impl Store {
@@ -222,6 +224,7 @@ impl Store {
             }
             TypeSettings::Stream(settings) => Self::Stream(StreamStore::new(settings)),
             TypeSettings::Delay(settings) => Self::Delay(DelayStore::new(settings.clone())),
+            TypeSettings::Retained(settings) => Self::Retained(RetainedStore::new(*settings)),
         }
     }
 }
@@ -234,6 +237,7 @@ impl Deref for Store {
             Self::Queue(store) => &**store,
             Self::Stream(store) => store,
             Self::Delay(store) => store,
+            Self::Retained(store) => store,
         }
     }
 }
@@ -244,6 +248,7 @@ impl DerefMut for Store {
             Self::Queue(store) => &mut **store,
             Self::Stream(store) => store,
             Self::Delay(store) => store,
+            Self::Retained(store) => store,
         }
     }
 }

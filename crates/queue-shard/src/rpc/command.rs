@@ -49,13 +49,13 @@ pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
 /// The size in bytes at which a batch or an entry of a queue is complete. An entry with several
 /// messages is less than twice as large.
 ///
-/// A delay queue reads in no particular order, and compacts whole entries.
+/// Delayed and retained messages are read in no particular order, and compacted in whole entries.
 /// Each reader of a stream keeps one entry in memory.
 pub fn target_entry_bytes(settings: &TypeSettings) -> usize {
     match settings {
         TypeSettings::Classic(_) | TypeSettings::Quorum { .. } => TARGET_ENTRY_BYTES,
         TypeSettings::Stream(_) => 512 << 10,
-        TypeSettings::Delay(_) => 32 << 10,
+        TypeSettings::Delay(_) | TypeSettings::Retained(_) => 32 << 10,
     }
 }
 
@@ -127,6 +127,8 @@ pub enum QueueCommand {
     CancelDelayed { seq: Seq },
     /// Removes all but the newest `keep` keys from the deduplication window.
     ForgetKeys { keep: u32 },
+    /// Like `ConnectionLost`, for a connection of any node that another has replaced.
+    Evict { connection: ConnectionId },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.
     #[serde(skip)]

@@ -14,10 +14,10 @@ fn hold(permit: Option<Permit>) -> JoinHandle<()> {
 
 #[tokio::test(start_paused = true)]
 async fn the_busiest_source_loses_its_oldest_connection_after_the_grace_period() {
-    let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Amqp.handshake_bytes()));
+    let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Client.handshake_bytes()));
     let (start, mut held) = (Instant::now(), Vec::new());
     for host in [1, 2, 2] {
-        held.push(hold(admit(&budget, Protocol::Amqp, host).await));
+        held.push(hold(admit(&budget, Protocol::Client, host).await));
     }
     assert!(admit(&budget, Protocol::Http, 3).await.is_some());
     assert!(start.elapsed() >= EVICTION_GRACE_PERIOD);
@@ -26,27 +26,27 @@ async fn the_busiest_source_loses_its_oldest_connection_after_the_grace_period()
 
 #[tokio::test(start_paused = true)]
 async fn clients_of_a_proxy_are_counted_by_their_announced_addresses() {
-    let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Amqp.handshake_bytes()));
+    let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Client.handshake_bytes()));
     let mut held = Vec::new();
     for client in [1, 2, 2] {
-        let permit = admit(&budget, Protocol::Amqp, 9).await;
+        let permit = admit(&budget, Protocol::Client, 9).await;
         held.push(hold(permit.inspect(|permit| permit.set_source([192, 0, 2, client].into()))));
     }
-    assert!(admit(&budget, Protocol::Amqp, 9).await.is_some());
+    assert!(admit(&budget, Protocol::Client, 9).await.is_some());
     assert_eq!(held.iter().map(JoinHandle::is_finished).collect::<Vec<_>>(), [false, true, false]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn authenticated_clients_leave_descriptors_for_storage_and_operators() {
     let (budget, mut held) = (SocketBudget::default(), Vec::new());
-    while let Some(permit) = admit(&budget, Protocol::Amqp, 1).await {
+    while let Some(permit) = admit(&budget, Protocol::Client, 1).await {
         permit.mark_authenticated();
         held.push(permit);
     }
     assert_eq!((held.len(), budget.handshakes.used()), (1024 - 256 - OPERATOR_RESERVE, 0));
     assert!(admit(&budget, Protocol::Http, 1).await.is_some());
     held.pop();
-    assert!(admit(&budget, Protocol::Amqp, 1).await.is_some());
+    assert!(admit(&budget, Protocol::Client, 1).await.is_some());
 }
 
 #[tokio::test(start_paused = true)]

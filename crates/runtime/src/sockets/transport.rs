@@ -1,7 +1,7 @@
-//! The steps between accepting a client's socket and its first AMQP or HTTP byte.
+//! The steps between accepting a client's socket and the first byte of its protocol.
 //!
 //! ```text
-//!  accept ─► PROXY header (from a trusted proxy) ─► TLS handshake ─► AMQP or HTTP
+//!  accept ─► PROXY header (from a trusted proxy) ─► TLS handshake ─► protocol
 //! ```
 
 use std::io;
@@ -102,7 +102,7 @@ async fn read_proxy_header(connection: Established) -> io::Result<Established> {
     if let Some(announced) = proxy::read_header(&mut stream).await? {
         (remote, local) = (to_canonical(announced.source), to_canonical(announced.destination));
     }
-    // A health check ends here. Clients speak first in AMQP, HTTP and TLS.
+    // A health check ends here. Clients speak first in every supported protocol.
     if stream.fill_buf().await?.is_empty() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

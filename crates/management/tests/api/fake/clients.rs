@@ -68,6 +68,7 @@ pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
         peer_host: "127.0.0.1".into(),
         peer_port: port,
         tls: None,
+        protocol: "AMQP 0-9-1".into(),
         auth_mechanism: "PLAIN".into(),
         state: ConnectionState::Running,
         channels: 1,

@@ -108,6 +108,7 @@ async fn publish(
         return Ok(Some(PublishRefusal::Invalid("its routing key is not UTF-8".to_owned())));
     }
     let publish = request::Publish {
+        options: None,
         channel: CHANNEL,
         confirm: Some(number),
         mandatory: true,

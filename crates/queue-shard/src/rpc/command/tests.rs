@@ -264,6 +264,7 @@ fn commands_match_golden() {
         C::Offsets(OffsetCommand::NextOffset),
         C::Offsets(OffsetCommand::SkipTo { next_offset: 2 }),
         C::ForgetKeys { keep: 2 },
+        C::Evict { connection: ConnectionId(2) },
     ]);
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
@@ -272,7 +273,7 @@ fn commands_match_golden() {
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
         C::Forwarded(..), C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
-        C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Noop | C::Invalid { .. },
+        C::ForgetKeys { .. }, C::CancelDelayed { .. }, C::Evict { .. }, C::Noop | C::Invalid { .. },
     };
     golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
         C::decode(bytes).unwrap()

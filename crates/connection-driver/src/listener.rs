@@ -1,7 +1,9 @@
 //! Accepts connections and spawns a task for each.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client_api::session::BoxFuture;
 use client_api::status::TlsPeer;
@@ -10,8 +12,11 @@ use runtime::sockets::transport::{Established, Listener, Transport};
 use runtime::sockets::{Permit, Protocol, SocketBudget};
 use tokio::task::JoinHandle;
 
-use crate::server::{CloseSummary, Connection, serve};
+use crate::driver::{CloseSummary, Connection, serve};
 use crate::tls;
+use crate::websocket::WebSocketConfig;
+
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The addresses and TLS details of a client connection.
 #[derive(Debug, Clone)]
@@ -22,12 +27,19 @@ pub struct PeerInfo {
     pub local: SocketAddr,
     /// Whether the connection comes from a trusted proxy.
     pub is_proxied: bool,
+    /// See [`WebSocket::is_cross_site`](crate::websocket::WebSocket::is_cross_site).
+    pub is_cross_site: bool,
     /// Present on TLS connections.
     pub tls: Option<TlsPeer>,
 }
 
 /// Connects a listener to the broker.
 pub trait ConnectionHandler: Send + Sync + 'static {
+    /// Present if clients connect through WebSocket.
+    fn websocket(&self) -> Option<&WebSocketConfig> {
+        None
+    }
+
     /// Sets up an accepted connection. Returning `None` (during shutdown, or at a limit) drops the
     /// socket without a reply.
     fn on_connected(&self, peer: &PeerInfo) -> Option<Connection>;
@@ -57,7 +69,7 @@ async fn accept_connections(
     sockets: SocketBudget,
 ) {
     loop {
-        let (stream, address, permit) = sockets.accept(&listener.socket, Protocol::Amqp).await;
+        let (stream, address, permit) = sockets.accept(&listener.socket, Protocol::Client).await;
         let (transport, handler) = (listener.transport.clone(), Arc::clone(&handler));
         runtime::task::spawn(async move {
             tokio::select! {
@@ -77,11 +89,38 @@ async fn handle_connection(
     handler: &dyn ConnectionHandler,
     permit: Permit,
 ) {
-    let Some(established) = transport.establish(stream, address, &permit).await else { return };
-    let Established { stream, remote, local, is_proxied, tls: session } = established;
-    let tls = session.as_ref().map(tls::describe);
-    let peer = PeerInfo { address: remote, local, is_proxied, tls };
-    let Some(connection) = handler.on_connected(&peer) else { return };
-    let summary = serve(stream, connection, Some(permit)).await;
+    // Boxed, so that an idle connection does not keep the state of its handshakes.
+    let setup = Box::pin(set_up(stream, address, transport, handler, &permit));
+    let Some((peer, serving)) = setup.await else { return };
+    let summary = serving.await;
     handler.on_closed(&peer, &summary);
+}
+
+/// Performs the handshakes below the protocol, and returns the future that serves the connection.
+async fn set_up(
+    stream: TcpStream,
+    address: SocketAddr,
+    transport: &Transport,
+    handler: &dyn ConnectionHandler,
+    permit: &Permit,
+) -> Option<(PeerInfo, BoxFuture<'static, CloseSummary>)> {
+    let established = transport.establish(stream, address, permit).await?;
+    let Established { mut stream, remote, local, is_proxied, tls: session } = established;
+    let mut websocket = None;
+    if let Some(config) = handler.websocket() {
+        let accepted =
+            tokio::time::timeout(UPGRADE_TIMEOUT, config.accept(&mut stream)).await.ok()?;
+        // A client that only disconnects is a health check.
+        if let Err(error) = &accepted
+            && error.kind() == io::ErrorKind::InvalidInput
+        {
+            tracing::warn!(address = %remote, %error, "WebSocket handshake refused");
+        }
+        websocket = Some(accepted.ok()?);
+    }
+    let is_cross_site = websocket.as_ref().is_some_and(|websocket| websocket.is_cross_site);
+    let tls = session.as_ref().map(tls::describe);
+    let peer = PeerInfo { address: remote, local, is_proxied, is_cross_site, tls };
+    let connection = handler.on_connected(&peer)?;
+    Some((peer, Box::pin(serve(stream, websocket, connection, Some(permit.clone())))))
 }

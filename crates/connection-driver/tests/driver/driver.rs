@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic, connection};
 use amqp::config::SessionConfig;
-use amqp::server::{CloseSummary, Connection, serve};
+use amqp::session::Session;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
+use connection_driver::driver::{CloseSummary, Connection, serve};
 use model::cancel::CancelReason;
 use model::id::ConsumerId;
+use runtime::memory::MemoryBudget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
@@ -25,20 +27,24 @@ pub(crate) struct ServerHandle {
 
 /// Serves a connection over a pipe of `capacity` bytes.
 fn start(capacity: usize) -> (DuplexStream, ServerHandle) {
-    start_with(capacity, SessionConfig::default())
+    start_with(capacity, SessionConfig::default(), MemoryBudget::default())
 }
 
-pub(crate) fn start_with(capacity: usize, config: SessionConfig) -> (DuplexStream, ServerHandle) {
+pub(crate) fn start_with(
+    capacity: usize,
+    config: SessionConfig,
+    memory: MemoryBudget,
+) -> (DuplexStream, ServerHandle) {
     let (client_stream, server_stream) = tokio::io::duplex(capacity);
     let shared = Arc::new(BrokerState::default());
     let mailbox = Mailbox::new();
     let connection = Connection {
         broker: Box::new(EchoBroker::new(Arc::clone(&shared), mailbox.clone())),
         mailbox: mailbox.clone(),
-        config: Arc::new(config),
-        seed: 1,
+        session: Session::boxed(Arc::new(config), 1),
+        memory,
     };
-    let task = tokio::spawn(serve(server_stream, connection, None));
+    let task = tokio::spawn(serve(server_stream, None, connection, None));
     (client_stream, ServerHandle { shared, mailbox, task })
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
 use client_api::request::{CreditRequest, Error, Event};
+use connection_driver::protocol::Limits;
 use model::id::{ConsumerId, QueueId, Seq};
 use runtime::memory::{MemoryBudget, Pool};
 use tokio::io::{AsyncWriteExt, DuplexStream};
@@ -26,11 +27,10 @@ async fn connect(memory: &MemoryBudget) -> (Client<DuplexStream>, ServerHandle) 
 
 async fn connect_to(memory: &MemoryBudget, vhost: &str) -> (Client<DuplexStream>, ServerHandle) {
     let config = SessionConfig {
-        memory: memory.clone(),
-        max_message_size: 1 << 20,
+        limits: Limits { message_size: 1 << 20, ..Limits::default() },
         ..SessionConfig::default()
     };
-    let (stream, server) = start_with(4096, config);
+    let (stream, server) = start_with(4096, config, memory.clone());
     (Client::open_vhost(stream, "PLAIN", vhost).await, server)
 }
 

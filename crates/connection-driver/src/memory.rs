@@ -1,12 +1,13 @@
 //! A connection's use of the node's memory budget.
 //!
 //! Input: the socket is read only while the announced size of partial messages and open
-//! transactions is reserved. Output: credit requests of queues and large `basic.get` replies wait
+//! transactions is reserved. Output: credit requests of queues and large replies to a get wait
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
 //! memory of a full pool without making progress is closed. Meanwhile, a small spare pool, the
 //! *overflow pool*, serves the newest requests. No virtual host can use all of it.
 //!
-//! In this file, a grant is reserved credit, not prefetch slots.
+//! In this file, a grant is reserved credit, not prefetch slots, and a get is any request whose
+//! reply contains messages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -14,9 +15,8 @@ use std::task::{Context, Poll};
 
 use client_api::request::{CreditRequest, Delivery};
 use model::id::{ConsumerId, Seq};
-use runtime::memory::{Pool, Reservation, Reserve};
+use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
 
-use crate::config::SessionConfig;
 use crate::session::Session;
 
 /// Bytes per direction that need no reservation. Small messages therefore touch no shared
@@ -43,7 +43,7 @@ pub(crate) struct IoState {
     pub(crate) has_capacity: bool,
 }
 
-/// A `basic.get` whose message needs this many bytes.
+/// A get whose message needs this many bytes.
 #[derive(Debug, Clone, Copy)]
 enum PendingGet {
     Waiting(u64),
@@ -55,7 +55,7 @@ enum PendingGet {
 pub(crate) struct ConnectionMemory {
     input: MemoryAccount,
     output: MemoryAccount,
-    /// The part of [`Session::input_released`] that has been returned to the pool.
+    /// The part of `InputUsage::released` that has been returned to the pool.
     input_released: u64,
     /// The pending request of each consumer; `order` holds their arrival order.
     waiting: BTreeMap<ConsumerId, CreditRequest>,
@@ -73,8 +73,7 @@ pub(crate) struct ConnectionMemory {
 }
 
 impl ConnectionMemory {
-    pub(crate) fn new(config: &SessionConfig) -> Self {
-        let budget = &config.memory;
+    pub(crate) fn new(budget: &MemoryBudget, max_message_size: u64) -> Self {
         Self {
             input: MemoryAccount::new(&budget.incoming, &budget.overflow),
             output: MemoryAccount::new(&budget.deliveries, &budget.overflow),
@@ -85,7 +84,7 @@ impl ConnectionMemory {
             granted_bytes: 0,
             new_grants: Vec::new(),
             pending_get: None,
-            max_message_size: config.max_message_size,
+            max_message_size,
             now: 0,
             check_at: None,
         }
@@ -103,23 +102,27 @@ impl ConnectionMemory {
     }
 
     /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
-    pub(crate) fn on_tick(&mut self, session: &mut Session) -> u64 {
-        let now = session.now_ms();
+    pub(crate) fn on_tick(&mut self, session: &mut dyn Session) -> u64 {
+        let now = session.core().timers.now();
+        session.core_mut().incoming_capacity = self.input.pool.capacity();
         if now - self.now > STALL_TIMEOUT_MS / 2 {
             // The server did not serve the socket meanwhile, which is not the client's fault.
             (self.input.progress, self.output.progress) = (None, None);
         }
         self.now = now;
         if self.check_at.take_if(|at| *at <= now).is_some() {
-            session.compact_output();
-            self.waiting.retain(|_, request| session.has_consumer(request));
-            self.granted.retain(|_, (request, expires_at)| {
-                *expires_at > now && session.has_consumer(request)
-            });
+            session.core_mut().outbox.compact_if_stalled();
+            let mut has_consumer = |request: &CreditRequest| {
+                session.describe_consumer(request.channel, request.consumer).is_some()
+            };
+            self.waiting.retain(|_, request| has_consumer(request));
+            self.granted
+                .retain(|_, (request, expires_at)| *expires_at > now && has_consumer(request));
             self.granted_bytes = self.granted.values().map(|(request, _)| request.bytes).sum();
         }
-        let is_active = session.output_held() > amqp_codec::output::MAX_COPY_LEN as u64
-            || session.input_held() > UNRESERVED_BYTES
+        let is_active = session.core().outbox.retained_bytes() + session.withheld_bytes()
+            > amqp_codec::output::MAX_COPY_LEN as u64
+            || session.input_usage().held > UNRESERVED_BYTES
             || self.input.reserved() + self.granted_bytes > 0
             || !self.waiting.is_empty()
             || self.pending_get.is_some();
@@ -152,17 +155,17 @@ impl ConnectionMemory {
         }
     }
 
-    /// Takes the size limit for the `basic.get` that is about to be performed.
-    pub(crate) fn take_get_limit(&mut self, session: &Session) -> u64 {
+    /// Takes the size limit for the get that is about to be performed.
+    pub(crate) fn take_get_limit(&mut self, session: &dyn Session) -> u64 {
         let free = UNRESERVED_BYTES.max(self.output.pool.capacity() / 1024);
-        let free = free.saturating_sub(session.output_held());
+        let free = free.saturating_sub(session.core().outbox.retained_bytes());
         match self.pending_get.take() {
             Some(PendingGet::Granted(bytes)) => bytes.max(free),
             _ => free,
         }
     }
 
-    /// Reserves memory for a `basic.get` that exceeded its limit.
+    /// Reserves memory for a get that exceeded its limit.
     pub(crate) fn reserve_for_get(&mut self, bytes: u64) {
         self.pending_get = Some(PendingGet::Waiting(bytes));
     }
@@ -181,7 +184,7 @@ impl ConnectionMemory {
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
-        session: &mut Session,
+        session: &mut dyn Session,
         io: IoState,
     ) -> bool {
         let result =
@@ -198,10 +201,10 @@ impl ConnectionMemory {
     fn poll_input(
         &mut self,
         cx: &mut Context<'_>,
-        session: &Session,
+        session: &dyn Session,
         io: IoState,
     ) -> Result<(), String> {
-        let (input, held) = (&mut self.input, session.input_held());
+        let (input, held) = (&mut self.input, session.input_usage().held);
         let needed = if held > UNRESERVED_BYTES { held } else { 0 };
         let is_stalled =
             input.stalled_ms(self.now, input.reserved(), io.read_total) >= STALL_TIMEOUT_MS;
@@ -210,7 +213,7 @@ impl ConnectionMemory {
         if !io.has_capacity && !is_stalled {
             return Ok(());
         }
-        let released = session.input_released() - self.input_released;
+        let released = session.input_usage().released - self.input_released;
         if released > 0 || needed == 0 {
             // Not reused for the next message, which must queue behind other connections.
             self.input_released += released;
@@ -240,10 +243,12 @@ impl ConnectionMemory {
     fn poll_output(
         &mut self,
         cx: &mut Context<'_>,
-        session: &Session,
+        session: &dyn Session,
         io: IoState,
     ) -> Result<(), String> {
-        let (unread, capacity) = (session.output_held(), self.output.pool.capacity());
+        let withheld = session.withheld_bytes();
+        let unread = session.core().outbox.retained_bytes() + withheld;
+        let capacity = self.output.pool.capacity();
         let stalled_ms = self.output.stalled_ms(self.now, unread, io.written_total);
         let should_evict = unread > capacity.saturating_add(self.max_message_size)
             || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.available() == 0)
@@ -261,11 +266,12 @@ impl ConnectionMemory {
             let charged = if held > UNRESERVED_BYTES { held } else { 0 };
             self.output.resize(charged.next_multiple_of(UNRESERVED_BYTES));
             let next = self.next_request();
-            let bytes = match self.pending_get {
-                Some(PendingGet::Waiting(bytes)) => Some(bytes),
-                _ => next.map(|request| request.bytes),
+            let (bytes, ahead) = match self.pending_get {
+                // The withheld messages may be waiting for this reply.
+                Some(PendingGet::Waiting(bytes)) => (Some(bytes), held - withheld),
+                _ => (next.map(|request| request.bytes), held),
             };
-            let Some(bytes) = bytes.filter(|_| held < (capacity / 16).min(16 << 20)) else {
+            let Some(bytes) = bytes.filter(|_| ahead < (capacity / 16).min(16 << 20)) else {
                 self.output.request = None;
                 break;
             };

@@ -19,23 +19,24 @@ struct SettleBatch {
 
 /// A FIFO queue of requests, followed by an optional open settlement batch.
 #[derive(Debug, Default)]
-pub(crate) struct RequestQueue {
+pub struct RequestQueue {
     ready: VecDeque<Request>,
     batch: Option<SettleBatch>,
 }
 
 impl RequestQueue {
+    #[inline]
     pub(crate) fn pop(&mut self) -> Option<Request> {
         self.ready.pop_front()
     }
 
     /// Appends a request after all earlier settlements.
-    pub(crate) fn push(&mut self, request: Request) {
+    pub fn push(&mut self, request: Request) {
         self.flush_batch();
         self.ready.push_back(request);
     }
 
-    /// Makes the open batch available to [`RequestQueue::pop`].
+    /// Makes the open batch available to `pop`.
     pub(crate) fn flush_batch(&mut self) {
         if let Some(SettleBatch { channel, outcome, unsettled }) = self.batch.take()
             // An unknown delivery tag can leave the batch empty.
@@ -45,16 +46,14 @@ impl RequestQueue {
         }
     }
 
+    #[inline]
     pub(crate) fn has_batch(&self) -> bool {
         self.batch.is_some()
     }
 
     /// Returns the batch to which settlements with this channel and outcome are appended.
-    pub(crate) fn settle_batch(
-        &mut self,
-        channel: ChannelId,
-        outcome: Outcome,
-    ) -> &mut Vec<Unsettled> {
+    #[inline]
+    pub fn settle_batch(&mut self, channel: ChannelId, outcome: Outcome) -> &mut Vec<Unsettled> {
         let fits = self.batch.as_ref().is_some_and(|batch| {
             batch.channel == channel
                 && batch.outcome == outcome

@@ -8,14 +8,12 @@
 
 use std::collections::VecDeque;
 
-use amq_protocol::protocol::AMQPClass;
-use amqp_codec::deliver::{self, Deliver};
-use amqp_codec::output::OutputBuffer;
-use amqp_codec::{frame, method};
+use amqp_codec::output::{MAX_COPY_LEN, OutputBuffer};
 use bytes::{Buf, BufMut};
 use client_api::request::{Delivery, WrittenDeliveries};
-use model::id::ConsumerId;
 use model::message::Message;
+
+use crate::websocket;
 
 /// A mark stops growing at this size, so that the queue gets its credit back promptly.
 const MAX_MARK_BYTES: u64 = 64 * 1024;
@@ -32,12 +30,20 @@ struct DeliveryMark {
     end: u64,
 }
 
+/// How the frames of a protocol are carried.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Framing {
+    #[default]
+    Stream,
+    /// Each frame is one WebSocket message, which is text if that is allowed and possible.
+    WebSocket { allows_text: bool },
+}
+
 /// Encoded frames waiting to be written to the client.
 #[derive(Debug, Default)]
-pub(crate) struct Outbox {
+pub struct Outbox {
     output: OutputBuffer,
-    /// The negotiated frame size limit; 0 means unlimited.
-    pub(crate) frame_max: u32,
+    pub(crate) framing: Framing,
     marks: VecDeque<DeliveryMark>,
     /// Positions of frame ends, about [`MAX_MARK_BYTES`] or one frame apart, for
     /// [`Outbox::discard`].
@@ -54,20 +60,22 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     /// Total bytes queued since the connection was accepted.
-    pub(crate) fn queued_total(&self) -> u64 {
+    #[inline]
+    pub fn queued_total(&self) -> u64 {
         self.written + self.output.len() as u64
     }
 
-    /// Total methods queued. Content frames are not counted separately.
+    /// Total frames queued. The frames of one message count once.
     pub(crate) fn frames_total(&self) -> u64 {
         self.frames
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.output.is_empty()
     }
 
     /// Buffered bytes that queue credit does not limit: replies, returns and confirms.
+    #[inline]
     pub(crate) fn unmarked_len(&self) -> u64 {
         (self.output.len() as u64).saturating_sub(self.marked_bytes)
     }
@@ -76,34 +84,58 @@ impl Outbox {
         &self.output
     }
 
-    pub(crate) fn write_method(&mut self, channel: u16, class: &AMQPClass) {
-        self.frames += 1;
-        method::write_method(self.output.tail(), channel, class);
+    pub(crate) fn is_websocket(&self) -> bool {
+        self.framing != Framing::Stream
     }
 
-    pub(crate) fn write_raw(&mut self, bytes: &[u8]) {
-        self.output.tail().extend_from_slice(bytes);
+    /// The buffer for one more frame, for a protocol that does not run over WebSocket.
+    #[inline]
+    pub fn next_frame(&mut self) -> &mut OutputBuffer {
+        self.frames += 1;
+        &mut self.output
     }
 
-    pub(crate) fn write_settlement(&mut self, channel: u16, confirm: amqp_codec::ack::Settlement) {
-        self.frames += 1;
-        amqp_codec::ack::write(self.output.tail(), channel, confirm);
+    /// Like [`Self::next_frame`], for bytes that are not counted as a frame.
+    pub fn buffer(&mut self) -> &mut OutputBuffer {
+        &mut self.output
     }
 
-    pub(crate) fn write_deliver(
-        &mut self,
-        deliver: &Deliver<'_>,
-        consumer: ConsumerId,
-        delivery: &Delivery,
-    ) {
-        let &Delivery { channel, queue, ref message, .. } = delivery;
+    /// Appends one frame.
+    pub fn write_frame(&mut self, frame: &[u8]) {
+        self.begin_frame(&[frame]);
+        self.output.tail().extend_from_slice(frame);
+    }
+
+    /// Appends one frame that contains the body of `message`.
+    pub fn write_message(&mut self, head: &[u8], message: &Message, trailer: &[u8]) {
+        let (start, body) = (self.queued_total(), message.body());
+        self.begin_frame(&[head, body, trailer]);
+        self.output.tail().extend_from_slice(head);
+        if body.len() <= MAX_COPY_LEN {
+            self.output.tail().extend_from_slice(body);
+        } else {
+            self.output.push(message.body_bytes());
+        }
+        self.output.tail().extend_from_slice(trailer);
+        self.record_frames(std::iter::once(self.queued_total() - start));
+    }
+
+    fn begin_frame(&mut self, parts: &[&[u8]]) {
         self.frames += 1;
-        let before = self.output.len();
-        deliver::write_deliver(&mut self.output, channel, deliver, message, self.frame_max);
-        self.record_frame_ends(message);
-        let wire_bytes = (self.output.len() - before) as u64;
-        let bytes = message.body().len() as u64;
-        let end = self.queued_total();
+        if let Framing::WebSocket { allows_text } = self.framing {
+            let is_text = allows_text && parts.iter().all(|part| str::from_utf8(part).is_ok());
+            let length = parts.iter().map(|part| part.len()).sum();
+            websocket::write_header(self.output.tail(), is_text, length);
+        }
+    }
+
+    /// Records that the output since position `start` is `delivery`. Its queue sends more once that
+    /// is written, so a delivery that is skipped must be marked too.
+    #[inline]
+    pub fn mark_delivery(&mut self, delivery: &Delivery, start: u64) {
+        let Some(consumer) = delivery.consumer else { return };
+        let (end, bytes) = (self.queued_total(), delivery.message.body().len() as u64);
+        let wire_bytes = end - start;
         self.marked_bytes += wire_bytes;
         if let Some(mark) = self.marks.back_mut()
             && mark.written.consumer == consumer
@@ -114,44 +146,23 @@ impl Outbox {
             mark.wire_bytes += wire_bytes;
             mark.end = end;
         } else {
-            let written = WrittenDeliveries { consumer, queue, count: 1, bytes };
+            let written = WrittenDeliveries { consumer, queue: delivery.queue, count: 1, bytes };
             self.marks.push_back(DeliveryMark { written, wire_bytes, end });
         }
     }
 
-    pub(crate) fn write_get_ok(
-        &mut self,
-        channel: u16,
-        tag: u64,
-        remaining: u32,
-        delivery: &Delivery,
-    ) {
-        let &Delivery { redelivered, ref message, .. } = delivery;
-        self.frames += 1;
-        let out = &mut self.output;
-        deliver::write_get_ok(out, channel, tag, redelivered, remaining, message, self.frame_max);
-        self.record_frame_ends(message);
-    }
-
-    pub(crate) fn write_return(&mut self, channel: u16, code: u16, text: &str, message: &Message) {
-        self.frames += 1;
-        deliver::write_return(&mut self.output, channel, code, text, message, self.frame_max);
-        self.record_frame_ends(message);
-    }
-
-    /// Records frame ends of the message that was queued last.
+    /// Records the lengths of the frames that carry the body that was queued last.
     #[inline]
-    fn record_frame_ends(&mut self, message: &Message) {
+    pub fn record_frames(&mut self, lengths: impl Iterator<Item = u64> + Clone) {
         let end = self.queued_total();
         if end - self.frame_ends.back().unwrap_or(&self.written) < MAX_MARK_BYTES {
             return;
         }
-        let chunks = message.body().chunks(amqp_codec::content::max_payload_len(self.frame_max));
-        let mut position = end - (message.body().len() + chunks.len() * frame::OVERHEAD) as u64;
+        let mut position = end - lengths.clone().sum::<u64>();
         self.large_buffers.push_back(position..end);
-        for chunk in chunks {
+        for length in lengths {
             self.frame_ends.push_back(position);
-            position += (chunk.len() + frame::OVERHEAD) as u64;
+            position += length;
         }
         self.frame_ends.push_back(end);
     }
@@ -177,7 +188,7 @@ impl Outbox {
         }
     }
 
-    /// Frees the output behind a nearby frame end, so that `connection.close` can still follow.
+    /// Frees the output behind a nearby frame end, so that an error frame can still follow.
     pub(crate) fn discard(&mut self) {
         let Some(end) = self.frame_ends.front() else { return };
         let keep = usize::try_from(end - self.written).unwrap_or(usize::MAX);
@@ -198,12 +209,8 @@ impl Outbox {
         self.frame_ends.shrink_to_fit();
     }
 
-    pub(crate) fn write_heartbeat(&mut self) {
-        self.output.tail().extend_from_slice(&frame::HEARTBEAT);
-    }
-
     /// Consumes `count` written bytes and reports the deliveries that are now completely written.
-    pub(crate) fn advance(&mut self, count: usize, mut report: impl FnMut(WrittenDeliveries)) {
+    pub(crate) fn advance(&mut self, count: usize, report: &mut dyn FnMut(WrittenDeliveries)) {
         self.output.advance(count);
         self.written += count as u64;
         while self.large_buffers.pop_front_if(|buffer| buffer.end <= self.written).is_some() {}

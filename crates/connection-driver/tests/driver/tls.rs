@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use amqp::config::SessionConfig;
-use amqp::listener::{ConnectionHandler, PeerInfo, listen};
-use amqp::server::{CloseSummary, Connection};
+use amqp::session::Session;
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
+use connection_driver::driver::{CloseSummary, Connection};
+use connection_driver::listener::{ConnectionHandler, PeerInfo, listen};
+use runtime::memory::MemoryBudget;
 use runtime::net::TcpListener;
 use runtime::sockets::tls::{ClientAuth, TlsLoader, TlsSettings};
 use runtime::sockets::transport::{Listener, Transport};
@@ -41,7 +43,12 @@ impl ConnectionHandler for EchoHandler {
             mechanisms: vec![SaslMechanism::Plain, SaslMechanism::External],
             ..SessionConfig::default()
         };
-        Some(Connection { broker: Box::new(broker), mailbox, config: Arc::new(config), seed: 1 })
+        Some(Connection {
+            broker: Box::new(broker),
+            mailbox,
+            session: Session::boxed(Arc::new(config), 1),
+            memory: MemoryBudget::default(),
+        })
     }
 
     fn on_closed(&self, _: &PeerInfo, ended: &CloseSummary) {

@@ -14,24 +14,26 @@
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, BufMut, BytesMut};
 use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Reply, Request, WrittenDeliveries};
 use client_api::session::ClientSession;
 use client_api::status::ConnectionStatus;
+use runtime::clock;
+use runtime::memory::MemoryBudget;
 use runtime::sockets::Permit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
-use crate::config::SessionConfig;
 use crate::linger;
 use crate::memory::{ConnectionMemory, IoState};
+use crate::outbox::Framing;
 use crate::session::Session;
+use crate::websocket::{self, Closure, WebSocket};
 
 /// The initial read size, which keeps idle connections small.
 const MIN_READ_BYTES: usize = 4 * 1024;
@@ -43,6 +45,8 @@ const YIELD_BYTES: u64 = 64 * 1024;
 /// How long a batch may run if its permission checks wait for an external service. Confirms,
 /// heartbeats and forced closes are handled only between batches.
 const MAX_REMOTE_BATCH_MS: u64 = 10;
+/// The same for any batch with requests that have a reply. Each batch may wait for a disk sync.
+const MAX_BATCH_MS: u64 = 250;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 10_000;
@@ -50,6 +54,8 @@ const TRIM_INTERVAL_MS: u64 = 10_000;
 const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 /// Time allowed for writing the remaining output of a closed session.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time allowed for the confirms that a closed session still needs.
+const FINAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The resources needed to serve a connection, except for its stream.
 pub struct Connection {
@@ -57,9 +63,9 @@ pub struct Connection {
     pub broker: Box<dyn ClientSession>,
     /// Receives the broker's events.
     pub mailbox: Mailbox,
-    pub config: Arc<SessionConfig>,
-    /// Seeds generated consumer tags; must differ between connections.
-    pub seed: u64,
+    /// A new session, whose clock starts at 0.
+    pub session: Box<dyn Session>,
+    pub memory: MemoryBudget,
 }
 
 /// How a connection ended, for the log.
@@ -67,11 +73,11 @@ pub struct Connection {
 pub struct CloseSummary {
     /// `None` after a clean close.
     pub reason: Option<String>,
-    /// Whether the AMQP handshake completed.
+    /// Whether the protocol's handshake completed.
     pub was_open: bool,
     /// Empty if the client did not authenticate.
     pub user: String,
-    /// Empty if the client did not send `connection.open`.
+    /// Empty if the client did not name a virtual host.
     pub vhost: String,
 }
 
@@ -79,16 +85,26 @@ pub struct CloseSummary {
 /// in.
 ///
 /// If the future is dropped, [`ClientSession::on_disconnected`] is not called.
-pub async fn serve<S>(stream: S, connection: Connection, permit: Option<Permit>) -> CloseSummary
+pub fn serve<S>(
+    stream: S,
+    websocket: Option<WebSocket>,
+    connection: Connection,
+    permit: Option<Permit>,
+) -> impl Future<Output = CloseSummary> + Send
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let Connection { broker, mailbox, config, seed } = connection;
-    let mut driver = Driver {
-        memory: ConnectionMemory::new(&config),
+    let Connection { broker, mailbox, mut session, memory } = connection;
+    if let Some(WebSocket { allows_text, .. }) = websocket {
+        session.core_mut().outbox.framing = Framing::WebSocket { allows_text };
+    }
+    let mut driver = Box::new(Driver {
+        memory: ConnectionMemory::new(&memory, session.core().limits.message_size),
         parked_get: None,
-        session: Session::new(config, seed, 0),
+        session,
         socket: Socket { stream, written_total: 0, unflushed: false },
+        websocket,
+        closure: None,
         broker,
         mailbox,
         input: BytesMut::new(),
@@ -99,20 +115,25 @@ where
         events: Vec::new(),
         status_requests: Vec::new(),
         started_at: Instant::now(),
-        trim_at: TRIM_INTERVAL_MS,
+        trim_at: 0,
         was_open: false,
         permit,
-    };
-    let reason = driver.run().await;
-    driver.shut_down(reason).await
+    });
+    async move {
+        let reason = driver.run().await;
+        Box::pin(driver.shut_down(reason)).await
+    }
 }
 
 struct Driver<S> {
-    session: Session,
+    session: Box<dyn Session>,
     memory: ConnectionMemory,
-    /// A `basic.get` that waits for memory.
+    /// A request that waits for memory for the messages in its reply.
     parked_get: Option<Request>,
     socket: Socket<S>,
+    websocket: Option<WebSocket>,
+    /// Set when the WebSocket has ended. The input before that is still processed.
+    closure: Option<Closure>,
     broker: Box<dyn ClientSession>,
     mailbox: Mailbox,
     input: BytesMut,
@@ -143,17 +164,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     async fn run(&mut self) -> Option<String> {
         let mut timer = pin!(tokio::time::sleep_until(self.started_at));
         let mut timer_at = 0;
+        self.decode_websocket();
         loop {
             self.process_batch().await;
-            if self.session.wants_close() && !self.session.has_output() {
-                return None;
-            }
-            if self.session.wants_close() {
-                // The session has closed but still has buffered output.
+            if self.session.wants_close() || (self.closure.is_some() && !self.backpressured) {
+                let error = self.closure.and_then(|closure| closure.error);
+                if let Some(error) = error {
+                    self.session.core_mut().set_close_reason(error);
+                }
                 return self.final_flush().await;
             }
-            let deadline = self.memory.on_tick(&mut self.session).min(self.session.deadline());
-            let deadline = deadline.min((self.session.now_ms() + 1).next_multiple_of(MAX_SLEEP_MS));
+            let deadline = self.memory.on_tick(&mut *self.session).min(self.session.deadline());
+            let now = self.session.core().timers.now();
+            let deadline = deadline.min((now + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
                 timer_at = deadline;
                 timer.as_mut().reset(self.started_at + Duration::from_millis(deadline));
@@ -174,17 +197,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         if now >= self.trim_at {
             self.trim_at = now + TRIM_INTERVAL_MS;
             self.trim();
+            self.session.core_mut().timers.set_wall_time(clock::to_wall_time(clock::now().0));
         }
         for request in self.memory.new_grants.drain(..) {
             self.broker.grant_credit(request);
         }
         self.process_events();
         self.backpressured = false;
+        let has_large_input = self.input.len() > 2 * MAX_READ_BYTES;
         while let Some(request) = self.next_request() {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    let result = if self.broker.has_remote_permissions() {
+                    let result = if self.broker.has_remote_permissions() || publish.is_retained() {
                         let result = self.broker.authorize_and_publish(publish).await;
                         self.end_batch_if_slow(now);
                         result
@@ -201,27 +226,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                         self.mailbox.take_events(&mut self.events);
                         self.process_events();
                     }
-                    self.session.set_time(self.now());
+                    let replied_at = self.now();
+                    self.session.core_mut().timers.set_time(replied_at);
                     self.session.on_reply(reply);
-                    if self.broker.has_remote_permissions() {
-                        self.end_batch_if_slow(now);
-                    }
-                    if let Some(permit) = self.permit.take_if(|_| !self.session.user().is_empty()) {
+                    self.end_batch_if_slow(now);
+                    let is_logged_in = !self.session.core().user.is_empty();
+                    if let Some(permit) = self.permit.take_if(|_| is_logged_in) {
                         permit.mark_authenticated();
                     }
                 }
                 request => self.broker.cast(request),
             }
         }
+        if has_large_input && self.input.len() <= MAX_READ_BYTES {
+            // The rest would keep the buffer of a large frame alive, without a reservation.
+            self.input = BytesMut::from(&self.input[..]);
+        }
         self.broker.on_transferred(self.read_total, self.socket.written_total);
         self.broker.end_of_batch();
         self.broker.wait_until_durable().await;
-        for failure in self.session.take_channel_failures() {
+        for failure in std::mem::take(&mut self.session.core_mut().channel_failures) {
             self.broker.on_channel_failure(&failure);
         }
         if !self.was_open && self.session.is_running() {
             self.was_open = true;
-            self.memory.on_open(self.session.vhost());
+            self.memory.on_open(&self.session.core().vhost);
         }
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.
@@ -230,23 +259,29 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     }
 
     fn end_batch_if_slow(&mut self, batch_started_at: u64) {
-        self.backpressured |= self.now() - batch_started_at >= MAX_REMOTE_BATCH_MS;
+        let limit =
+            if self.broker.has_remote_permissions() { MAX_REMOTE_BATCH_MS } else { MAX_BATCH_MS };
+        self.backpressured |= self.now() - batch_started_at >= limit;
     }
 
-    /// Performs a request that has a reply. Returns `None` for a `basic.get` that must wait for
-    /// memory.
+    /// Performs a request that has a reply. Returns `None` if it must wait for memory.
     async fn call(&mut self, request: Request) -> Option<Reply> {
-        let Request::Get { channel, queue, no_ack, .. } = &request else {
-            return Some(self.broker.call(request).await);
+        let (channel, limited) = match request {
+            Request::Get { channel, ref queue, no_ack, .. } => {
+                let max_bytes = self.memory.take_get_limit(&*self.session);
+                (channel, Request::Get { channel, queue: queue.clone(), no_ack, max_bytes })
+            }
+            Request::ReadRetained { channel, ref cursor, .. } => {
+                let max_bytes = self.memory.take_get_limit(&*self.session);
+                (channel, Request::ReadRetained { channel, cursor: cursor.clone(), max_bytes })
+            }
+            _ => return Some(self.broker.call(request).await),
         };
-        let max_bytes = self.memory.take_get_limit(&self.session);
         // The channel can close while the request waits for memory.
-        if !self.session.is_channel_open(*channel) {
+        if !self.session.is_channel_open(channel) {
             return Some(Reply::Get(None));
         }
-        let get =
-            Request::Get { channel: *channel, queue: queue.clone(), no_ack: *no_ack, max_bytes };
-        match self.broker.call(get).await {
+        match self.broker.call(limited).await {
             Reply::TooLarge(bytes) => {
                 self.memory.reserve_for_get(bytes);
                 self.parked_get = Some(request);
@@ -265,8 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.backpressured |= !self.broker.has_capacity();
         if self.backpressured {
-            // Drain queued requests without parsing more input.
-            return self.session.next_request(&mut BytesMut::new());
+            return self.session.queued_request();
         }
         self.session.next_request(&mut self.input)
     }
@@ -276,9 +310,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     }
 
     fn trim(&mut self) {
-        self.session.trim();
-        if self.input.is_empty() {
-            self.input = BytesMut::new();
+        self.session.core_mut().outbox.trim();
+        let raw = self.websocket.as_mut().map(|websocket| &mut websocket.raw);
+        for buffer in raw.into_iter().chain([&mut self.input]).filter(|buffer| buffer.is_empty()) {
+            *buffer = BytesMut::new();
         }
         if self.events.is_empty() {
             self.events = Vec::new();
@@ -303,9 +338,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 _ => {}
             }
             if let Some((channel, id, reason)) = event.cancellation()
-                && let Some(consumer) = self.session.consumer(channel, id)
+                && let Some((queue, tag)) = self.session.describe_consumer(channel, id)
             {
-                self.broker.on_consumer_cancelled(&consumer.queue_name, &consumer.tag, reason);
+                self.broker.on_consumer_cancelled(queue, tag, reason);
             }
             self.session.on_event(event);
         }
@@ -331,7 +366,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             || self.is_waiting_for_memory()
     }
 
-    /// Whether reading pauses for memory. While a `basic.get` waits, some input is still read, to
+    /// Whether reading pauses for memory. While a request is parked, some input is still read, to
     /// detect a disconnect.
     fn is_waiting_for_memory(&self) -> bool {
         self.memory.is_input_paused()
@@ -349,6 +384,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         // The capacity future borrows the broker, so written deliveries are reported afterwards.
         let Self { session, socket, broker, mailbox, events, status_requests, memory, .. } = self;
+        let session = &mut **session;
         let mut completed = Vec::new();
         let woken = {
             let mut capacity = broker.wait_for_capacity();
@@ -388,8 +424,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         timer: Pin<&mut Sleep>,
     ) -> Poll<io::Result<WakeReason>> {
         let Self { session, socket, broker, mailbox, events, status_requests, .. } = self;
+        let session = &mut **session;
         let mut reported = false;
-        let was_paused = !session.wants_read();
+        let (was_paused, had_output) = (!session.wants_read(), session.has_output());
         let write_result = socket.poll_write(session, cx, |written| {
             reported = true;
             broker.on_written(written);
@@ -399,6 +436,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         // Buffered input may contain further requests.
         let mut woken = self.backpressured || (was_paused && session.wants_read());
+        woken |= had_output && !session.has_output() && session.resumes_when_written();
         woken |= mailbox.poll_take(cx, events, status_requests).is_ready();
         woken |= timer.poll(cx).is_ready();
         let io_state = IoState {
@@ -406,7 +444,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             written_total: self.socket.written_total,
             has_capacity: true,
         };
-        woken |= self.memory.poll(cx, &mut self.session, io_state);
+        woken |= self.memory.poll(cx, &mut *self.session, io_state);
         if self.session.wants_read() && !self.backpressured && !self.is_waiting_for_memory() {
             match self.poll_read(cx) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Ok(WakeReason::EndOfStream)),
@@ -427,11 +465,16 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Reads once. The read size grows while reads fill the buffer and shrinks after short reads.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        if self.input.capacity() - self.input.len() < self.read_size / 2 {
-            self.input.reserve(self.read_size);
+        let buffer =
+            self.websocket.as_mut().map_or(&mut self.input, |websocket| &mut websocket.raw);
+        if buffer.capacity() - buffer.len() < self.read_size / 2 {
+            buffer.reserve(self.read_size);
         }
-        let spare_capacity = self.input.capacity() - self.input.len();
-        let read = ready!(pin!(self.socket.stream.read_buf(&mut self.input)).poll(cx))?;
+        // A buffer that has grown for a large frame has room for far more than was reserved.
+        let spare_capacity = (buffer.capacity() - buffer.len()).min(2 * MAX_READ_BYTES);
+        let mut buffer = buffer.limit(spare_capacity);
+        let read = ready!(pin!(self.socket.stream.read_buf(&mut buffer)).poll(cx))?;
+        self.decode_websocket();
         tracing::trace!(target: "message_path", "read");
         self.read_total += read as u64;
         if read == spare_capacity {
@@ -442,11 +485,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         Poll::Ready(Ok(read))
     }
 
+    fn decode_websocket(&mut self) {
+        if let Some(websocket) = &mut self.websocket {
+            let outbox = &mut self.session.core_mut().outbox;
+            self.closure = websocket.decode(&mut self.input, outbox).err();
+        }
+    }
+
     /// Writes the remaining output, for at most [`FINAL_FLUSH_TIMEOUT`].
     async fn final_flush(&mut self) -> Option<String> {
         let Self { session, socket, broker, .. } = self;
-        let write =
-            poll_fn(|cx| socket.poll_write(session, cx, |written| broker.on_written(written)));
+        if self.websocket.is_some() {
+            session.flush();
+            let code = self.closure.map_or(websocket::NORMAL_CLOSURE, |closure| closure.code);
+            websocket::write_close(&mut session.core_mut().outbox, code);
+        }
+        let write = poll_fn(|cx| {
+            socket.poll_write(&mut **session, cx, |written| broker.on_written(written))
+        });
         match tokio::time::timeout(FINAL_FLUSH_TIMEOUT, write).await {
             Ok(Ok(())) | Err(_) => None,
             Ok(Err(error)) => Some(error.to_string()),
@@ -454,12 +510,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     }
 
     /// Closes all channels, notifies the broker and closes the socket.
-    async fn shut_down(mut self, reason: Option<String>) -> CloseSummary {
-        let is_clean_close = self.session.wants_close();
+    async fn shut_down(mut self: Box<Self>, reason: Option<String>) -> CloseSummary {
+        let is_clean_close = self.session.wants_close() || self.closure.is_some();
+        let deadline = Instant::now() + FINAL_CONFIRM_TIMEOUT;
+        while self.session.awaits_confirms()
+            && let Ok(events) = tokio::time::timeout_at(deadline, self.mailbox.recv()).await
+        {
+            for event in events.into_iter().filter(|event| event.confirm().is_some()) {
+                self.session.on_event(event);
+            }
+        }
         self.mailbox.close();
         drop(self.memory);
         self.session.on_disconnected();
-        while let Some(request) = self.session.next_request(&mut BytesMut::new()) {
+        while let Some(request) = self.session.queued_request() {
             // Skip requests whose reply can no longer be sent.
             if !request.expects_reply() {
                 self.broker.cast(request);
@@ -471,14 +535,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let summary = CloseSummary {
             reason: self.session.close_reason().map(str::to_owned).or(reason),
             was_open: self.was_open,
-            user: self.session.user().to_owned(),
-            vhost: self.session.vhost().to_owned(),
+            user: self.session.core().user.clone(),
+            vhost: self.session.core().vhost.clone(),
         };
-        let client_closes = self.was_open && self.session.sent_close_ok();
+        let responder = self.session.close_responder().filter(|_| self.was_open);
         // The connection must not count against limits or appear in listings while it lingers.
         drop((self.broker, self.session));
-        if client_closes {
-            linger::await_client_close(&mut self.socket.stream, self.input).await;
+        if let Some(responder) = responder {
+            linger::await_client_close(&mut self.socket.stream, self.input, responder).await;
         } else if is_clean_close {
             linger::shut_down(&mut self.socket.stream).await;
         }
@@ -498,11 +562,13 @@ impl<S: AsyncWrite + Unpin> Socket<S> {
     /// Writes until the output is empty (`Ready`) or the socket would block.
     fn poll_write(
         &mut self,
-        session: &mut Session,
+        session: &mut dyn Session,
         cx: &mut Context<'_>,
         mut report: impl FnMut(WrittenDeliveries),
     ) -> Poll<io::Result<()>> {
-        while session.has_output() {
+        // Deliveries that the session has skipped need no write.
+        session.on_written(0, &mut report);
+        loop {
             let output = session.output();
             if !output.has_remaining() {
                 break;

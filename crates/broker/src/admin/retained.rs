@@ -1,0 +1,115 @@
+//! Reads retained MQTT messages from the node that leads their store.
+
+use std::sync::{Arc, OnceLock, Weak};
+
+use admin_api::browse::{BrowseError, Page};
+use admin_api::request::{Nodes as _, Retained};
+use futures_util::future::BoxFuture;
+use gateway::mqtt::retained::RetainedReader;
+use metadata::refusal::Refusal;
+use model::cursor::{Cursor, SeqRange};
+use model::id::QueueId;
+use model::message::Message;
+use model::mqtt::{self, TopicCursor};
+use model::time::Millis;
+use queue_shard::browse::BrowseRequest;
+use queue_shard::command::QueueOp;
+use tokio::sync::oneshot;
+
+use crate::admin::browse::{self, MAX_READ_ATTEMPTS, READ_BYTES};
+use crate::node::Node;
+
+/// Implements the gateways' [`RetainedReader`]. The node is set once it has been assembled.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct LeaderReader(pub(crate) Arc<OnceLock<Weak<Node>>>);
+
+impl RetainedReader for LeaderReader {
+    fn read(
+        &self,
+        store: QueueId,
+        cursor: TopicCursor,
+        max_bytes: u64,
+    ) -> BoxFuture<'_, Result<Vec<Message>, Refusal>> {
+        Box::pin(async move {
+            let node = self.0.get().and_then(Weak::upgrade);
+            let node = node.ok_or_else(|| Refusal::unavailable("the node is stopping"))?;
+            let mut error = BrowseError::NoLeader;
+            // The leader may change between the search and the read.
+            for _ in 0..2 {
+                match read(&node, store, cursor.clone(), max_bytes).await {
+                    Ok(page) => {
+                        return Ok(page.messages.into_iter().map(|it| it.message).collect());
+                    }
+                    Err(failure) => error = failure,
+                }
+            }
+            Err(Refusal::unavailable(format!("failed to read retained messages: {error}")))
+        })
+    }
+}
+
+async fn read(
+    node: &Node,
+    store: QueueId,
+    cursor: TopicCursor,
+    max_bytes: u64,
+) -> Result<Page, BrowseError> {
+    // Sent from this node, the barrier also follows the client's own unconfirmed publishes.
+    if cursor.after.is_empty() {
+        browse::probe(node, store).await.ok_or(BrowseError::NoLeader)?;
+    }
+    let leader = browse::find_server(node, store, true).await.ok_or(BrowseError::NoLeader)?;
+    if leader == node.cluster.local.node {
+        return read_local(node, store, cursor, max_bytes).await;
+    }
+    let page = node.call(leader, Retained { store, cursor, max_bytes }).await;
+    page.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(leader)))?.0
+}
+
+/// See [`RetainedReader::read`]. Fails unless this node leads the store.
+pub(super) async fn read_local(
+    node: &Node,
+    store: QueueId,
+    mut cursor: TopicCursor,
+    max_bytes: u64,
+) -> Result<Page, BrowseError> {
+    let name = || node.config.node.name.clone();
+    let not_serving = || BrowseError::NotServing(name());
+    let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
+    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let (mut page, mut bytes, mut failed_seq, mut attempts) = (Page::default(), 0, None, 0);
+    loop {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let request = BrowseRequest {
+            cursor: Cursor::Range(SeqRange::ALL),
+            topics: Some(cursor.clone()),
+            max_messages: usize::MAX,
+            max_bytes: max_bytes - bytes,
+            reply_tx,
+        };
+        let batch = browse::call_local(node, &queue, QueueOp::Browse(Box::new(request)), reply_rx);
+        let batch = batch.await.ok_or_else(not_serving)?;
+        if batch.entries.is_empty() {
+            return Ok(page);
+        }
+        for entry in batch.entries {
+            let seq = entry.seq.0;
+            // The message may have been replaced during the read.
+            let Some(entry) = browse::to_browsed(entry, batch.now, None) else {
+                attempts = if failed_seq.replace(seq) == Some(seq) { attempts + 1 } else { 1 };
+                if attempts == MAX_READ_ATTEMPTS {
+                    return Err(BrowseError::Unreadable { node: name(), seq });
+                }
+                break;
+            };
+            cursor.after = amqp_codec::mqtt::topic(&entry.message);
+            if mqtt::matches(&cursor.filter, &cursor.after) && entry.ttl != Some(Millis(0)) {
+                bytes += entry.message.encoded_len() as u64;
+                page.messages.push(entry);
+                if bytes > max_bytes {
+                    return Ok(page);
+                }
+            }
+        }
+    }
+}

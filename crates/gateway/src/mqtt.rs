@@ -1,0 +1,258 @@
+//! MQTT sessions: taking one over, and what remains of it when its connection has closed.
+//!
+//! ```text
+//!  check permissions ─► claim the client ID ─► ask the previous owner's node ─► delete or resume
+//!                       (metadata log)          to close it and hand over        the queues
+//! ```
+//!
+//! The claim decides who owns a session, so a takeover needs nothing from a node that has failed.
+//! The handover only adds what that node kept in memory.
+
+pub mod client_ids;
+mod closed_session;
+pub mod retained;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client_api::mqtt::{
+    CloseSession, OpenSession, SessionExpiry, StoredSession, StoredSubscription, Will,
+};
+use client_api::request::{Error, Publish, Reply};
+use metadata::access::{Access, Right};
+use metadata::arguments;
+use metadata::command::Command;
+use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::client_claim::ClientClaim;
+use metadata::objects::queue::Queue;
+use metadata::state::State;
+use model::mqtt::session_queues;
+use queue_shard::rpc::command::QueueCommand;
+
+use crate::deletion::delete_command;
+use crate::mqtt::client_ids::HeldClientId;
+use crate::mqtt::closed_session::ClosedSession;
+use crate::{Gateway, VhostSession};
+
+/// The session of a connection, from the moment in which it asks for the client ID.
+#[derive(Debug)]
+pub(crate) struct OpenedSession {
+    client_id: HeldClientId,
+    will: Option<Will>,
+    expiry: SessionExpiry,
+    /// Passed on unchanged if the connection is not accepted after all.
+    state: Bytes,
+    /// Whether the connection was accepted, and has sent [`CloseSession`].
+    was_accepted: bool,
+}
+
+/// The bindings that are the subscriptions of a session.
+pub(crate) fn subscriptions(
+    state: &State,
+    vhost: &str,
+    exchange: &str,
+    client_id: &str,
+) -> Vec<Arc<Binding>> {
+    let mut bindings = Vec::new();
+    for name in session_queues(client_id) {
+        let queue = Destination::Queue(name.as_str().into());
+        let all = state.bindings_to(vhost, &queue).chain(state.memberships(vhost, &name));
+        bindings.extend(all.filter(|binding| &*binding.source == exchange).cloned());
+    }
+    bindings
+}
+
+/// Checks that the user may receive the messages of a subscription.
+pub(crate) fn check_subscription(
+    state: &State,
+    access: &Access,
+    binding: &Binding,
+) -> Result<(), Error> {
+    access.check_queue(Right::Read, binding.destination.name())?;
+    state.check_routing_key(access, Right::Read, &binding.source, &binding.routing_key)
+}
+
+impl VhostSession {
+    /// Checks the permissions for a publish that happens later.
+    async fn authorize_publish(&self, publish: &Publish) -> Result<(), Error> {
+        let (exchange, key) = (publish.message.exchange(), publish.message.routing_key());
+        let check =
+            |access: &Access| self.state.check_routing_key(access, Right::Write, exchange, key);
+        self.principal.authorize(&self.access, check).await
+    }
+
+    /// Checks that the user may replace the owner of a session, and delete or resume the session.
+    async fn authorize_session(
+        &self,
+        exchange: &str,
+        client_id: &str,
+        clean_start: bool,
+    ) -> Result<(), Error> {
+        let Self { state, vhost, principal, access, .. } = self;
+        let is_foreign =
+            state.client_claim(vhost, client_id).is_some_and(|it| it.user != principal.name);
+        let mut is_resumed = false;
+        for name in session_queues(client_id) {
+            let queue = state.queue(vhost, &name);
+            is_resumed |=
+                !clean_start && queue.is_some_and(|queue| queue.exclusive_owner.is_none());
+            if is_foreign || queue.is_some() {
+                principal
+                    .authorize(access, |access| access.check_queue(Right::Configure, &name))
+                    .await?;
+            }
+        }
+        if is_resumed {
+            for binding in subscriptions(state, vhost, exchange, client_id) {
+                let result =
+                    principal.authorize(access, |it| check_subscription(state, it, &binding)).await;
+                result.map_err(|Error { text, .. }| {
+                    Error::access_refused(format!(
+                        "cannot resume session '{client_id}': {text}; connect with a clean session"
+                    ))
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Gateway {
+    pub(super) async fn open_session(&mut self, open: OpenSession) -> Result<Reply, Error> {
+        let OpenSession { client_id, clean_start, expiry, will } = open;
+        if let Some(will) = &will {
+            self.session()?.authorize_publish(&will.publish).await?;
+        }
+        // A client that may not have the session must not disconnect its owner.
+        self.session()?
+            .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
+            .await?;
+        let VhostSession { vhost, principal, .. } = self.session()?;
+        let claim = ClientClaim {
+            vhost: Arc::clone(vhost),
+            client_id: client_id.as_str().into(),
+            owner: self.id(),
+            user: Arc::clone(&principal.name),
+        };
+        let held = HeldClientId::new(Arc::clone(&self.cx), claim.clone(), Arc::clone(&self.record));
+        let previous = self.change_metadata(Command::ClaimClientId(claim)).await?.previous_owner;
+        held.on_claimed();
+        let (mut state, mut unresponsive) = (Bytes::new(), None);
+        if let Some(previous) = previous {
+            match self.cx.take_over(previous, clean_start).await {
+                Some(handed_over) => state = handed_over,
+                None => unresponsive = Some(previous),
+            }
+        }
+        let session = OpenedSession {
+            client_id: held,
+            will,
+            expiry,
+            state: state.clone(),
+            was_accepted: false,
+        };
+        self.mqtt = Some(Box::new(session));
+        self.refresh_metadata();
+        self.session()?
+            .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
+            .await?;
+        for queue in self.session_queues(&client_id)?.into_iter().flatten() {
+            if queue.exclusive_owner.is_some() {
+                self.change_metadata(delete_command(&queue, None)).await?;
+            } else if clean_start {
+                self.queue_delete(&queue.name, false, false).await?;
+            } else {
+                self.set_expiry(&queue, expiry).await?;
+            }
+        }
+        self.refresh_metadata();
+        let queues = self.session_queues(&client_id)?;
+        let VhostSession { state: metadata, vhost, .. } = self.session()?;
+        let bindings = subscriptions(metadata, vhost, &self.cx.config.mqtt_exchange, &client_id);
+        if let Some(connection) = unresponsive {
+            // Other queues drop the consumers of a disconnected node at once.
+            let bound =
+                bindings.iter().filter_map(|it| metadata.queue(vhost, it.destination.name()));
+            let replicated = bound.chain(queues.iter().flatten()).filter(|it| it.has_raft_group());
+            for queue in replicated.map(|queue| queue.id).collect::<BTreeSet<_>>() {
+                self.stage(queue, QueueCommand::Evict { connection });
+            }
+        }
+        let stored = |binding: Arc<Binding>| StoredSubscription {
+            queue: binding.destination.name().to_string(),
+            binding_key: binding.routing_key.to_string(),
+            arguments: binding.arguments.clone(),
+        };
+        let has_queues = queues.map(|queue| queue.is_some());
+        Ok(Reply::Session(Box::new(StoredSession {
+            has_queues,
+            subscriptions: bindings.into_iter().map(stored).collect(),
+            state: if has_queues.contains(&true) { state } else { Bytes::new() },
+        })))
+    }
+
+    fn session_queues(&self, client_id: &str) -> Result<[Option<Arc<Queue>>; 2], Error> {
+        let VhostSession { state, vhost, .. } = self.session()?;
+        Ok(session_queues(client_id).map(|name| state.queue(vhost, &name).cloned()))
+    }
+
+    async fn set_expiry(&mut self, queue: &Queue, expiry: SessionExpiry) -> Result<(), Error> {
+        let expires_ms = expiry.queue_expiry();
+        if arguments::integer(&queue.arguments, "x-expires").map(i64::cast_unsigned) != expires_ms {
+            self.change_metadata(Command::SetQueueExpiry { queue: queue.id, expires_ms }).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_session_closed(&mut self, close: CloseSession) {
+        if let Some(session) = &mut self.mqtt {
+            session.will.take_if(|_| !close.publish_will);
+            (session.expiry, session.state, session.was_accepted) =
+                (close.expiry, close.state, true);
+        }
+    }
+
+    /// Runs after the consumers and exclusive queues of the connection are gone.
+    pub(super) async fn end_session(&mut self) {
+        let Some(mut session) = self.mqtt.take() else { return };
+        if !session.was_accepted {
+            session.will = None;
+        } else if let Err(error) = self.leave_queues(&session).await {
+            tracing::warn!(
+                client_id = self.client_name, reason = %error.text,
+                "failed to apply the expiry of a closed MQTT session; its earlier expiry applies"
+            );
+        }
+        let OpenedSession { client_id, will, expiry, state, .. } = *session;
+        if let Ok(VhostSession { principal, .. }) = self.session()
+            && (will.is_some() || !state.is_empty())
+        {
+            let closed = ClosedSession { client_id, user: principal.clone(), will, expiry, state };
+            runtime::task::spawn(closed.run());
+        }
+    }
+
+    async fn leave_queues(&mut self, session: &OpenedSession) -> Result<(), Error> {
+        // The next connection must not subscribe before the unacknowledged messages are requeued.
+        for queue in self.used_queues.clone() {
+            if self.cx.router.state().queue_by_id(queue).is_some() {
+                self.call_shard(queue, QueueCommand::Count).await?;
+            }
+        }
+        self.refresh_metadata();
+        let queues = self.session_queues(&session.client_id.claim.client_id)?;
+        for queue in queues.into_iter().flatten().filter(|queue| queue.exclusive_owner.is_none()) {
+            // The queue may already belong to a connection that has not waited for this one.
+            if !session.client_id.is_awaited() && !session.client_id.is_current().await {
+                break;
+            }
+            if session.expiry == SessionExpiry::AT_CLOSE {
+                self.queue_delete(&queue.name, false, false).await?;
+            } else {
+                self.set_expiry(&queue, session.expiry).await?;
+            }
+        }
+        Ok(())
+    }
+}

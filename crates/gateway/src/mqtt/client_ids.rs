@@ -1,0 +1,204 @@
+//! The MQTT client IDs that the connections of this node hold, and their takeover by others.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use client_api::request::Error;
+use cluster::channel::{self, ChannelHandler};
+use metadata::command::Command;
+use metadata::objects::client_claim::ClientClaim;
+use model::codec;
+use model::id::{ConnectionId, NodeId};
+use parking_lot::Mutex;
+use peer::responder::Responder;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::connections::ConnectionRecord;
+use crate::context::GatewayContext;
+
+/// How long a new connection waits for the previous one to hand over its session.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection may act on its session after it was asked to hand it over.
+const HANDOVER_GRACE_PERIOD: Duration = Duration::from_millis(2500);
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The interval at which the holders are compared with the metadata.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
+/// The sweeps after which the new owner of a lost claim is not expected to ask for a handover.
+const SWEEPS_UNTIL_REMOVAL: u8 = 3;
+
+/// A request to hand over a session. Dropping it reports that nothing is left to hand over.
+#[derive(Debug)]
+pub(super) struct Takeover {
+    pub(super) clean_start: bool,
+    pub(super) state_tx: oneshot::Sender<Bytes>,
+}
+
+#[derive(Debug)]
+struct Holder {
+    claim: ClientClaim,
+    record: Arc<ConnectionRecord>,
+    /// Present until a takeover is requested.
+    takeover_tx: Option<oneshot::Sender<Takeover>>,
+    takeover_at: Option<Instant>,
+    /// The number of sweeps that have found the claim replaced; `None` until it is committed.
+    lost_for: Option<u8>,
+}
+
+/// The open and closed connections of the node that hold a client ID.
+#[derive(Debug, Default)]
+pub struct ClientIds {
+    holders: Mutex<BTreeMap<ConnectionId, Holder>>,
+    pub(super) is_stopping: watch::Sender<bool>,
+}
+
+impl ClientIds {
+    /// Publishes the delayed wills at once and releases the client IDs of closed connections.
+    pub fn stop(&self) {
+        self.is_stopping.send_replace(true);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.holders.lock().is_empty()
+    }
+
+    /// Closes a connection, waits until it has ended, and returns the state that it has left.
+    async fn hand_over(&self, connection: ConnectionId, clean_start: bool) -> Bytes {
+        let (state_tx, state_rx) = oneshot::channel();
+        let takeover = Takeover { clean_start, state_tx };
+        if let Some(holder) = self.holders.lock().get_mut(&connection)
+            && let Some(takeover_tx) = holder.takeover_tx.take()
+        {
+            holder.takeover_at = Some(Instant::now());
+            holder.record.close_with(taken_over());
+            drop(takeover_tx.send(takeover));
+        } else {
+            return Bytes::new();
+        }
+        state_rx.await.unwrap_or_default()
+    }
+}
+
+fn taken_over() -> Error {
+    Error::locked("another connection has taken over the client ID")
+}
+
+impl ChannelHandler for ClientIds {
+    fn on_request(self: Arc<Self>, _: NodeId, _: u8, request: Bytes, responder: Responder) {
+        if let Ok((connection, clean_start)) = codec::decode(&request) {
+            runtime::task::spawn(async move {
+                responder.send(self.hand_over(connection, clean_start).await);
+            });
+        }
+    }
+}
+
+impl GatewayContext {
+    /// Ends a connection of any node and returns its state; `None` if it does not end in time.
+    pub(super) async fn take_over(&self, owner: ConnectionId, clean_start: bool) -> Option<Bytes> {
+        let node =
+            self.router.state().nodes().find(|node| node.number == owner.node() && !node.lost)?.id;
+        if node == self.cluster.local.node {
+            return timeout(HANDOVER_TIMEOUT, self.client_ids.hand_over(owner, clean_start))
+                .await
+                .ok();
+        }
+        let request = codec::encode(&(owner, clean_start));
+        self.cluster
+            .transport
+            .request(node, channel::SESSION_TAKEOVERS, request, HANDOVER_TIMEOUT)
+            .await
+    }
+
+    /// Closes the connections whose client IDs were taken while this node could not be asked. Runs
+    /// for the lifetime of the node.
+    pub async fn close_replaced_connections(self: Arc<Self>) {
+        let (mut checked_index, mut has_lost) = (0, false);
+        loop {
+            tokio::time::sleep(SWEEP_INTERVAL).await;
+            let index = self.metadata_store.applied();
+            if std::mem::replace(&mut checked_index, index) == index && !has_lost {
+                continue;
+            }
+            has_lost = false;
+            let mut holders = self.client_ids.holders.lock();
+            // Read under the lock, so that it has every claim that is marked as committed.
+            let state = self.router.state();
+            for holder in holders.values_mut().filter(|holder| holder.takeover_tx.is_some()) {
+                has_lost |= holder.lost_for.is_none();
+                if let Some(sweeps) =
+                    holder.lost_for.as_mut().filter(|_| !state.has_claim(&holder.claim))
+                {
+                    (*sweeps, has_lost) = (*sweeps + 1, true);
+                    holder.record.close_with(taken_over());
+                    holder.takeover_tx.take_if(|_| *sweeps == SWEEPS_UNTIL_REMOVAL);
+                }
+            }
+        }
+    }
+}
+
+/// A claim to a client ID, which is released on drop.
+#[derive(Debug)]
+pub(super) struct HeldClientId {
+    pub(super) cx: Arc<GatewayContext>,
+    pub(super) claim: ClientClaim,
+    /// Fails if the claim is lost and no handover is requested.
+    pub(super) takeover_rx: oneshot::Receiver<Takeover>,
+}
+
+impl HeldClientId {
+    /// Call before submitting the claim, so that the next owner finds this one.
+    pub(super) fn new(
+        cx: Arc<GatewayContext>,
+        claim: ClientClaim,
+        record: Arc<ConnectionRecord>,
+    ) -> Self {
+        let (takeover_tx, takeover_rx) = oneshot::channel();
+        let holder = Holder {
+            claim: claim.clone(),
+            record,
+            takeover_tx: Some(takeover_tx),
+            takeover_at: None,
+            lost_for: None,
+        };
+        cx.client_ids.holders.lock().insert(claim.owner, holder);
+        Self { cx, claim, takeover_rx }
+    }
+
+    pub(super) fn on_claimed(&self) {
+        if let Some(holder) = self.cx.client_ids.holders.lock().get_mut(&self.claim.owner) {
+            holder.lost_for = Some(0);
+        }
+    }
+
+    /// Whether the next owner is still waiting for this one to finish.
+    pub(super) fn is_awaited(&self) -> bool {
+        let holders = self.cx.client_ids.holders.lock();
+        let requested_at = holders.get(&self.claim.owner).and_then(|holder| holder.takeover_at);
+        requested_at.is_some_and(|at| at.elapsed() < HANDOVER_GRACE_PERIOD)
+    }
+
+    /// Whether it is certain that no other connection has been given the client ID.
+    pub(super) async fn is_current(&self) -> bool {
+        let store = &self.cx.metadata_store;
+        let is_fresh = store.read_lease.is_valid()
+            || self.cx.cluster.is_only_voter()
+            || matches!(
+                timeout(BARRIER_TIMEOUT, store.submit(Command::barrier())).await,
+                Ok(Ok(_))
+            );
+        is_fresh && store.state().has_claim(&self.claim)
+    }
+}
+
+impl Drop for HeldClientId {
+    fn drop(&mut self) {
+        let holder = self.cx.client_ids.holders.lock().remove(&self.claim.owner);
+        if holder.is_some_and(|holder| holder.takeover_at.is_none()) {
+            self.cx.metadata_store.submit_detached(Command::ReleaseClientId(self.claim.clone()));
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Keeps the will and the delivery state of a closed MQTT connection until they are needed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use amqp_codec::properties::Properties;
+use auth::Principal;
+use bytes::Bytes;
+use client_api::mqtt::{SessionExpiry, Will};
+use client_api::request::{Error, Publish, PublishOutcome};
+use futures_util::FutureExt as _;
+use runtime::clock;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::Gateway;
+use crate::mqtt::client_ids::HeldClientId;
+
+/// Estimated memory of the task, the claim and the connection's record.
+const OVERHEAD_BYTES: usize = 8 << 10;
+/// How often a will that is due is tried again during an alarm or without current metadata.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the next connection waits for the will. It is still delivered afterwards.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct ClosedSession {
+    pub(super) client_id: HeldClientId,
+    pub(super) user: Principal,
+    pub(super) will: Option<Will>,
+    pub(super) expiry: SessionExpiry,
+    pub(super) state: Bytes,
+}
+
+impl ClosedSession {
+    /// Runs until the session is taken over, or has nothing left to keep.
+    pub(super) async fn run(mut self) {
+        let cx = Arc::clone(&self.client_id.cx);
+        let will_bytes = self.will.as_ref().map_or(0, |will| will.publish.message.encoded_len());
+        let bytes = OVERHEAD_BYTES + will_bytes + self.state.len();
+        let memory =
+            cx.memory.mqtt_sessions.share(&self.client_id.claim.vhost).try_reserve(bytes as u64);
+        let delay_secs = self.will.as_ref().map_or(0, |will| will.delay_secs.min(self.expiry.0));
+        let after = |seconds: u32| Instant::now() + Duration::from_secs(seconds.into());
+        let mut will_at = after(delay_secs);
+        let end = after(if self.state.is_empty() { 0 } else { self.expiry.0 });
+        let mut is_stopping = cx.client_ids.is_stopping.subscribe();
+        loop {
+            // Without memory or time to wait, the will is published early rather than never.
+            let is_last = tokio::select! {
+                biased;
+                takeover = &mut self.client_id.takeover_rx => {
+                    let Ok(takeover) = takeover else { break };
+                    if delay_secs > 0 && !takeover.clean_start {
+                        self.will = None;
+                    } else if self.client_id.is_awaited() {
+                        self.publish_will().await;
+                    }
+                    drop(takeover.state_tx.send(std::mem::take(&mut self.state)));
+                    break;
+                }
+                () = is_stopping.wait_for(|is_stopping| *is_stopping || memory.is_none()).map(drop) => true,
+                () = sleep_until(if self.will.is_some() { will_at } else { end }) => false,
+            };
+            // A late will could overwrite what the client has published on a newer connection.
+            if self.will.is_some() && self.client_id.is_current().await {
+                self.publish_will().await;
+            }
+            if is_last || (self.will.is_none() && Instant::now() >= end) {
+                break;
+            }
+            will_at = Instant::now() + RETRY_INTERVAL;
+        }
+        if self.will.is_some() {
+            self.report_lost_will(
+                "the client ID was taken over, or the node stopped, before it could be published",
+            );
+        }
+    }
+
+    /// Publishes with the current permissions of the user. Does nothing during an alarm.
+    async fn publish_will(&mut self) {
+        let cx = Arc::clone(&self.client_id.cx);
+        let Some(Will { publish, .. }) = self.will.take_if(|_| !cx.connections.has_alarm()) else {
+            return;
+        };
+        let result = async {
+            let mut gateway =
+                Box::new(Gateway::for_admin(cx, &self.user, &self.client_id.claim.vhost).await?);
+            match gateway.complete_publish(restart_expiry(publish)).await? {
+                PublishOutcome::Rejected => Err(Error::precondition("a queue has refused it")),
+                _ => Ok(()),
+            }
+        };
+        if let Ok(Err(error)) = timeout(CONFIRM_TIMEOUT, Box::pin(result)).await {
+            self.report_lost_will(&error.text);
+        }
+    }
+
+    fn report_lost_will(&self, reason: &str) {
+        let claim = &self.client_id.claim;
+        tracing::warn!(vhost = %claim.vhost, client_id = %claim.client_id, reason, "failed to publish an MQTT will");
+    }
+}
+
+/// Subscribers are told the remaining lifetime of a message, which starts at its timestamp.
+fn restart_expiry(mut publish: Publish) -> Publish {
+    if let Ok(properties @ Properties { timestamp: Some(_), .. }) =
+        Properties::parse(publish.message.properties())
+    {
+        let timestamp = Some(clock::to_wall_time(clock::now().0) / 1000);
+        publish.message =
+            publish.message.with_properties(&Properties { timestamp, ..properties }.encode());
+    }
+    publish
+}

@@ -1,0 +1,83 @@
+//! Access to the retained messages of a virtual host.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use client_api::request::{Error, Publish, Reply};
+use futures_util::future::BoxFuture;
+use metadata::access::{Access, Right};
+use metadata::command::{Command, DeclareQueue};
+use model::id::QueueId;
+use model::message::Message;
+use model::mqtt::{self, RETAINED_QUEUE, TopicCursor};
+
+use crate::{Gateway, VhostSession};
+
+/// Reads from the node that leads a store of retained messages.
+pub trait RetainedReader: Debug + Send + Sync {
+    /// Returns the messages at `cursor`, up to and including the one with which their total
+    /// [`Message::encoded_len`] exceeds `max_bytes`. A read from the start reflects every confirmed
+    /// publish.
+    fn read(
+        &self,
+        store: QueueId,
+        cursor: TopicCursor,
+        max_bytes: u64,
+    ) -> BoxFuture<'_, Result<Vec<Message>, Error>>;
+}
+
+/// Larger pages would save few round trips.
+const MAX_PAGE_BYTES: u64 = 1 << 20;
+
+impl Gateway {
+    /// Creates the store if `publish` is the first to need it.
+    pub(crate) async fn create_retained_store(&mut self, publish: &Publish) -> Result<(), Error> {
+        let VhostSession { state, vhost, principal, .. } = self.session()?;
+        if !publish.is_retained()
+            || state.queue(vhost, RETAINED_QUEUE).is_some()
+            || publish.message.body().is_empty()
+        {
+            return Ok(());
+        }
+        self.session()?.authorize_publish(publish).await?;
+        self.cx.check_queue_limit(state)?;
+        let declare = DeclareQueue::retained_store(Arc::clone(vhost), Arc::clone(&principal.name));
+        let result = self.change_metadata(Command::DeclareQueue(declare)).await;
+        // The confirm of the publish must not precede the sync of the declaration.
+        if let Some(lsn) = self.unsynced_lsn.take() {
+            self.cx.metadata_store.wait_durable(lsn).await;
+        }
+        self.refresh_metadata();
+        let VhostSession { state, vhost, .. } = self.session()?;
+        // The declaration is refused if another connection has been faster.
+        if state.queue(vhost, RETAINED_QUEUE).is_some() { Ok(()) } else { result.map(drop) }
+    }
+
+    pub(crate) async fn read_retained(
+        &mut self,
+        cursor: TopicCursor,
+        max_bytes: u64,
+    ) -> Result<Reply, Error> {
+        let VhostSession { state, vhost, principal, access, .. } = self.session()?;
+        let Some(store) = state.queue(vhost, RETAINED_QUEUE) else {
+            return Ok(Reply::Retained { messages: Vec::new(), next: None });
+        };
+        let (exchange, key) = (&self.cx.config.mqtt_exchange, mqtt::routing_key(&cursor.filter));
+        let check = |access: &Access| state.check_routing_key(access, Right::Read, exchange, &key);
+        principal.authorize(access, check).await?;
+        let page_bytes = max_bytes.min(MAX_PAGE_BYTES);
+        let mut messages =
+            self.cx.retained_reader.read(store.id, cursor.clone(), page_bytes).await?;
+        let bytes: u64 = messages.iter().map(|message| message.encoded_len() as u64).sum();
+        if bytes > max_bytes {
+            if messages.len() == 1 {
+                return Ok(Reply::TooLarge(bytes));
+            }
+            messages.pop();
+        }
+        let last = messages.last().filter(|_| bytes > page_bytes);
+        let next = last.map(|last| TopicCursor { after: amqp_codec::mqtt::topic(last), ..cursor });
+        // A page from another node is one buffer, which includes the message that was removed.
+        Ok(Reply::Retained { messages: messages.iter().map(Message::detach).collect(), next })
+    }
+}

@@ -1,0 +1,74 @@
+//! The parts of MQTT sessions that are not ordinary queues and bindings.
+
+use std::sync::Arc;
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use model::id::QueueId;
+
+use crate::limits::Footprint as _;
+use crate::objects::binding::{Binding, Destination};
+use crate::objects::client_claim::ClientClaim;
+use crate::objects::node::Node;
+use crate::objects::queue::Queue;
+use crate::outcome::Outcome;
+use crate::refusal::Result;
+use crate::state::State;
+use crate::store::record::Record;
+
+impl State {
+    pub(super) fn claim_client_id(&mut self, claim: ClientClaim, out: &mut Outcome) -> Result {
+        let claims = &mut self.require_vhost_mut(&claim.vhost)?.client_claims;
+        out.put_record(Record::ClientClaim(&claim));
+        let previous = claims.insert(Arc::clone(&claim.client_id), Arc::new(claim));
+        out.previous_owner = previous.map(|previous| previous.owner);
+        Ok(())
+    }
+
+    pub(super) fn release_client_id(&mut self, claim: &ClientClaim, out: &mut Outcome) {
+        if self.has_claim(claim)
+            && let Some(vhost) = self.vhost_mut(&claim.vhost)
+        {
+            vhost.client_claims.remove(&claim.client_id);
+            out.delete_record(Record::ClientClaim(claim));
+        }
+    }
+
+    /// The claims of the connections of a node.
+    pub(super) fn claims_of(&self, node: &Node) -> impl Iterator<Item = &Arc<ClientClaim>> {
+        let claims = self.vhosts.values().flat_map(|vhost| vhost.client_claims.values());
+        claims.filter(|claim| claim.owner.node() == node.number)
+    }
+
+    pub(super) fn set_queue_expiry(
+        &mut self,
+        id: QueueId,
+        expires_ms: Option<u64>,
+        out: &mut Outcome,
+    ) {
+        let Some(old) = self.queue_by_id(id).cloned() else { return };
+        let mut arguments = old.arguments.inner().clone();
+        arguments.remove("x-expires");
+        let value = expires_ms.map(|ms| AMQPValue::LongLongInt(ms.cast_signed()));
+        arguments.extend(value.map(|value| ("x-expires".into(), value)));
+        let queue =
+            Arc::new(Queue { arguments: FieldTable::from(arguments), ..Queue::clone(&old) });
+        let vhost = self.vhost_mut(&old.vhost).expect("a queue has a vhost");
+        vhost.footprint = vhost.footprint + queue.footprint() - old.footprint();
+        out.put_record(Record::Queue(&queue));
+        out.queues_changed.push(id);
+        self.replace_queue(queue);
+    }
+
+    /// Ends the shared subscription of a membership that was removed, if it has no bindings left.
+    pub(super) fn drop_empty_group(&mut self, membership: &Binding, out: &mut Outcome) {
+        if let Destination::Queue(name) = &membership.destination
+            && self.bindings_to(&membership.vhost, &membership.destination).next().is_none()
+            && let Some(queue) = self.queue(&membership.vhost, name).cloned()
+        {
+            self.drop_queue(&queue, out);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

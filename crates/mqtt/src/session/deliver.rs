@@ -1,0 +1,288 @@
+//! Messages to the client: those of its queues, and retained ones.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU16;
+
+use client_api::request::{Delivery, Outcome, Request, Unsettled};
+use connection_driver::protocol::{CHANNEL, Phase};
+use model::message::Message;
+use model::mqtt::TopicCursor;
+use rmqtt_codec::v5::{self, Packet, QoS};
+
+use super::Session;
+use super::publish::is_refusal;
+use crate::message::{Envelope, Outgoing};
+use crate::packet;
+use crate::subscription::Source;
+use crate::window::{self, InFlight, Inherited, Origin, Stage, Window};
+
+/// The messages that cannot be sent yet. Retained ones go first, so that an old value of a topic never
+/// follows a new one.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// The filters whose retained messages have not been read.
+    filters: BTreeSet<String>,
+    /// The filter whose retained messages are being sent.
+    current: Option<String>,
+    page: VecDeque<Message>,
+    next_page: Option<TopicCursor>,
+    /// Bounded by the windows of the consumers, because they are not reported as written.
+    live: VecDeque<Delivery>,
+    /// The size of `page` and `live`.
+    pub(super) bytes: u64,
+}
+
+impl Backlog {
+    pub(super) fn request_retained(&mut self, filter: String) {
+        self.filters.insert(filter);
+    }
+
+    pub(super) fn has_retained(&self) -> bool {
+        self.current.is_some() || !self.filters.is_empty()
+    }
+
+    pub(super) fn retained_filters(&self) -> impl Iterator<Item = String> {
+        self.filters.iter().chain(&self.current).cloned()
+    }
+
+    pub(super) fn add_page(&mut self, messages: Vec<Message>, next: Option<TopicCursor>) {
+        self.bytes += messages.iter().map(size).sum::<u64>();
+        (self.page, self.next_page) = (messages.into(), next);
+    }
+
+    /// Drops all messages, and returns those of queues.
+    pub(super) fn take_live(&mut self) -> Vec<Unsettled> {
+        (self.page, self.bytes) = (VecDeque::new(), 0);
+        std::mem::take(&mut self.live).iter().map(unsettled).collect()
+    }
+}
+
+fn size(message: &Message) -> u64 {
+    (size_of::<Delivery>() + message.encoded_len()) as u64
+}
+
+fn unsettled(&Delivery { queue, seq, consumer, .. }: &Delivery) -> Unsettled {
+    Unsettled { queue, seq, consumer }
+}
+
+impl Session {
+    pub(super) fn deliver(&mut self, delivery: &Delivery) -> Option<bool> {
+        let no_ack = self.consumer(delivery.consumer?).map(|consumer| consumer.status.no_ack);
+        let is_next =
+            self.actions.is_empty() && self.backlog.live.is_empty() && !self.backlog.has_retained();
+        if self.phase != Phase::Closed && !(is_next && self.try_deliver(delivery)) {
+            self.backlog.bytes += size(&delivery.message);
+            // The message may be a slice of a much larger buffer.
+            self.backlog
+                .live
+                .push_back(Delivery { message: delivery.message.detach(), ..*delivery });
+        }
+        no_ack
+    }
+
+    /// Sends what the window allows. Returns `true` if it has requested more retained messages.
+    #[inline]
+    pub(super) fn send_backlog(&mut self) -> bool {
+        if self.phase != Phase::Running {
+            return false;
+        }
+        while self.backlog.has_retained() {
+            if let Some(message) = self.backlog.page.pop_front() {
+                if !self.try_send_retained(&message) {
+                    self.backlog.page.push_front(message);
+                    return false;
+                }
+                self.backlog.bytes -= size(&message);
+            } else if self.backlog.current.is_some() && self.backlog.next_page.is_none() {
+                self.backlog.current = None;
+            } else if self.backlog.current.is_some() && !self.core.outbox.is_empty() {
+                return false;
+            } else {
+                self.read_retained();
+                return true;
+            }
+        }
+        while let Some(delivery) = self.backlog.live.pop_front() {
+            if !self.try_deliver(&delivery) {
+                self.backlog.live.push_front(delivery);
+                break;
+            }
+            self.backlog.bytes -= size(&delivery.message);
+            if self.backlog.live.is_empty() {
+                self.backlog.live.shrink_to(16);
+            }
+        }
+        false
+    }
+
+    fn read_retained(&mut self) {
+        let Backlog { filters, current, next_page, .. } = &mut self.backlog;
+        let cursor = next_page.take().unwrap_or_else(|| {
+            let filter = current.insert(filters.pop_first().unwrap_or_default()).clone();
+            TopicCursor { filter, after: String::new() }
+        });
+        self.core.requests.push(Request::ReadRetained {
+            channel: CHANNEL,
+            cursor,
+            max_bytes: u64::MAX,
+        });
+    }
+
+    /// Returns `false` if the message must wait for an acknowledgement.
+    fn try_send_retained(&mut self, message: &Message) -> bool {
+        let filter = self.backlog.current.clone().unwrap_or_default();
+        let Some(subscription) = self.subscriptions.get(&filter) else {
+            self.backlog.next_page = None;
+            return true;
+        };
+        let outgoing = Outgoing::new(message);
+        let qos = outgoing.qos.min(subscription.options.qos);
+        let subscription_ids = subscription.id.into_iter().collect();
+        if qos != QoS::AtMostOnce && self.window.is_full() {
+            return false;
+        }
+        let packet_id = (qos != QoS::AtMostOnce).then(|| (self.window.allocate_id(), qos));
+        if let Some((id, _)) = packet_id {
+            self.forget_inherited(id);
+        }
+        if self.write_publish(
+            &outgoing,
+            &Envelope { packet_id, dup: false, retain: true, subscription_ids },
+        ) && let Some((id, qos)) = packet_id
+        {
+            let in_flight = InFlight {
+                qos,
+                stage: Stage::Sent,
+                origin: Origin::Retained(filter),
+                fingerprint: None,
+            };
+            self.window.in_flight.insert(id, in_flight);
+        }
+        true
+    }
+
+    /// Sends or skips a delivery. Returns `false` if it must wait for an acknowledgement.
+    fn try_deliver(&mut self, delivery: &Delivery) -> bool {
+        let start = self.core.outbox.queued_total();
+        let consumer = delivery.consumer.and_then(|id| self.consumer(id));
+        let no_ack = consumer.is_some_and(|consumer| consumer.status.no_ack);
+        let Ok(outcome) = self.send_delivery(delivery, no_ack) else { return false };
+        if let Some(outcome) = outcome.filter(|_| !no_ack) {
+            self.core.requests.settle_batch(CHANNEL, outcome).push(unsettled(delivery));
+        }
+        self.core.outbox.mark_delivery(delivery, start);
+        true
+    }
+
+    /// Returns the outcome of the delivery, unless the client's acknowledgement decides that.
+    fn send_delivery(
+        &mut self,
+        delivery: &Delivery,
+        no_ack: bool,
+    ) -> Result<Option<Outcome>, WindowFull> {
+        // The consumer of a shared subscription has ended, and the other members get the message.
+        let Some(consumer) = delivery.consumer.and_then(|id| self.consumer(id)) else {
+            return Ok(Some(Outcome::Return));
+        };
+        let outgoing = Outgoing::new(&delivery.message);
+        let Some(found) = self.subscriptions.find(&consumer.source, &outgoing, &self.client.id)
+        else {
+            return Ok(Some(Outcome::Accept));
+        };
+        let is_redeliverable = self.window.derives_ids && consumer.source == Source::Own(1);
+        let qos = if no_ack { QoS::AtMostOnce } else { outgoing.qos.min(found.qos) };
+        let mut envelope =
+            Envelope { retain: found.retain, subscription_ids: found.ids, ..Envelope::default() };
+        if qos == QoS::AtMostOnce {
+            self.counts.delivered_no_ack += 1;
+            return Ok(Some(if self.write_publish(&outgoing, &envelope) {
+                Outcome::Accept
+            } else {
+                Outcome::Discard
+            }));
+        }
+        let derived_id = is_redeliverable.then(|| Window::derive_id(delivery));
+        if self.window.is_full()
+            || derived_id.is_some_and(|id| self.window.in_flight.contains_key(&id))
+        {
+            return Err(WindowFull);
+        }
+        let id = derived_id.unwrap_or_else(|| self.window.allocate_id());
+        let fingerprint =
+            (is_redeliverable && qos == QoS::ExactlyOnce).then(|| window::fingerprint(delivery));
+        let is_same = |it: &mut Inherited| {
+            delivery.redelivered && fingerprint.is_some() && it.fingerprint == fingerprint
+        };
+        let inherited = self.window.inherited.extract_if(id..=id, |_, it| is_same(it)).next();
+        self.forget_inherited(id);
+        let stage = inherited.map_or(Stage::Sent, |(_, it)| it.stage);
+        (envelope.packet_id, envelope.dup) =
+            (Some((id, qos)), is_redeliverable && delivery.redelivered);
+        match stage {
+            Stage::Completed => return Ok(Some(Outcome::Accept)),
+            Stage::Sent if !self.write_publish(&outgoing, &envelope) => {
+                return Ok(Some(Outcome::Discard));
+            }
+            Stage::Sent | Stage::Released => {}
+        }
+        self.counts.delivered += 1;
+        self.counts.redelivered += u64::from(delivery.redelivered);
+        self.window.in_flight.insert(
+            id,
+            InFlight { qos, stage, origin: Origin::Queue(unsettled(delivery)), fingerprint },
+        );
+        Ok(None)
+    }
+
+    /// Frees an ID that another message had, which the client would take the new one for.
+    fn forget_inherited(&mut self, id: NonZeroU16) {
+        if self.window.inherited.remove(&id).is_some_and(|it| it.stage == Stage::Sent) {
+            self.write(Packet::PublishRelease(packet::release(id, true)));
+        }
+    }
+
+    /// Returns `false` if the packet is larger than the client accepts.
+    fn write_publish(&mut self, outgoing: &Outgoing<'_>, envelope: &Envelope) -> bool {
+        let head = &mut self.scratch.1;
+        head.clear();
+        let length =
+            outgoing.encode_head(self.version, envelope, self.core.timers.wall_time(), head);
+        let fits = length.is_some_and(|length| length <= self.client.max_packet_size);
+        if fits {
+            self.core.outbox.write_message(head, outgoing.message, &[]);
+        }
+        head.shrink_to(1024);
+        fits
+    }
+
+    /// Handles `PUBACK`, or `PUBREC` if `is_receipt`.
+    pub(super) fn on_ack(&mut self, ack: &v5::PublishAck, is_receipt: bool) {
+        let (id, is_refused) = (ack.packet_id, is_refusal(ack.reason_code));
+        if is_receipt && !is_refused {
+            let is_known = self.window.on_received(id);
+            return self.write(Packet::PublishRelease(packet::release(id, is_known)));
+        }
+        let qos = if is_receipt { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
+        let finished = self.window.in_flight.extract_if(id..=id, |_, it| it.qos == qos).next();
+        self.settle(
+            finished.map(|(_, it)| it),
+            if is_refused { Outcome::Discard } else { Outcome::Accept },
+        );
+    }
+
+    /// Handles `PUBCOMP`.
+    pub(super) fn on_complete(&mut self, id: NonZeroU16) {
+        let finished = self.window.on_completed(id);
+        self.settle(finished, Outcome::Accept);
+    }
+
+    fn settle(&mut self, finished: Option<InFlight>, outcome: Outcome) {
+        if let Some(Origin::Queue(message)) = finished.map(|it| it.origin) {
+            self.counts.acked += u64::from(outcome == Outcome::Accept);
+            self.core.requests.settle_batch(CHANNEL, outcome).push(message);
+        }
+    }
+}
+
+/// A delivery must wait until the client has acknowledged another.
+struct WindowFull;

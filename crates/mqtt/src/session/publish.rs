@@ -1,0 +1,195 @@
+//! Messages from the client. `PUBACK` and `PUBREC` follow the confirm, in the order of the publishes.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU16;
+
+use client_api::request::Error;
+use connection_driver::protocol::{Phase, Step};
+use connection_driver::responses::OrderedResponses;
+use model::refusal::code;
+use rmqtt_codec::types;
+use rmqtt_codec::v5::{DisconnectReasonCode as Reason, Packet, PublishAckReason, QoS};
+
+use super::Session;
+use crate::message;
+use crate::packet::{self, Failure, Version};
+
+pub(super) const MAX_TOPIC_ALIAS: u16 = 16;
+
+#[derive(Debug)]
+struct Acknowledgement {
+    id: NonZeroU16,
+    qos: QoS,
+    reason: PublishAckReason,
+}
+
+/// The state of a publish with QoS 2 whose `PUBREL` has not arrived.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Received {
+    Unconfirmed,
+    Confirmed,
+    /// Confirmed on an earlier connection.
+    Inherited,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Publishes {
+    acknowledgements: OrderedResponses<Acknowledgement>,
+    /// The confirm number of the latest publish.
+    last_confirm: Option<u64>,
+    received: BTreeMap<NonZeroU16, Received>,
+    aliases: BTreeMap<NonZeroU16, String>,
+}
+
+impl Publishes {
+    pub(super) fn is_full(&self) -> bool {
+        self.acknowledgements.is_full()
+    }
+
+    pub(super) fn unconfirmed(&self) -> u64 {
+        self.acknowledgements.len() as u64
+    }
+
+    /// Whether it is still open if a publish with QoS 2 must be taken for a duplicate when it is resent.
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        self.received.values().any(|state| *state == Received::Unconfirmed)
+    }
+
+    pub(super) fn awaiting_release(&self) -> Vec<NonZeroU16> {
+        self.received
+            .iter()
+            .filter(|(_, state)| **state != Received::Unconfirmed)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    pub(super) fn inherit(&mut self, ids: Vec<NonZeroU16>) {
+        self.received.extend(ids.into_iter().map(|id| (id, Received::Inherited)));
+    }
+
+    fn resolve_alias(&mut self, packet: &mut types::Publish) -> Result<(), Failure> {
+        let Some(alias) = packet.properties.as_ref().and_then(|it| it.topic_alias) else {
+            let is_missing = packet.topic.is_empty();
+            return if is_missing {
+                Err(Failure::protocol_error("PUBLISH has neither a topic nor an alias"))
+            } else {
+                Ok(())
+            };
+        };
+        if alias.get() > MAX_TOPIC_ALIAS {
+            return Err(Failure::new(
+                Reason::TopicAliasInvalid,
+                format!("the highest topic alias is {MAX_TOPIC_ALIAS}"),
+            ));
+        }
+        if packet.topic.is_empty() {
+            let topic = self
+                .aliases
+                .get(&alias)
+                .ok_or_else(|| Failure::protocol_error("the topic alias is not defined"))?;
+            packet.topic = topic.as_str().into();
+        } else {
+            self.aliases.insert(alias, packet.topic.to_string());
+        }
+        Ok(())
+    }
+}
+
+impl Session {
+    pub(super) fn on_publish(&mut self, mut packet: types::Publish) -> Result<Step, Failure> {
+        self.publishes.resolve_alias(&mut packet)?;
+        let client_id = self.subscriptions.has_no_local().then_some(self.client.id.as_str());
+        let mut publish =
+            message::to_publish(&packet, &self.config.exchange, client_id, &self.core)?;
+        if let Some(id) = packet.packet_id {
+            let Publishes { acknowledgements, received, .. } = &mut self.publishes;
+            let acknowledgement =
+                Acknowledgement { id, qos: packet.qos, reason: PublishAckReason::Success };
+            let known = received.get(&id).filter(|_| packet.qos == QoS::ExactlyOnce);
+            // A client that has lost its own state starts again with IDs that it had used.
+            match known.filter(|state| packet.dup || **state != Received::Inherited) {
+                Some(Received::Unconfirmed) => return Ok(Step::Consumed),
+                Some(_) => {
+                    let number = acknowledgements.push(acknowledgement, 0);
+                    self.acknowledge(number, PublishAckReason::Success);
+                    return Ok(Step::Consumed);
+                }
+                None if packet.qos == QoS::ExactlyOnce => {
+                    _ = received.insert(id, Received::Unconfirmed);
+                }
+                None => {}
+            }
+            publish.confirm = Some(acknowledgements.push(acknowledgement, 0));
+        }
+        self.publishes.last_confirm = publish.confirm;
+        self.counts.published += 1;
+        Ok(Step::Publish(publish))
+    }
+
+    pub(super) fn on_confirmed(&mut self, number: u64, accepted: bool, is_routed: bool) {
+        self.counts.confirmed += u64::from(accepted);
+        self.acknowledge(
+            number,
+            match (accepted, is_routed) {
+                (true, true) => PublishAckReason::Success,
+                (true, false) => PublishAckReason::NoMatchingSubscribers,
+                (false, _) => PublishAckReason::QuotaExceeded,
+            },
+        );
+    }
+
+    pub(super) fn refuse_publish(&mut self, error: &Error) {
+        let is_tolerated =
+            error.code == code::ACCESS_REFUSED && !self.config.disconnect_on_unauthorized;
+        let confirm = self.publishes.last_confirm;
+        if !is_tolerated || (confirm.is_some() && self.version != Version::V5) {
+            self.fail(&error.into());
+        }
+        if let Some(number) = confirm {
+            self.acknowledge(number, PublishAckReason::NotAuthorized);
+        }
+    }
+
+    fn acknowledge(&mut self, number: u64, reason: PublishAckReason) {
+        let Publishes { acknowledgements, received, .. } = &mut self.publishes;
+        let Some(acknowledgement) = acknowledgements.resolve(number) else { return };
+        acknowledgement.reason = reason;
+        if acknowledgement.qos == QoS::ExactlyOnce {
+            if is_refusal(reason) {
+                received.remove(&acknowledgement.id);
+            } else if let Some(state) = received.get_mut(&acknowledgement.id) {
+                *state = Received::Confirmed;
+            }
+        }
+        while self.phase == Phase::Running
+            && let Some(Acknowledgement { id, qos, reason }) = self.publishes.acknowledgements.pop()
+        {
+            if is_refusal(reason) && self.version != Version::V5 {
+                // MQTT 3 cannot refuse a publish. The client sends it again after it has reconnected.
+                return self.fail(&Failure::new(
+                    Reason::QuotaExceeded,
+                    "a queue is full or unavailable, and has refused a message",
+                ));
+            }
+            let ack = packet::ack(id, reason);
+            self.write(if qos == QoS::ExactlyOnce {
+                Packet::PublishReceived(ack)
+            } else {
+                Packet::PublishAck(ack)
+            });
+        }
+    }
+
+    /// Handles `PUBREL`.
+    pub(super) fn on_release(&mut self, id: NonZeroU16) {
+        let mut released =
+            self.publishes.received.extract_if(id..=id, |_, state| *state != Received::Unconfirmed);
+        let is_known = released.next().is_some();
+        drop(released);
+        self.write(Packet::PublishComplete(packet::release(id, is_known)));
+    }
+}
+
+pub(super) fn is_refusal(reason: PublishAckReason) -> bool {
+    u8::from(reason) >= 0x80
+}
