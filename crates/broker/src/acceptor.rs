@@ -51,10 +51,12 @@ impl Acceptor {
         Self { node, listener, websocket, amqp: Mutex::default() }
     }
 
-    fn session(&self, client: &ClientEndpoint) -> Box<dyn Session> {
+    fn session(&self, client: &ClientEndpoint, is_cross_site: bool) -> Box<dyn Session> {
         let (config, limits, seed) = (&self.node.config, *self.node.limits.lock(), rand::random());
         let implicit_login = |certificate_login: bool, allow_anonymous: bool| {
-            if certificate_login && client.certificate_user.is_some() {
+            if is_cross_site {
+                ImplicitLogin::Disabled
+            } else if certificate_login && client.certificate_user.is_some() {
                 ImplicitLogin::Certificate
             } else if allow_anonymous && config.auth.anonymous_user.is_some() {
                 ImplicitLogin::Anonymous
@@ -155,7 +157,7 @@ impl ConnectionHandler for Acceptor {
         if self.node.gateway.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
             return None;
         }
-        let certificate = peer.tls.as_ref().filter(|_| !peer.is_cross_site);
+        let certificate = peer.tls.as_ref();
         let endpoint = ClientEndpoint {
             protocol: self.listener.protocol,
             local: peer.local,
@@ -165,7 +167,7 @@ impl ConnectionHandler for Acceptor {
             certificate_user: certificate
                 .and_then(|tls| self.node.config.tls.certificate_user(tls)),
         };
-        let session = self.session(&endpoint);
+        let session = self.session(&endpoint, peer.is_cross_site);
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
         let record = self.node.gateway.connections.add(endpoint, |id| ConnectionHandle {

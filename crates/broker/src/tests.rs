@@ -339,7 +339,10 @@ async fn only_durable_declarations_wait_for_the_sync() {
         assert!(node.journal.reserved_durable() > before);
         let transient =
             metadata::command::Command::DeleteExclusiveQueues { owner: ConnectionId(0) };
-        assert_eq!(node.metadata_store.submit_unsynced(transient).await.expect("accepted").1, None);
+        assert_eq!(
+            node.metadata_store.submit_unsynced(transient, None).await.expect("accepted").1,
+            None
+        );
     }
 }
 

@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::mqtt::{CloseSession, OpenSession, StoredSession};
 
+/// How the name starts of the queue that a STOMP subscription binds to an exchange.
+pub const STOMP_SUBSCRIPTION_PREFIX: &str = "stomp-subscription-";
+
 /// A channel number, 1 to the negotiated maximum.
 pub type ChannelId = u16;
 

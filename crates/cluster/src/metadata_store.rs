@@ -24,6 +24,7 @@ use metadata::command::{Command, CommandDecodeError, DeclareQueue, InitialMember
 use metadata::leases::LeaseTracker;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
+use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::QueueKind;
 use metadata::outcome::Outcome;
 use metadata::placement;
@@ -261,7 +262,7 @@ impl MetadataStore {
     }
 
     async fn submit_within(&self, command: Command, limits: Limits) -> Result<Outcome, Refusal> {
-        let (outcome, lsn) = self.propose(command, limits).await?;
+        let (outcome, lsn) = self.propose(command, limits, None).await?;
         if let Some(lsn) = lsn {
             self.wait_durable(lsn).await;
         }
@@ -275,19 +276,26 @@ impl MetadataStore {
 
     /// Applies a command without waiting for the local sync. If an [`Lsn`] is returned, the caller
     /// must await [`MetadataStore::wait_durable`] before acknowledging the change.
+    ///
+    /// With a `fence`, the command is [`Command::Fenced`].
     pub async fn submit_unsynced(
         &self,
         command: Command,
+        fence: Option<ClientClaim>,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        self.propose(command, Limits::Client).await
+        self.propose(command, Limits::Client, fence).await
     }
 
     async fn propose(
         &self,
         command: Command,
         limits: Limits,
+        fence: Option<ClientClaim>,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let (command, encoded) = self.prepare(&self.state(), command, limits)?;
+        let encoded = fence.map_or(encoded, |claim| {
+            Command::Fenced { claim, command: Box::new(command.clone()) }.encode()
+        });
         self.local_node.allowance.charge(&self.state(), &command)?;
         let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;

@@ -47,6 +47,9 @@ const YIELD_BYTES: u64 = 64 * 1024;
 const MAX_REMOTE_BATCH_MS: u64 = 10;
 /// The same for any batch with requests that have a reply. Each batch may wait for a disk sync.
 const MAX_BATCH_MS: u64 = 250;
+/// How long a connection handles events before it lets other tasks run.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+const EVENTS_PER_TIME_CHECK: usize = 16;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 10_000;
@@ -202,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         for request in self.memory.new_grants.drain(..) {
             self.broker.grant_credit(request);
         }
-        self.process_events();
+        self.process_events().await;
         self.backpressured = false;
         let has_large_input = self.input.len() > 2 * MAX_READ_BYTES;
         while let Some(request) = self.next_request() {
@@ -224,7 +227,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                     let Some(reply) = self.call(request).await else { continue };
                     if self.session.wants_events_before_reply() {
                         self.mailbox.take_events(&mut self.events);
-                        self.process_events();
+                        self.process_events().await;
                     }
                     let replied_at = self.now();
                     self.session.core_mut().timers.set_time(replied_at);
@@ -320,30 +323,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
     }
 
-    fn process_events(&mut self) {
-        for event in self.events.drain(..) {
-            match &event {
-                Event::Deliver(delivery) => {
-                    self.memory.on_delivery(delivery);
-                    self.broker.before_delivery(delivery);
-                    if let Some(no_ack) = self.session.on_delivery(delivery) {
-                        self.broker.on_delivery_sent(delivery, no_ack);
-                    }
-                    continue;
-                }
-                Event::Confirmed { accepted: true, .. } | Event::ConfirmedUnrouted { .. } => {
-                    self.broker.on_confirm_sent();
-                }
-                Event::CreditRequest(request) => self.memory.on_credit_request(*request),
-                _ => {}
-            }
-            if let Some((channel, id, reason)) = event.cancellation()
-                && let Some((queue, tag)) = self.session.describe_consumer(channel, id)
+    async fn process_events(&mut self) {
+        let (mut events, mut slice_started_at) = (std::mem::take(&mut self.events), None);
+        for (count, event) in (1_usize..).zip(events.drain(..)) {
+            self.process_event(event);
+            // A delivery can be expensive, such as one that is matched against many filters.
+            if count.is_multiple_of(EVENTS_PER_TIME_CHECK)
+                && slice_started_at.get_or_insert_with(Instant::now).elapsed() >= TIME_SLICE
             {
-                self.broker.on_consumer_cancelled(queue, tag, reason);
+                tokio::task::yield_now().await;
+                slice_started_at = Some(Instant::now());
             }
-            self.session.on_event(event);
         }
+        self.events = events;
+    }
+
+    fn process_event(&mut self, event: Event) {
+        match &event {
+            Event::Deliver(delivery) => {
+                self.memory.on_delivery(delivery);
+                self.broker.before_delivery(delivery);
+                if let Some(no_ack) = self.session.on_delivery(delivery) {
+                    self.broker.on_delivery_sent(delivery, no_ack);
+                }
+                return;
+            }
+            Event::Confirmed { accepted: true, .. } | Event::ConfirmedUnrouted { .. } => {
+                self.broker.on_confirm_sent();
+            }
+            Event::CreditRequest(request) => self.memory.on_credit_request(*request),
+            _ => {}
+        }
+        if let Some((channel, id, reason)) = event.cancellation()
+            && let Some((queue, tag)) = self.session.describe_consumer(channel, id)
+        {
+            self.broker.on_consumer_cancelled(queue, tag, reason);
+        }
+        self.session.on_event(event);
     }
 
     fn status(&mut self) -> ConnectionStatus {
@@ -513,12 +529,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     async fn shut_down(mut self: Box<Self>, reason: Option<String>) -> CloseSummary {
         let is_clean_close = self.session.wants_close() || self.closure.is_some();
         let deadline = Instant::now() + FINAL_CONFIRM_TIMEOUT;
-        while self.session.awaits_confirms()
-            && let Ok(events) = tokio::time::timeout_at(deadline, self.mailbox.recv()).await
-        {
-            for event in events.into_iter().filter(|event| event.confirm().is_some()) {
-                self.session.on_event(event);
+        while self.session.awaits_confirms() {
+            // The last poll may have taken events from the mailbox already.
+            if self.events.is_empty() {
+                let events = tokio::time::timeout_at(deadline, self.mailbox.recv()).await;
+                let Ok(events) = events else { break };
+                self.events = events;
             }
+            self.events.retain(|event| event.confirm().is_some());
+            self.process_events().await;
         }
         self.mailbox.close();
         drop(self.memory);

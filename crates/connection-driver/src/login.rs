@@ -33,7 +33,7 @@ impl ImplicitLogin {
             Self::Anonymous => Ok(SaslCredentials::Anonymous),
             Self::Certificate => Ok(SaslCredentials::External),
             Self::Disabled => Err("login refused: the client sent no credentials; see \
-                                   auth.anonymous_user and mqtt.allow_anonymous"),
+                                   auth.anonymous_user, mqtt.allow_anonymous and allow_origins"),
         }
     }
 }

@@ -125,7 +125,12 @@ impl Timers {
         if self.protocol_deadline <= now {
             (self.protocol_deadline, due.protocol_deadline) = (NEVER, true);
         }
-        if std::mem::replace(&mut self.last_read_total, read_total) != read_total || !is_reading {
+        // If the server itself was suspended, the client's heartbeats may be waiting to be read.
+        let is_late = self.next_receive_check.saturating_add(1000) < now;
+        if std::mem::replace(&mut self.last_read_total, read_total) != read_total
+            || !is_reading
+            || is_late
+        {
             self.last_received_at = now;
         }
         if self.next_receive_check <= now {

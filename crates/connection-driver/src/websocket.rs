@@ -21,6 +21,7 @@ use crate::outbox::Outbox;
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 const MAX_HEADERS: usize = 100;
 const MAX_CONTROL_BYTES: u64 = 125;
+const MAX_UNREAD_PONG_BYTES: u64 = 16 << 10;
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 pub(crate) const NORMAL_CLOSURE: u16 = 1000;
 const PROTOCOL_ERROR: u16 = 1002;
@@ -215,7 +216,10 @@ impl WebSocket {
                         Control::Close => {
                             return Err(Closure { code: NORMAL_CLOSURE, error: None });
                         }
-                        Control::Ping => write_control(outbox, Control::Pong, payload),
+                        // A client that does not read cannot expect an answer.
+                        Control::Ping if outbox.unmarked_len() < MAX_UNREAD_PONG_BYTES => {
+                            write_control(outbox, Control::Pong, payload);
+                        }
                         _ => {}
                     }
                     self.raw.advance(end);

@@ -14,8 +14,18 @@ use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
 use queue_shard::rpc::response::Reply as QueueReply;
+use runtime::memory::Pool;
 
 use crate::{Gateway, VhostSession, reply_to, stream};
+
+/// Estimated memory of a consumer in its connection and its queue.
+const CONSUMER_BYTES: u64 = 1024;
+
+/// How many consumers one connection may have. The absolute limit bounds the time for which removing
+/// them occupies a shard.
+pub(crate) fn max_consumers(pool: &Pool) -> u64 {
+    (pool.capacity() / 8 / CONSUMER_BYTES).min(32_768)
+}
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
@@ -213,7 +223,16 @@ impl Gateway {
         let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
             && queue.has_raft_group();
-        let credit = BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
+        let mut credit =
+            BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
+        let memory = self.cx.memory.consumers.share(&vhost).try_reserve(CONSUMER_BYTES);
+        let slots = self.consumer_slots.try_reserve(1).zip(memory).ok_or_else(|| {
+            Error::limit_reached(format!(
+                "cannot consume from queue '{name}' in vhost '{vhost}': this connection or node has \
+                 as many consumers as its memory allows; cancel some or raise memory.limit"
+            ))
+        })?;
+        credit.hold(slots.into());
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         let spec = ConsumerSpec {

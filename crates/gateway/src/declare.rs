@@ -45,9 +45,7 @@ impl Gateway {
     /// Handles a request for which [`changes_definitions`] holds. One that finds nothing to change
     /// makes the same promise as one that is written to the log, so it needs current metadata.
     pub(super) async fn dispatch_change(&mut self, request: Request) -> Result<Reply, Error> {
-        if !self.cx.metadata_store.read_lease.is_valid() && !self.cx.cluster.is_only_voter() {
-            self.change_metadata(Command::barrier()).await?;
-        }
+        self.ensure_current_metadata().await?;
         self.refresh_metadata();
         let seen = self.cx.metadata_store.read_lease.last_change();
         let reply = self.dispatch_call(request).await?;
@@ -55,10 +53,19 @@ impl Gateway {
         Ok(reply)
     }
 
+    /// Waits until this node has applied every change that has completed.
+    pub(super) async fn ensure_current_metadata(&mut self) -> Result<(), Error> {
+        if !self.cx.metadata_store.read_lease.is_valid() && !self.cx.cluster.is_only_voter() {
+            self.change_metadata(Command::barrier()).await?;
+        }
+        Ok(())
+    }
+
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
-    /// change is durable.
+    /// change is durable. It is refused if the connection has lost its MQTT client ID.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        let (outcome, lsn) = self.cx.metadata_store.submit_unsynced(command).await?;
+        let (outcome, lsn) =
+            self.cx.metadata_store.submit_unsynced(command, self.claim().cloned()).await?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }

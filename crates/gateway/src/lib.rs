@@ -179,6 +179,8 @@ pub struct Gateway {
     mqtt: Option<Box<mqtt::OpenedSession>>,
     /// This connection's share of the base credit of the node.
     consumer_credit: runtime::memory::Pool,
+    /// One unit for each consumer that the connection may have.
+    consumer_slots: runtime::memory::Pool,
     pending_counters: Counters,
     meter: TrafficMeter,
     sizes: message_sizes::SizeMeter,
@@ -232,6 +234,7 @@ impl Gateway {
         let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
             consumer_credit: runtime::memory::Pool::new(cx.memory.consumer_credit.capacity() / 4),
+            consumer_slots: runtime::memory::Pool::new(calls::max_consumers(&cx.memory.consumers)),
             cx,
             handle: Arc::clone(&record.handle),
             record,
@@ -578,7 +581,7 @@ impl ClientSession for Gateway {
         Box::pin(async move {
             self.stage_detached();
             let remote_access = self.authorize_remotely(&publish.message).await?;
-            self.create_retained_store(&publish).await?;
+            self.prepare_retained(&publish).await?;
             self.handle_publish(publish, remote_access.as_ref())
         })
     }

@@ -202,7 +202,7 @@ impl Gateway {
         // Released before close-ok, so that a client at its limit can reconnect at once.
         self.connection_permits.clear();
         if let Some(command) = self.cleanup_command()
-            && let Err(error) = self.change_metadata(command).await
+            && let Err(error) = self.cx.metadata_store.submit(command).await
         {
             tracing::error!(
                 connection = %self.record.name, reason = %error.text,

@@ -28,6 +28,7 @@ use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::mqtt::session_queues;
+use model::refusal::code;
 use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
@@ -120,7 +121,7 @@ impl VhostSession {
 
 impl Gateway {
     pub(super) async fn open_session(&mut self, open: OpenSession) -> Result<Reply, Error> {
-        let OpenSession { client_id, clean_start, expiry, will } = open;
+        let OpenSession { client_id, mut clean_start, expiry, will } = open;
         if let Some(will) = &will {
             self.session()?.authorize_publish(&will.publish).await?;
         }
@@ -141,7 +142,9 @@ impl Gateway {
         let (mut state, mut unresponsive) = (Bytes::new(), None);
         if let Some(previous) = previous {
             match self.cx.take_over(previous, clean_start).await {
-                Some(handed_over) => state = handed_over,
+                Some((has_ended, left)) => {
+                    (clean_start, state) = (clean_start || has_ended, left.into());
+                }
                 None => unresponsive = Some(previous),
             }
         }
@@ -158,10 +161,9 @@ impl Gateway {
             .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
             .await?;
         for queue in self.session_queues(&client_id)?.into_iter().flatten() {
-            if queue.exclusive_owner.is_some() {
+            if clean_start || queue.exclusive_owner.is_some() {
+                // The messages are unwanted, so the queue's node need not agree.
                 self.change_metadata(delete_command(&queue, None)).await?;
-            } else if clean_start {
-                self.queue_delete(&queue.name, false, false).await?;
             } else {
                 self.set_expiry(&queue, expiry).await?;
             }
@@ -192,6 +194,11 @@ impl Gateway {
         })))
     }
 
+    /// The claim of an MQTT connection to its client ID.
+    pub(super) fn claim(&self) -> Option<&ClientClaim> {
+        self.mqtt.as_ref().map(|session| &session.client_id.claim)
+    }
+
     fn session_queues(&self, client_id: &str) -> Result<[Option<Arc<Queue>>; 2], Error> {
         let VhostSession { state, vhost, .. } = self.session()?;
         Ok(session_queues(client_id).map(|name| state.queue(vhost, &name).cloned()))
@@ -215,25 +222,31 @@ impl Gateway {
 
     /// Runs after the consumers and exclusive queues of the connection are gone.
     pub(super) async fn end_session(&mut self) {
+        let Some(session) = &self.mqtt else { return };
+        let (client_id, expiry) = (Arc::clone(&session.client_id.claim.client_id), session.expiry);
+        let result =
+            if session.was_accepted { self.leave_queues(&client_id, expiry).await } else { Ok(()) };
         let Some(mut session) = self.mqtt.take() else { return };
-        if !session.was_accepted {
-            session.will = None;
-        } else if let Err(error) = self.leave_queues(&session).await {
+        session.will.take_if(|_| !session.was_accepted);
+        let is_replaced = result.as_ref().is_err_and(|it| it.code == code::CONNECTION_FORCED);
+        if let (Err(error), false) = (result, is_replaced) {
             tracing::warn!(
                 client_id = self.client_name, reason = %error.text,
                 "failed to apply the expiry of a closed MQTT session; its earlier expiry applies"
             );
         }
-        let OpenedSession { client_id, will, expiry, state, .. } = *session;
+        let has_ended = is_replaced && expiry == SessionExpiry::AT_CLOSE;
+        let OpenedSession { client_id, will, state, .. } = *session;
         if let Ok(VhostSession { principal, .. }) = self.session()
-            && (will.is_some() || !state.is_empty())
+            && (will.is_some() || !state.is_empty() || has_ended)
         {
-            let closed = ClosedSession { client_id, user: principal.clone(), will, expiry, state };
+            let user = principal.clone();
+            let closed = ClosedSession { client_id, user, will, expiry, has_ended, state };
             runtime::task::spawn(closed.run());
         }
     }
 
-    async fn leave_queues(&mut self, session: &OpenedSession) -> Result<(), Error> {
+    async fn leave_queues(&mut self, client_id: &str, expiry: SessionExpiry) -> Result<(), Error> {
         // The next connection must not subscribe before the unacknowledged messages are requeued.
         for queue in self.used_queues.clone() {
             if self.cx.router.state().queue_by_id(queue).is_some() {
@@ -241,16 +254,12 @@ impl Gateway {
             }
         }
         self.refresh_metadata();
-        let queues = self.session_queues(&session.client_id.claim.client_id)?;
+        let queues = self.session_queues(client_id)?;
         for queue in queues.into_iter().flatten().filter(|queue| queue.exclusive_owner.is_none()) {
-            // The queue may already belong to a connection that has not waited for this one.
-            if !session.client_id.is_awaited() && !session.client_id.is_current().await {
-                break;
-            }
-            if session.expiry == SessionExpiry::AT_CLOSE {
-                self.queue_delete(&queue.name, false, false).await?;
+            if expiry == SessionExpiry::AT_CLOSE {
+                self.change_metadata(delete_command(&queue, None)).await?;
             } else {
-                self.set_expiry(&queue, session.expiry).await?;
+                self.set_expiry(&queue, expiry).await?;
             }
         }
         Ok(())

@@ -9,6 +9,7 @@ use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutc
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
 use metadata::refusal::Refusal;
+use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
 use model::id::QueueId;
@@ -234,14 +235,7 @@ impl Gateway {
                 .collect();
             routes.route_keys(&exchange, &keys, &content, &mut self.routes)
         };
-        self.routing_steps += routed.steps;
-        if routed.is_too_expensive() {
-            let text = format!(
-                "routing the message takes too many steps in exchange '{name}'; use fewer CC and \
-                 BCC keys or fewer wildcard bindings"
-            );
-            return Err(Error::precondition(text));
-        }
+        self.account_routing(&routed, name)?;
         let mut targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.depends_only_on_keys
             && extra_keys.is_empty()
@@ -262,8 +256,8 @@ impl Gateway {
             if !extra.alternative_keys.is_empty() {
                 let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
                 self.routes.clear();
-                self.routing_steps +=
-                    routes.route_keys(&exchange, &keys, &content, &mut self.routes).steps;
+                let routed = routes.route_keys(&exchange, &keys, &content, &mut self.routes);
+                self.account_routing(&routed, name)?;
                 targets.extend(self.routes.targets().iter().filter(|target| {
                     state
                         .queue_by_id(target.id)
@@ -276,6 +270,18 @@ impl Gateway {
             targets.extend(store.map(|store| Target { id: store.id, durable: true }));
         }
         self.dispatch_routed(publish, &options, &targets, mode);
+        Ok(())
+    }
+
+    /// Fails if routing has stopped early, so that some queues may be missing.
+    fn account_routing(&mut self, routed: &RouteResult, exchange: &str) -> Result<(), Error> {
+        self.routing_steps += routed.steps;
+        if routed.is_too_expensive() {
+            return Err(Error::precondition(format!(
+                "routing the message takes too many steps in exchange '{exchange}'; use fewer CC and \
+                 BCC keys or fewer wildcard bindings"
+            )));
+        }
         Ok(())
     }
 
@@ -508,7 +514,7 @@ impl Gateway {
         let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
         let remote_access = self.authorize_remotely(&publish.message).await?;
-        self.create_retained_store(&publish).await?;
+        self.prepare_retained(&publish).await?;
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
         let is_returned = self.events[earlier_events..]
             .iter()

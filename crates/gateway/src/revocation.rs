@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
-use client_api::request::{ChannelId, Error, Event};
+use client_api::request::{ChannelId, Error, Event, STOMP_SUBSCRIPTION_PREFIX};
+use client_api::status::ClientProtocol;
 use futures_util::future::join_all;
 use metadata::access::{Access, Right};
+use metadata::objects::binding::Destination;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId};
 use queue_shard::command::DeleteConditions;
@@ -94,10 +96,11 @@ pub(crate) async fn cancel_forbidden_consumers(
     // just before the change.
     let Ok(status) = mailbox.request_status().await else { return };
     let LoginState { user: Some(user), access: Some(mut access) } = record.login() else { return };
-    access.refresh(&cx.router.state());
+    let state = cx.router.state();
+    access.refresh(&state);
     if let Some(client_id) = &user.client_id {
         // Unlike an AMQP binding, an MQTT subscription belongs to its client.
-        let (state, exchange) = (cx.router.state(), &cx.config.mqtt_exchange);
+        let exchange = &cx.config.mqtt_exchange;
         for binding in mqtt::subscriptions(&state, &access.vhost, exchange, client_id) {
             let check = |access: &Access| mqtt::check_subscription(&state, access, &binding);
             if let Err(refusal) = user.reauthorize(&access, check).await {
@@ -109,7 +112,16 @@ pub(crate) async fn cancel_forbidden_consumers(
     for channel in status.session.channels {
         for consumer in channel.consumers {
             let (queue, name) = (consumer.queue, &consumer.queue_name);
-            let check = |access: &Access| access.check_queue(Right::Read, name);
+            // The binding of a STOMP subscription belongs to it as well.
+            let destination = Destination::Queue(name.as_str().into());
+            let is_subscription = record.peer.protocol == ClientProtocol::Stomp
+                && name.starts_with(STOMP_SUBSCRIPTION_PREFIX);
+            let check = |access: &Access| {
+                let mut bindings =
+                    state.bindings_to(&access.vhost, &destination).filter(|_| is_subscription);
+                access.check_queue(Right::Read, name)?;
+                bindings.try_for_each(|binding| mqtt::check_subscription(&state, access, binding))
+            };
             if queue == reply_to::PSEUDO_QUEUE_ID {
                 // No shard knows a direct reply-to consumer; it ends with its channel.
                 if let Err(refusal) = access.check_not_revoked() {

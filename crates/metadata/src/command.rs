@@ -97,6 +97,12 @@ pub enum Command {
     DeleteExclusiveQueues {
         owner: ConnectionId,
     },
+    /// Applies `command` only while `claim` is current, so that a delayed request of a replaced MQTT
+    /// connection cannot change the session of its successor. Refused with 320 otherwise.
+    Fenced {
+        claim: ClientClaim,
+        command: Box<Self>,
+    },
     /// Replaces or removes the `x-expires` of a queue, for an MQTT session whose client has asked
     /// for another expiry. A no-op for an unknown queue.
     SetQueueExpiry {
@@ -160,6 +166,10 @@ pub enum Command {
     BootEnded {
         id: u64,
         boot: u64,
+    },
+    /// Deletes the exclusive queues of the MQTT sessions on an unreachable node.
+    EndCleanSessions {
+        node: u64,
     },
     /// Removes a node permanently, along with the classic queues and journals stored only on that
     /// node.

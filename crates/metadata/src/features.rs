@@ -24,6 +24,7 @@ const FEATURES: &[Feature] = &[];
 impl Command {
     /// The newest feature that the command uses, if any.
     pub fn required_feature(&self) -> Option<Feature> {
-        FEATURES.iter().copied().find(|feature| (feature.is_used_by)(self))
+        let command = if let Self::Fenced { command, .. } = self { command } else { self };
+        FEATURES.iter().copied().find(|feature| (feature.is_used_by)(command))
     }
 }

@@ -62,6 +62,9 @@ impl State {
             Command::SetQueueExpiry { queue, expires_ms } => {
                 self.set_queue_expiry(queue, expires_ms, out);
             }
+            Command::Fenced { claim, command } => {
+                return self.check_claim(&claim).and_then(|()| self.apply(*command));
+            }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
             Command::ReleaseClientId(claim) => self.release_client_id(&claim, out),
             Command::Bind(binding) => self.bind(binding, out)?,
@@ -94,6 +97,7 @@ impl State {
             Command::DeleteGlobalParameter { name } => self.delete_global_parameter(&name, out)?,
             Command::PutNode(put) => self.put_node(put, out)?,
             Command::BootEnded { id, boot } => self.on_boot_ended(NodeId(id), boot, out),
+            Command::EndCleanSessions { node } => self.end_clean_sessions(NodeId(node), out),
             Command::ForgetNode { id } => self.forget_node(NodeId(id), out)?,
             Command::SetMaintenance { id, enabled } => {
                 self.set_maintenance(NodeId(id), enabled, out)?;

@@ -4,6 +4,8 @@ use serde::{Deserialize, Serialize};
 
 /// The queue that stores the retained messages of a virtual host.
 pub const RETAINED_QUEUE: &str = "amq.mqtt.retained";
+/// The reason for closing a connection that has lost its client ID.
+pub const TAKEN_OVER: &str = "another connection has taken over the client ID";
 /// Followed by `GROUP/FILTER` in the name of the queue of a shared subscription.
 pub const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
 /// Each member of a shared subscription has a binding to its queue. This argument of the binding
@@ -26,9 +28,16 @@ pub fn is_subscription_queue(name: &str) -> bool {
     name.starts_with(SESSION_QUEUE_PREFIX) || name.starts_with(SHARED_QUEUE_PREFIX)
 }
 
+/// Whether `text` is free of control characters and noncharacters. Clients may disconnect if they
+/// receive one (MQTT 5, section 1.5.4), so a single message would stop them.
+pub fn is_valid_string(text: &str) -> bool {
+    let is_noncharacter = |code: u32| matches!(code, 0xfdd0..=0xfdef) || code & 0xfffe == 0xfffe;
+    !text.chars().any(|character| character.is_control() || is_noncharacter(character.into()))
+}
+
 /// Whether messages may be published to `topic`.
 pub fn is_valid_topic(topic: &str) -> bool {
-    !topic.is_empty() && !topic.bytes().any(|byte| matches!(byte, b'+' | b'#' | 0))
+    !topic.is_empty() && !topic.contains(['+', '#']) && is_valid_string(topic)
 }
 
 /// Whether wildcards occur only as whole levels, and `#` only as the last one.

@@ -39,10 +39,7 @@ const TRUE: Value<'_> = Value { tag: b't', bytes: &[1] };
 
 /// Whether a header reaches MQTT subscribers as a user property. The broker adds `x-` headers.
 fn is_plain_header(name: &str) -> bool {
-    !name.starts_with("x-")
-        && !matches!(name, "CC" | "BCC")
-        && name.len() <= 255
-        && !name.contains('\0')
+    !name.starts_with("x-") && !matches!(name, "CC" | "BCC") && name.len() <= 255
 }
 
 /// Whether a user property becomes a header, so that `x-delay` works, for example.
@@ -63,8 +60,12 @@ pub(crate) fn to_publish(
 ) -> Result<Publish, Failure> {
     let (topic, none) = (&*packet.topic, PublishProperties::default());
     let source = packet.properties.as_ref().unwrap_or(&none);
+    packet::check_strings(
+        &source.user_properties,
+        source.content_type.as_deref().into_iter().chain([topic]),
+    )?;
     if !mqtt::is_valid_topic(topic) || topic.len() > 255 {
-        let text = "a topic must have 1 to 255 bytes, and no wildcards or null characters";
+        let text = "a topic must have 1 to 255 bytes, and no wildcards";
         return Err(Failure::new(Reason::TopicNameInvalid, text));
     }
     let mut headers = user_headers(source)?;
@@ -131,10 +132,6 @@ fn user_headers(source: &PublishProperties) -> Result<Vec<u8>, Failure> {
         ));
     }
     let pairs = &source.user_properties;
-    let strings = || pairs.iter().flat_map(|(name, value)| [name, value]);
-    if strings().chain(&source.content_type).any(|text| text.contains('\0')) {
-        return Err(Failure::malformed("a property contains a null character"));
-    }
     let (mut headers, mut names, mut is_exact) = (Vec::new(), BTreeSet::new(), true);
     for (name, value) in pairs {
         let is_new = may_be_header(name) && names.insert(name);
@@ -145,7 +142,9 @@ fn user_headers(source: &PublishProperties) -> Result<Vec<u8>, Failure> {
     }
     if !is_exact {
         let mut bytes = Vec::new();
-        strings().for_each(|text| put_string(&mut bytes, text.as_bytes()));
+        for text in pairs.iter().flat_map(|(name, value)| [name, value]) {
+            put_string(&mut bytes, text.as_bytes());
+        }
         table::append(&mut headers, USER_PROPERTIES, Value { tag: b'x', bytes: &bytes });
     }
     Ok(headers)
@@ -198,12 +197,17 @@ impl<'a> Outgoing<'a> {
         &self,
         version: Version,
         envelope: &Envelope,
+        (topic, alias): (&str, Option<u16>),
         now_ms: u64,
         out: &mut Vec<u8>,
     ) -> Option<usize> {
         let Envelope { packet_id, dup, retain, .. } = *envelope;
         let mut properties = Vec::new();
         if version == Version::V5 {
+            if let Some(alias) = alias {
+                properties.push(property::TOPIC_ALIAS);
+                properties.put_u16(alias);
+            }
             self.put_properties(&mut properties, &envelope.subscription_ids, now_ms);
         }
         let properties_len = if version == Version::V5 {
@@ -212,11 +216,11 @@ impl<'a> Outgoing<'a> {
             0
         };
         let body_len = self.message.body().len();
-        let length = 2 + self.topic.len() + packet_id.map_or(0, |_| 2) + properties_len + body_len;
+        let length = 2 + topic.len() + packet_id.map_or(0, |_| 2) + properties_len + body_len;
         let qos = packet_id.map_or(0, |(_, qos)| qos.value());
         out.push(PUBLISH << 4 | u8::from(dup) << 3 | qos << 1 | u8::from(retain));
         put_length(out, length);
-        put_string(out, self.topic.as_bytes());
+        put_string(out, topic.as_bytes());
         out.extend(packet_id.iter().flat_map(|(id, _)| id.get().to_be_bytes()));
         if version == Version::V5 {
             put_length(out, properties.len());
@@ -239,7 +243,12 @@ impl<'a> Outgoing<'a> {
             out.extend([property::PAYLOAD_FORMAT, 1]);
         }
         let mut put = |id: u8, strings: &[&[u8]]| {
-            if strings.iter().all(|string| u16::try_from(string.len()).is_ok()) {
+            let is_valid = |string: &&[u8]| {
+                u16::try_from(string.len()).is_ok()
+                    && (id == property::CORRELATION_DATA
+                        || str::from_utf8(string).is_ok_and(mqtt::is_valid_string))
+            };
+            if strings.iter().all(is_valid) {
                 out.push(id);
                 for string in strings {
                     put_string(out, string);

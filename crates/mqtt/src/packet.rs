@@ -13,7 +13,9 @@ use tokio_util::codec::{Decoder as _, Encoder as _};
 
 pub(crate) const CONNECT: u8 = 1;
 pub(crate) const PUBLISH: u8 = 3;
+const PUBREL: u8 = 6;
 const SUBSCRIBE: u8 = 8;
+const UNSUBSCRIBE: u8 = 10;
 const PINGREQ: u8 = 12;
 const DISCONNECT: u8 = 14;
 /// The largest remaining length of a packet.
@@ -173,14 +175,27 @@ pub(crate) fn decode(
     version: Version,
     header: Header,
     input: &mut BytesMut,
+    max_properties_len: u32,
 ) -> Result<Packet, Failure> {
     let is_empty = header.len == header.body_start;
+    if version == Version::V3_1 && matches!(header.kind, PUBREL | SUBSCRIBE | UNSUBSCRIBE) {
+        // That version sets DUP when it resends these.
+        input[0] &= !0x08;
+    }
     match header.kind {
         CONNECT => return decode_connect(version, header, &mut input.split_to(header.len)),
         PUBLISH if input[0] & 0x0e == 0x08 => {
             return Err(Failure::malformed("DUP is set with QoS 0"));
         }
-        PUBLISH if version == Version::V5 => _ = extend_zero_expiry(header, input),
+        PUBLISH if version == Version::V5 => {
+            let properties = find_properties(header, input).unwrap_or_default();
+            // Decoded properties take many times their size.
+            if properties.len() > max_properties_len as usize {
+                let text = format!("the properties of a message exceed {max_properties_len} bytes");
+                return Err(Failure::new(Reason::PacketTooLarge, text));
+            }
+            extend_zero_expiry(properties);
+        }
         SUBSCRIBE
             if has_reserved_options(version, &input[header.body_start..header.len])
                 == Some(true) =>
@@ -258,14 +273,19 @@ fn has_reserved_options(version: Version, mut body: &[u8]) -> Option<bool> {
     )
 }
 
-/// Turns a Message Expiry Interval of 0, which the library refuses, into one second.
-fn extend_zero_expiry(header: Header, packet: &mut [u8]) -> Option<()> {
+/// The encoded properties of a `PUBLISH`.
+fn find_properties(header: Header, packet: &mut [u8]) -> Option<&mut [u8]> {
     let mut rest = &packet[header.body_start..header.len];
     take_string(&mut rest)?;
     rest.split_off(..if packet[0] & 0x06 == 0 { 0 } else { 2 })?;
     let length = take_length(&mut rest)?;
-    let end = header.len - rest.len() + length;
-    let mut properties = rest.get(..length)?;
+    let start = header.len - rest.len();
+    packet[start..header.len].get_mut(..length)
+}
+
+/// Turns a Message Expiry Interval of 0, which the library refuses, into one second.
+fn extend_zero_expiry(all: &mut [u8]) -> Option<()> {
+    let mut properties = &*all;
     loop {
         match properties.try_get_u8().ok()? {
             property::MESSAGE_EXPIRY => break,
@@ -275,9 +295,21 @@ fn extend_zero_expiry(header: Header, packet: &mut [u8]) -> Option<()> {
             _ => take_string(&mut properties)?,
         };
     }
-    let last_byte = properties.starts_with(&[0; 4]).then(|| end - properties.len() + 3)?;
-    packet[last_byte] = 1;
+    let last_byte = properties.starts_with(&[0; 4]).then(|| all.len() - properties.len() + 3)?;
+    all[last_byte] = 1;
     Some(())
+}
+
+/// Refuses control characters, which the library accepts.
+pub(crate) fn check_strings<'a>(
+    properties: &'a v5::UserProperties,
+    others: impl IntoIterator<Item = &'a str>,
+) -> Result<(), Failure> {
+    let mut strings = properties.iter().flat_map(|(name, value)| [&**name, &**value]).chain(others);
+    if !strings.all(model::mqtt::is_valid_string) {
+        return Err(Failure::malformed("a string contains a control character or noncharacter"));
+    }
+    Ok(())
 }
 
 pub(crate) fn ack(packet_id: NonZeroU16, reason_code: v5::PublishAckReason) -> v5::PublishAck {
@@ -411,11 +443,17 @@ fn downgrade(version: Version, packet: Packet) -> Option<v3::Packet> {
     })
 }
 
-/// Appends a packet other than `PUBLISH`, or nothing if the version cannot express it.
+/// Writes a packet other than `PUBLISH` to the empty `out`, or nothing if the version cannot express it.
 pub(crate) fn encode(version: Version, packet: Packet, out: &mut BytesMut) {
     let result = match version {
         Version::V5 => v5::Codec::default().encode(packet, out),
         _ => downgrade(version, packet).map_or(Ok(()), |it| v3::Codec::default().encode(it, out)),
     };
     debug_assert!(result.is_ok(), "{result:?}");
+    // An acknowledgement may omit empty properties, and then a reason code of 0.
+    if let [0x40..=0x70, length @ 4, _, _, reason, 0] = &mut out[..] {
+        *length = if *reason == 0 { 2 } else { 3 };
+        let end = 2 + usize::from(*length);
+        out.truncate(end);
+    }
 }

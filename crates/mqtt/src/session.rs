@@ -14,11 +14,12 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::BytesMut;
-use client_api::mqtt::SessionExpiry;
+use client_api::mqtt::{SessionExpiry, StoredSubscription};
 use client_api::request::{ChannelId, Delivery, Error, Event, Reply, Request};
 use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus, SessionStatus};
 use connection_driver::protocol::{CHANNEL, Core, InputUsage, Phase, Protocol, Step};
 use model::id::ConsumerId;
+use model::refusal::code;
 use rmqtt_codec::v5::{
     ConnectAckReason, DisconnectReasonCode as Reason, Packet, SubscriptionOptions,
 };
@@ -62,6 +63,9 @@ struct Client {
     mechanism: &'static str,
     keep_alive: u16,
     max_packet_size: usize,
+    max_topic_alias: u16,
+    /// The topics that have been given an alias, starting with alias 1.
+    aliased_topics: Vec<String>,
     expiry: SessionExpiry,
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
@@ -78,11 +82,9 @@ struct Consumer {
 enum Action {
     /// Taken when it is sent.
     Call(Option<Box<Request>>),
-    /// Declares a queue. A refusal is ignored if the action is optional.
-    Declare {
-        source: Source,
-        is_optional: bool,
-    },
+    Declare(Source),
+    /// Checks the permissions for a shared subscription whose queue may not exist yet.
+    TryBind(Box<StoredSubscription>),
     Consume {
         source: Source,
         prefetch: u16,
@@ -119,6 +121,8 @@ impl Session {
                 mechanism: "",
                 keep_alive: 0,
                 max_packet_size: usize::MAX,
+                max_topic_alias: 0,
+                aliased_topics: Vec::new(),
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
                 publishes_will: true,
@@ -162,15 +166,15 @@ impl Session {
         if self.phase == Phase::Opening {
             self.version = packet::version(header, input)?;
         }
-        match packet::decode(self.version, header, input)? {
+        match packet::decode(self.version, header, input, self.core.limits.frame_size)? {
             Packet::Connect(connect) if self.phase == Phase::Opening => {
                 self.on_connect(*connect)?;
             }
             Packet::Publish(publish) => return self.on_publish(*publish),
             Packet::PublishRelease(release) => self.on_release(release.packet_id),
-            Packet::PublishAck(ack) => self.on_ack(&ack, false),
-            Packet::PublishReceived(ack) => self.on_ack(&ack, true),
-            Packet::PublishComplete(ack) => self.on_complete(ack.packet_id),
+            Packet::PublishAck(ack) => self.on_ack(&ack, false)?,
+            Packet::PublishReceived(ack) => self.on_ack(&ack, true)?,
+            Packet::PublishComplete(ack) => self.on_complete(ack.packet_id)?,
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe)?,
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe)?,
             Packet::PingRequest => self.write(Packet::PingResponse),
@@ -203,6 +207,7 @@ impl Session {
         }
         if let Some(packet) = failure.to_packet(self.version, self.phase == Phase::Running)
             && !self.try_write(packet)
+            && self.phase == Phase::Running
             && let Ok(reason) = failure.code.try_into()
         {
             self.write(Packet::Disconnect(rmqtt_codec::v5::Disconnect::new(reason)));
@@ -214,7 +219,8 @@ impl Session {
     fn start_action(&mut self, mut action: Action) {
         let request = match &mut action {
             Action::Call(request) => request.take().map(|request| *request),
-            Action::Declare { source, .. } => Some(self.declaration(source)),
+            Action::TryBind(binding) => Some(Request::Bind(self.to_request(binding))),
+            Action::Declare(source) => Some(self.declaration(source)),
             Action::Consume { source, prefetch } => Some(self.consume_request(source, *prefetch)),
             Action::Cancel(id) => self.consumer(*id).map(|it| Request::Cancel {
                 channel: CHANNEL,
@@ -224,6 +230,8 @@ impl Session {
             _ => None,
         };
         if let Some(request) = request {
+            // `ChannelOpen` has succeeded by now.
+            self.has_channel |= matches!(request, Request::OpenSession(_));
             self.core.requests.push(request);
             return self.actions.push_front(action);
         }
@@ -341,12 +349,18 @@ impl Protocol for Session {
         match (self.actions.pop_front(), reply) {
             (None, Reply::Retained { messages, next }) => self.backlog.add_page(messages, next),
             (None | Some(Action::Cancel(_)), Reply::Refused(error)) => self.close(&error),
-            (Some(Action::Declare { is_optional: true, source }), Reply::Refused(_)) => {
-                // Without the permission to store a session, a client can still publish.
-                self.actions.pop_front_if(|next| {
-                    matches!(next, Action::Consume { .. }) && source == Source::Own(1)
-                });
+            // Without the permission to store a session, a client can still publish.
+            (Some(Action::Declare(_)), Reply::Refused(_)) if self.phase == Phase::Opening => {
+                self.actions.pop_front_if(|next| matches!(next, Action::Consume { .. }));
             }
+            (Some(Action::Consume { .. }), Reply::Refused(error))
+                if self.phase == Phase::Opening
+                    && error.code == code::ACCESS_REFUSED
+                    && self.subscriptions.is_empty() => {}
+            (Some(Action::TryBind(_)), Reply::Refused(error)) if error.code == code::NOT_FOUND => {}
+            // Another member has declared the queue, with other settings.
+            (Some(Action::Declare(Source::Shared(_))), Reply::Refused(error))
+                if error.code == code::PRECONDITION_FAILED => {}
             (_, Reply::Refused(error)) if self.phase == Phase::Opening => {
                 self.on_connect_refused(&error);
             }
@@ -374,8 +388,6 @@ impl Protocol for Session {
             (Some(Action::Cancel(id)), _) => self.consumers.retain(|it| it.status.id != id),
             _ => {}
         }
-        // `ChannelOpen` is the last request before that for the session.
-        self.has_channel |= matches!(self.actions.front(), Some(Action::Call(Some(next))) if matches!(**next, Request::OpenSession(_)));
     }
 
     fn wants_events_before_reply(&self) -> bool {

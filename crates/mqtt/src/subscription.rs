@@ -176,6 +176,10 @@ impl Subscriptions {
         self.patterns.len() < MAX_PATTERNS || !is_pattern(filter) || self.get(filter).is_some()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.exact.is_empty() && self.patterns.is_empty()
+    }
+
     pub(crate) fn has_no_local(&self) -> bool {
         self.no_local_count > 0
     }
@@ -231,9 +235,20 @@ impl Subscriptions {
             add(subscription);
         }
         // A subscription whose QoS has changed leaves messages in the other queue.
-        if !has_own {
+        if !has_own && matching().next().is_some() && !self.routes_to(source, message) {
             matching().for_each(|subscription| add(subscription));
         }
         found.filter(|_| mqtt::is_valid_topic(topic))
+    }
+
+    /// Whether a wildcard binding of `source` matches the message, by the rules of the exchange.
+    fn routes_to(&self, source: &Source, message: &Outgoing<'_>) -> bool {
+        // A further level makes `$` an ordinary character.
+        let key = format!("/{}", mqtt::topic_of_key(message.message.routing_key()));
+        let bindings =
+            self.patterns.values().filter(|it| it.source == *source).flat_map(|it| &it.bindings);
+        bindings
+            .map(|it| format!("/{}", mqtt::filter_of_key(&it.binding_key)))
+            .any(|it| mqtt::matches(&it, &key))
     }
 }

@@ -141,7 +141,8 @@ impl ClassicQueue {
         }
         self.apply(cx, CoreCommand::Detach(Box::new(detach.clone())));
         self.finish_cancellations(cx);
-        for &consumer in &detach.consumers {
+        // From the back of the list, so that removing many consumers moves few others.
+        for &consumer in detach.consumers.iter().rev() {
             self.remove_consumer(cx, consumer);
         }
         self.cancelled_holders.retain(|(id, _)| !detach.consumers.contains(id));

@@ -15,7 +15,7 @@ const MAX_REPLICATED_WINDOWS: u32 = 16;
 pub struct BaseCredit {
     /// 0 means unlimited.
     pub bytes: u32,
-    _reservations: Option<[Reservation; 2]>,
+    reservations: Vec<Reservation>,
 }
 
 impl BaseCredit {
@@ -30,8 +30,13 @@ impl BaseCredit {
         let bytes = share.max(node.capacity() / 4096).min(limit).max(MIN_CREDIT_BYTES);
         Self {
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
-            _reservations: Some([node.charge(bytes), connection.charge(bytes)]),
+            reservations: vec![node.charge(bytes), connection.charge(bytes)],
         }
+    }
+
+    /// Keeps other reservations for as long as the consumer exists.
+    pub fn hold(&mut self, reservations: [Reservation; 2]) {
+        self.reservations.extend(reservations);
     }
 
     /// Returns the consumer's window: the `configured` one, plus any credit beyond the usual limit.

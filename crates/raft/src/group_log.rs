@@ -354,6 +354,10 @@ impl GroupLog {
         lsn
     }
 
+    pub(crate) fn last_entry_bytes(&self) -> u64 {
+        self.state.lock().slots.back().map_or(0, |slot| slot.bytes.into())
+    }
+
     /// Returns whether all submitted operations are durable.
     pub(crate) fn is_durable(&self) -> bool {
         self.storage.watermark.durable().0 >= self.submitted_lsn.load(Ordering::Acquire)

@@ -29,6 +29,8 @@ pub struct MemoryBudget {
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
     pub deliveries: Pool,
+    /// The state of consumers: 1/4. Each virtual host has a [share](Pool::share).
+    pub consumers: Pool,
     /// Base credit of consumers, which is promised rather than allocated: 1/16.
     pub consumer_credit: Pool,
     /// Serves recent requests while `incoming` or `deliveries` is full: 1/16, but at least
@@ -62,6 +64,7 @@ impl MemoryBudget {
             http_tenants: share(8),
             incoming: share(4),
             deliveries: share(4),
+            consumers: share(4),
             consumer_credit: share(16),
             overflow: at_least(MIN_OVERFLOW_BYTES),
             reads: share(16),
@@ -83,13 +86,14 @@ impl MemoryBudget {
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 12] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 13] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
             ("http_tenants", &self.http_tenants),
             ("incoming", &self.incoming),
             ("deliveries", &self.deliveries),
+            ("consumers", &self.consumers),
             ("consumer_credit", &self.consumer_credit),
             ("overflow", &self.overflow),
             ("reads", &self.reads),

@@ -3,7 +3,7 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use client_api::request::QueueDeclare;
+use client_api::request::{QueueDeclare, STOMP_SUBSCRIPTION_PREFIX};
 use connection_driver::protocol::CHANNEL;
 use md5::{Digest as _, Md5};
 use percent_encoding::percent_decode_str;
@@ -12,7 +12,6 @@ use crate::frame::{Failure, Frame};
 
 pub(crate) const TEMP_QUEUE_PREFIX: &str = "/temp-queue/";
 pub(crate) const REPLY_QUEUE_PREFIX: &str = "/reply-queue/";
-pub(crate) const SUBSCRIPTION_PREFIX: &str = "stomp-subscription-";
 
 /// How a header becomes an argument.
 #[derive(Debug, Clone, Copy)]
@@ -194,5 +193,5 @@ pub(crate) fn durable_queue_name(key: &str, id: &str) -> String {
             length => term.extend([&[0x6b][..], &length.to_be_bytes(), text.as_bytes()].concat()),
         }
     }
-    format!("{SUBSCRIPTION_PREFIX}{}", URL_SAFE_NO_PAD.encode(Md5::digest(term)))
+    format!("{STOMP_SUBSCRIPTION_PREFIX}{}", URL_SAFE_NO_PAD.encode(Md5::digest(term)))
 }

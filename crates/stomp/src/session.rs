@@ -22,7 +22,7 @@ use model::refusal::{RefusalKind, code};
 use crate::Config;
 use crate::frame::{Decoder, Failure, Frame, Head, Version};
 use crate::session::send::Transaction;
-use crate::session::subscribe::Subscriptions;
+use crate::session::subscribe::{Options, QueueUse, Subscriptions};
 
 const VERSIONS: &str = "1.0,1.1,1.2";
 const MIN_HEARTBEAT_MS: u64 = 1000;
@@ -85,7 +85,7 @@ enum Pending {
     Subscribe(Option<String>),
     /// The declaration of the queue of this `/temp-queue/` address.
     TempQueue(String),
-    Consume(Consume, subscribe::Options),
+    Consume(Consume, Options),
     Cancel(ConsumerId),
     /// A declaration for the publish with this confirm number.
     Redeclare(Option<u64>),
@@ -280,7 +280,8 @@ impl Session {
                 self.actions
                     .push_front(Action::Call(Request::QueueDeclare(declare), Pending::Nothing));
             }
-            Pending::Subscribe(Some(queue)) => {
+            Pending::Subscribe(Some(queue))
+            | Pending::Consume(Consume { queue, .. }, Options { queue: QueueUse::Private, .. }) => {
                 self.fail(error.into());
                 self.delete_queue(queue);
             }

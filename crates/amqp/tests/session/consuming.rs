@@ -652,7 +652,7 @@ fn heartbeats_are_sent_and_monitored() {
     assert!(harness.session.is_running());
     harness.tick(210_000);
     assert!(harness.session.wants_close());
-    assert_eq!(harness.session.close_reason(), Some("missed heartbeats from client, timeout: 60s"));
+    assert_eq!(harness.session.close_reason(), Some("missed heartbeats from client for 120s"));
 }
 
 #[test]

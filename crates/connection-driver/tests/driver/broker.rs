@@ -27,6 +27,8 @@ pub(crate) struct BrokerState {
     pub(crate) full_after: AtomicUsize,
     /// Whether each publish waits a second for permission.
     pub(crate) slow_permissions: AtomicBool,
+    /// Whether it is up to the test to confirm publishes.
+    pub(crate) withholds_confirms: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -93,7 +95,9 @@ impl ClientSession for EchoBroker {
                 message,
             }));
         }
-        if let Some(number) = confirm {
+        if let Some(number) = confirm
+            && !self.shared.withholds_confirms.load(Ordering::SeqCst)
+        {
             self.events.push(Event::Confirmed { channel, number, accepted: true });
         }
         Ok(())
@@ -143,6 +147,17 @@ impl ClientSession for EchoBroker {
                         message: Message::from_parts("", "q", &[0, 0], &vec![7; GET_BODY_BYTES]),
                     };
                     Reply::Get(Some(FetchedMessage { delivery, remaining: 1, timeout: None }))
+                }
+                Request::QueueDeclare(declare) => {
+                    Reply::QueueDeclared { queue: declare.queue, messages: 0, consumers: 0 }
+                }
+                Request::OpenSession(_) => Reply::Session(Box::default()),
+                Request::ReadRetained { .. } => {
+                    Reply::Retained { messages: Vec::new(), next: None }
+                }
+                Request::Commit { publishes, .. } => {
+                    self.shared.record(format!("commit {}", publishes.len()));
+                    Reply::Done
                 }
                 Request::Closing => {
                     self.shared.record("closing");

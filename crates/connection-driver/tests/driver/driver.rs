@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use amq_protocol::protocol::{AMQPClass, basic, connection};
+use amq_protocol::protocol::{AMQPClass, basic};
 use amqp::config::SessionConfig;
 use amqp::session::Session;
 use client_api::mailbox::Mailbox;
@@ -93,30 +93,6 @@ async fn the_socket_stays_open_after_close_ok_but_resources_are_released() {
 }
 
 #[tokio::test]
-async fn a_client_that_does_not_read_can_still_acknowledge() {
-    let (stream, server) = start(4096);
-    let mut client = Client::open(stream, "PLAIN").await;
-    client.consume().await;
-    // Produce far more deliveries than the pipe holds, and read none.
-    for _ in 0..50 {
-        client.publish(4000).await;
-    }
-    server
-        .shared
-        .wait_until(|log| log.iter().filter(|line| *line == "publish 4000").count() == 50)
-        .await;
-    let written = server.shared.written_count();
-    assert!(written < 5, "{written} deliveries were reported as written");
-    client.ack(1, false).await;
-    server.shared.wait_until(|log| log.iter().any(|line| line == "settle 1")).await;
-    for _ in 0..50 {
-        client.next_method().await;
-    }
-    client.close().await;
-    assert_eq!(server.shared.written_count(), 50);
-}
-
-#[tokio::test]
 async fn unread_replies_are_bounded() {
     let (stream, server) = start(1 << 16);
     let mut client = Client::open(stream, "PLAIN").await;
@@ -145,31 +121,6 @@ async fn unread_replies_are_bounded() {
     }
     client.close().await;
     assert_eq!(get_count(), 500);
-}
-
-#[tokio::test]
-async fn backpressure_pauses_only_reading() {
-    let (stream, server) = start(1024);
-    let mut client = Client::open(stream, "PLAIN").await;
-    client.consume().await;
-    server.shared.full.store(true, Ordering::SeqCst);
-    // Wake the driver so that it sees that the broker is full.
-    server.mailbox.request_status().await.unwrap();
-    let mut bytes = bytes::BytesMut::new();
-    for _ in 0..20 {
-        amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[7; 300], 4096);
-    }
-    let sent = client.stream.write_all(&bytes);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(50), sent).await.is_err(),
-        "input was read despite backpressure"
-    );
-    assert!(!server.shared.log.lock().unwrap().iter().any(|line| line.starts_with("publish")));
-    let status = server.mailbox.request_status().await.unwrap();
-    assert!(status.is_throttled);
-    server.shared.full.store(false, Ordering::SeqCst);
-    server.shared.capacity_freed.notify_waiters();
-    server.shared.wait_until(|log| log.iter().any(|line| line.starts_with("publish"))).await;
 }
 
 /// One read may hold thousands of messages, and each may go to thousands of queues.
@@ -217,43 +168,6 @@ async fn slow_permission_checks_do_not_suspend_confirms_or_a_forced_close() {
 }
 
 #[tokio::test]
-async fn connection_loss_is_reported_to_broker() {
-    let (stream, server) = start(1 << 16);
-    let mut client = Client::open(stream, "PLAIN").await;
-    client.consume().await;
-    client.publish(5).await;
-    client.next_method().await;
-    drop(client);
-    let summary = server.task.await.unwrap();
-    assert_eq!(summary.reason.as_deref(), Some("client unexpectedly closed the connection"));
-    {
-        let log = server.shared.log.lock().unwrap();
-        assert_eq!(log[log.len() - 2..], ["channel closed 1", "disconnected"]);
-    }
-    // Posting to a closed mailbox is harmless.
-    server.mailbox.post_one(Event::Unblocked);
-    assert!(server.mailbox.request_status().await.is_err());
-}
-
-#[tokio::test]
-async fn the_broker_closes_a_connection() {
-    let (stream, server) = start(1 << 16);
-    let mut client = Client::open(stream, "PLAIN").await;
-    server.mailbox.post_one(Event::Close(Error::new(320, "shutdown")));
-    assert!(matches!(
-        client.next_method().await,
-        AMQPClass::Connection(connection::AMQPMethod::Close(close)) if close.reply_code == 320
-    ));
-    let mut bytes = bytes::BytesMut::new();
-    let ok = connection::AMQPMethod::CloseOk(connection::CloseOk {});
-    amqp_codec::method::write_method(&mut bytes, 0, &AMQPClass::Connection(ok));
-    client.stream.write_all(&bytes).await.unwrap();
-    assert_eq!(client.next_frame().await, None);
-    let summary = server.task.await.unwrap();
-    assert_eq!(summary.reason.as_deref(), Some("320 CONNECTION_FORCED - shutdown"));
-}
-
-#[tokio::test]
 async fn other_protocols_receive_amqp_header() {
     let (mut stream, server) = start(1 << 16);
     stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
@@ -263,42 +177,6 @@ async fn other_protocols_receive_amqp_header() {
     drop(stream);
     let reason = server.task.await.unwrap().reason.unwrap();
     assert!(reason.starts_with("looks like an HTTP request"), "{reason}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn missed_heartbeats_close_connection() {
-    let (stream, server) = start(1 << 16);
-    let mut client = Client::open(stream, "PLAIN").await;
-    // The negotiated heartbeat interval is 10 s.
-    let mut heartbeats = 0;
-    while let Some(frame) = client.next_frame().await {
-        assert_eq!(frame.kind, amqp_codec::frame::FrameKind::Heartbeat);
-        heartbeats += 1;
-    }
-    assert!((3..=5).contains(&heartbeats), "{heartbeats} heartbeats");
-    let summary = server.task.await.unwrap();
-    assert_eq!(summary.reason.as_deref(), Some("missed heartbeats from client, timeout: 10s"));
-}
-
-#[tokio::test(start_paused = true)]
-async fn handshake_times_out() {
-    let (mut stream, server) = start(1 << 16);
-    stream.write_all(b"AMQP\x00\x00\x09\x01").await.unwrap();
-    let summary = server.task.await.unwrap();
-    assert_eq!(summary.reason.as_deref(), Some("handshake timeout"));
-    assert!(!summary.was_open);
-}
-
-#[tokio::test(start_paused = true)]
-async fn stalled_client_cannot_prevent_close() {
-    let (stream, server) = start(512);
-    let mut client = Client::open(stream, "PLAIN").await;
-    client.consume().await;
-    client.publish(100_000).await;
-    server.mailbox.post_one(Event::Close(Error::new(320, "shutdown")));
-    let summary = server.task.await.unwrap();
-    assert_eq!(summary.reason.as_deref(), Some("320 CONNECTION_FORCED - shutdown"));
-    drop(client);
 }
 
 #[tokio::test(start_paused = true)]

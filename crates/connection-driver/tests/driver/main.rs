@@ -10,6 +10,11 @@
 
 mod broker;
 mod client;
+mod conformance;
 mod driver;
+mod listener;
 mod memory;
+mod peer;
+mod protocols;
 mod tls;
+mod websocket;

@@ -8,15 +8,14 @@ use client_api::request::{CreditRequest, Error, Event};
 use connection_driver::protocol::Limits;
 use model::id::{ConsumerId, QueueId, Seq};
 use runtime::memory::{MemoryBudget, Pool};
-use tokio::io::{AsyncWriteExt, DuplexStream};
+use tokio::io::DuplexStream;
 use tokio::time::timeout;
 
 use crate::client::Client;
 use crate::driver::{ServerHandle, start_with};
+use crate::protocols::MIB;
 
-const MIB: usize = 1 << 20;
-
-fn budget() -> MemoryBudget {
+pub(crate) fn budget() -> MemoryBudget {
     let (incoming, deliveries) = (Pool::new(2 << 20), Pool::new(2 << 20));
     MemoryBudget { incoming, deliveries, overflow: Pool::new(2 << 20), ..MemoryBudget::default() }
 }
@@ -34,7 +33,7 @@ async fn connect_to(memory: &MemoryBudget, vhost: &str) -> (Client<DuplexStream>
     (Client::open_vhost(stream, "PLAIN", vhost).await, server)
 }
 
-async fn request_credit(server: &ServerHandle, last: u64) {
+pub(crate) async fn request_credit(server: &ServerHandle, last: u64) {
     let (consumer, queue) = (ConsumerId(1), QueueId(1));
     let request = CreditRequest { channel: 1, consumer, queue, last: Seq(last), bytes: 1 << 20 };
     server.mailbox.post_one(Event::CreditRequest(request));
@@ -138,37 +137,6 @@ async fn an_oversized_transaction_closes_its_channel() {
     }
     assert_eq!(close_code(&mut client).await, 406);
     assert_eq!(memory.incoming.used(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn stalled_partial_messages_are_evicted_for_active_publisher() {
-    let memory = budget();
-    let mut bytes = bytes::BytesMut::new();
-    amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &vec![7; MIB], 4096);
-    let mut stalled = Vec::new();
-    for _ in 0..30 {
-        let (mut client, _server) = connect(&memory).await;
-        client.stream.write_all(&bytes[..2_000]).await.unwrap();
-        stalled.push(client);
-    }
-    let (mut client, _server) = connect(&memory).await;
-    assert!((2 << 20..3 << 20).contains(&memory.incoming.used()));
-    timeout(Duration::from_millis(1), client.publish(100_000)).await.unwrap();
-    timeout(Duration::from_secs(6), client.publish(MIB)).await.unwrap();
-    assert_eq!(close_code(&mut stalled[0]).await, 506);
-}
-
-#[tokio::test(start_paused = true)]
-async fn disconnect_of_blocked_publisher_is_detected() {
-    let (mut client, server) = connect(&budget()).await;
-    server.mailbox.post_one(Event::Blocked { reason: "low on memory".into() });
-    // The response shows that the connection has seen the alarm.
-    server.mailbox.request_status().await.unwrap();
-    client.publish(1).await;
-    while server.mailbox.request_status().await.unwrap().session.state != "blocked" {}
-    drop(client);
-    // Sooner than the first regular heartbeat.
-    timeout(Duration::from_secs(3), server.task).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

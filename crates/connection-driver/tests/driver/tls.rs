@@ -71,7 +71,7 @@ async fn start(tls: Arc<TlsLoader>) -> (SocketAddr, Arc<BrokerState>) {
     (address, shared)
 }
 
-async fn connect(
+pub(crate) async fn connect(
     address: SocketAddr,
     certificate: Option<&str>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
@@ -112,7 +112,7 @@ fn settings(certificate: PathBuf, key: PathBuf) -> TlsSettings {
     }
 }
 
-fn verifying(client_auth: ClientAuth) -> Arc<TlsLoader> {
+pub(crate) fn verifying(client_auth: ClientAuth) -> Arc<TlsLoader> {
     let base = settings(testdata("server.pem"), testdata("server.key"));
     let authorities = Some(testdata("ca.pem"));
     Arc::new(TlsLoader::load(TlsSettings { authorities, client_auth, ..base }).unwrap())

@@ -11,29 +11,35 @@ use metadata::command::Command;
 use metadata::objects::client_claim::ClientClaim;
 use model::codec;
 use model::id::{ConnectionId, NodeId};
+use model::mqtt::TAKEN_OVER;
+use model::time::Timestamp;
 use parking_lot::Mutex;
 use peer::responder::Responder;
+use runtime::clock;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::connections::ConnectionRecord;
 use crate::context::GatewayContext;
 
 /// How long a new connection waits for the previous one to hand over its session.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a connection may act on its session after it was asked to hand it over.
-const HANDOVER_GRACE_PERIOD: Duration = Duration::from_millis(2500);
+pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a connection may publish its will after it was asked to hand its session over.
+const HANDOVER_GRACE_PERIOD_MS: u64 = 2500;
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval at which the holders are compared with the metadata.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The sweeps after which the new owner of a lost claim is not expected to ask for a handover.
 const SWEEPS_UNTIL_REMOVAL: u8 = 3;
 
+/// Whether the session has ended with its connection, and the state that this has left.
+pub(super) type Handover = (bool, Vec<u8>);
+
 /// A request to hand over a session. Dropping it reports that nothing is left to hand over.
 #[derive(Debug)]
 pub(super) struct Takeover {
     pub(super) clean_start: bool,
-    pub(super) state_tx: oneshot::Sender<Bytes>,
+    pub(super) state_tx: oneshot::Sender<Handover>,
 }
 
 #[derive(Debug)]
@@ -42,7 +48,8 @@ struct Holder {
     record: Arc<ConnectionRecord>,
     /// Present until a takeover is requested.
     takeover_tx: Option<oneshot::Sender<Takeover>>,
-    takeover_at: Option<Instant>,
+    /// When the request was sent, which can be long before it arrives at a suspended node.
+    takeover_at: Option<Timestamp>,
     /// The number of sweeps that have found the claim replaced; `None` until it is committed.
     lost_for: Option<u8>,
 }
@@ -65,31 +72,37 @@ impl ClientIds {
     }
 
     /// Closes a connection, waits until it has ended, and returns the state that it has left.
-    async fn hand_over(&self, connection: ConnectionId, clean_start: bool) -> Bytes {
+    async fn hand_over(
+        &self,
+        connection: ConnectionId,
+        clean_start: bool,
+        at: Timestamp,
+    ) -> Handover {
         let (state_tx, state_rx) = oneshot::channel();
         let takeover = Takeover { clean_start, state_tx };
         if let Some(holder) = self.holders.lock().get_mut(&connection)
             && let Some(takeover_tx) = holder.takeover_tx.take()
         {
-            holder.takeover_at = Some(Instant::now());
+            holder.takeover_at = Some(at);
             holder.record.close_with(taken_over());
             drop(takeover_tx.send(takeover));
         } else {
-            return Bytes::new();
+            return Handover::default();
         }
         state_rx.await.unwrap_or_default()
     }
 }
 
 fn taken_over() -> Error {
-    Error::locked("another connection has taken over the client ID")
+    Error::locked(TAKEN_OVER)
 }
 
 impl ChannelHandler for ClientIds {
     fn on_request(self: Arc<Self>, _: NodeId, _: u8, request: Bytes, responder: Responder) {
-        if let Ok((connection, clean_start)) = codec::decode(&request) {
+        if let Ok((connection, clean_start, at)) = codec::decode(&request) {
             runtime::task::spawn(async move {
-                responder.send(self.hand_over(connection, clean_start).await);
+                let handover = self.hand_over(connection, clean_start, Timestamp(at)).await;
+                responder.send(codec::encode(&handover));
             });
         }
     }
@@ -97,19 +110,23 @@ impl ChannelHandler for ClientIds {
 
 impl GatewayContext {
     /// Ends a connection of any node and returns its state; `None` if it does not end in time.
-    pub(super) async fn take_over(&self, owner: ConnectionId, clean_start: bool) -> Option<Bytes> {
+    pub(super) async fn take_over(
+        &self,
+        owner: ConnectionId,
+        clean_start: bool,
+    ) -> Option<Handover> {
         let node =
             self.router.state().nodes().find(|node| node.number == owner.node() && !node.lost)?.id;
+        let now = clock::now();
         if node == self.cluster.local.node {
-            return timeout(HANDOVER_TIMEOUT, self.client_ids.hand_over(owner, clean_start))
-                .await
-                .ok();
+            let handover = self.client_ids.hand_over(owner, clean_start, now);
+            return timeout(HANDOVER_TIMEOUT, handover).await.ok();
         }
-        let request = codec::encode(&(owner, clean_start));
-        self.cluster
-            .transport
-            .request(node, channel::SESSION_TAKEOVERS, request, HANDOVER_TIMEOUT)
-            .await
+        let request = codec::encode(&(owner, clean_start, now.0));
+        let transport = &self.cluster.transport;
+        let response =
+            transport.request(node, channel::SESSION_TAKEOVERS, request, HANDOVER_TIMEOUT);
+        codec::decode(&response.await?).ok()
     }
 
     /// Closes the connections whose client IDs were taken while this node could not be asked. Runs
@@ -146,7 +163,8 @@ pub(super) struct HeldClientId {
     pub(super) cx: Arc<GatewayContext>,
     pub(super) claim: ClientClaim,
     /// Fails if the claim is lost and no handover is requested.
-    pub(super) takeover_rx: oneshot::Receiver<Takeover>,
+    takeover_rx: oneshot::Receiver<Takeover>,
+    pub(super) takeover: Option<Takeover>,
 }
 
 impl HeldClientId {
@@ -165,7 +183,7 @@ impl HeldClientId {
             lost_for: None,
         };
         cx.client_ids.holders.lock().insert(claim.owner, holder);
-        Self { cx, claim, takeover_rx }
+        Self { cx, claim, takeover_rx, takeover: None }
     }
 
     pub(super) fn on_claimed(&self) {
@@ -174,11 +192,18 @@ impl HeldClientId {
         }
     }
 
+    /// Waits until `takeover` is set, or it is known that it never will be. Cancel safe.
+    pub(super) async fn wait_for_takeover(&mut self) {
+        if !self.takeover_rx.is_terminated() {
+            self.takeover = (&mut self.takeover_rx).await.ok();
+        }
+    }
+
     /// Whether the next owner is still waiting for this one to finish.
     pub(super) fn is_awaited(&self) -> bool {
         let holders = self.cx.client_ids.holders.lock();
         let requested_at = holders.get(&self.claim.owner).and_then(|holder| holder.takeover_at);
-        requested_at.is_some_and(|at| at.elapsed() < HANDOVER_GRACE_PERIOD)
+        requested_at.is_some_and(|at| clock::now().0 < at.0 + HANDOVER_GRACE_PERIOD_MS)
     }
 
     /// Whether it is certain that no other connection has been given the client ID.

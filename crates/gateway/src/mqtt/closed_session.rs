@@ -7,13 +7,14 @@ use amqp_codec::properties::Properties;
 use auth::Principal;
 use bytes::Bytes;
 use client_api::mqtt::{SessionExpiry, Will};
-use client_api::request::{Error, Publish, PublishOutcome};
+use client_api::request::{Publish, PublishOutcome};
 use futures_util::FutureExt as _;
+use metadata::objects::client_claim::ClientClaim;
 use runtime::clock;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Gateway;
-use crate::mqtt::client_ids::HeldClientId;
+use crate::mqtt::client_ids::{HANDOVER_TIMEOUT, HeldClientId};
 
 /// Estimated memory of the task, the claim and the connection's record.
 const OVERHEAD_BYTES: usize = 8 << 10;
@@ -28,6 +29,8 @@ pub(super) struct ClosedSession {
     pub(super) user: Principal,
     pub(super) will: Option<Will>,
     pub(super) expiry: SessionExpiry,
+    /// Whether the next owner must delete the queues, because its claim came first.
+    pub(super) has_ended: bool,
     pub(super) state: Bytes,
 }
 
@@ -42,20 +45,23 @@ impl ClosedSession {
         let delay_secs = self.will.as_ref().map_or(0, |will| will.delay_secs.min(self.expiry.0));
         let after = |seconds: u32| Instant::now() + Duration::from_secs(seconds.into());
         let mut will_at = after(delay_secs);
-        let end = after(if self.state.is_empty() { 0 } else { self.expiry.0 });
+        let mut end = after(if self.state.is_empty() { 0 } else { self.expiry.0 });
+        if self.has_ended {
+            end += HANDOVER_TIMEOUT;
+        }
         let mut is_stopping = cx.client_ids.is_stopping.subscribe();
         loop {
             // Without memory or time to wait, the will is published early rather than never.
             let is_last = tokio::select! {
                 biased;
-                takeover = &mut self.client_id.takeover_rx => {
-                    let Ok(takeover) = takeover else { break };
+                () = self.client_id.wait_for_takeover() => {
+                    let Some(takeover) = self.client_id.takeover.take() else { break };
                     if delay_secs > 0 && !takeover.clean_start {
                         self.will = None;
                     } else if self.client_id.is_awaited() {
                         self.publish_will().await;
                     }
-                    drop(takeover.state_tx.send(std::mem::take(&mut self.state)));
+                    drop(takeover.state_tx.send((self.has_ended, self.state.to_vec())));
                     break;
                 }
                 () = is_stopping.wait_for(|is_stopping| *is_stopping || memory.is_none()).map(drop) => true,
@@ -71,7 +77,8 @@ impl ClosedSession {
             will_at = Instant::now() + RETRY_INTERVAL;
         }
         if self.will.is_some() {
-            self.report_lost_will(
+            report_lost_will(
+                &self.client_id.claim,
                 "the client ID was taken over, or the node stopped, before it could be published",
             );
         }
@@ -83,23 +90,24 @@ impl ClosedSession {
         let Some(Will { publish, .. }) = self.will.take_if(|_| !cx.connections.has_alarm()) else {
             return;
         };
-        let result = async {
-            let mut gateway =
-                Box::new(Gateway::for_admin(cx, &self.user, &self.client_id.claim.vhost).await?);
-            match gateway.complete_publish(restart_expiry(publish)).await? {
-                PublishOutcome::Rejected => Err(Error::precondition("a queue has refused it")),
-                _ => Ok(()),
+        let (user, claim) = (self.user.clone(), self.client_id.claim.clone());
+        let task = runtime::task::spawn(async move {
+            let result = async {
+                let mut gateway = Box::new(Gateway::for_admin(cx, &user, &claim.vhost).await?);
+                gateway.complete_publish(restart_expiry(publish)).await
+            };
+            match result.await {
+                Ok(PublishOutcome::Rejected) => report_lost_will(&claim, "a queue has refused it"),
+                Ok(_) => {}
+                Err(error) => report_lost_will(&claim, &error.text),
             }
-        };
-        if let Ok(Err(error)) = timeout(CONFIRM_TIMEOUT, Box::pin(result)).await {
-            self.report_lost_will(&error.text);
-        }
+        });
+        drop(timeout(CONFIRM_TIMEOUT, task).await);
     }
+}
 
-    fn report_lost_will(&self, reason: &str) {
-        let claim = &self.client_id.claim;
-        tracing::warn!(vhost = %claim.vhost, client_id = %claim.client_id, reason, "failed to publish an MQTT will");
-    }
+fn report_lost_will(claim: &ClientClaim, reason: &str) {
+    tracing::warn!(vhost = %claim.vhost, client_id = %claim.client_id, reason, "failed to publish an MQTT will");
 }
 
 /// Subscribers are told the remaining lifetime of a message, which starts at its timestamp.

@@ -30,13 +30,16 @@ pub trait RetainedReader: Debug + Send + Sync {
 const MAX_PAGE_BYTES: u64 = 1 << 20;
 
 impl Gateway {
-    /// Creates the store if `publish` is the first to need it.
-    pub(crate) async fn create_retained_store(&mut self, publish: &Publish) -> Result<(), Error> {
+    /// Checks that a retained message may replace another, and creates the store for the first.
+    pub(crate) async fn prepare_retained(&mut self, publish: &Publish) -> Result<(), Error> {
+        if !publish.is_retained() {
+            return Ok(());
+        }
+        // A node that was suspended must not overwrite what the client has published elsewhere.
+        self.ensure_current_metadata().await?;
+        self.claim().map_or(Ok(()), |claim| self.cx.router.state().check_claim(claim))?;
         let VhostSession { state, vhost, principal, .. } = self.session()?;
-        if !publish.is_retained()
-            || state.queue(vhost, RETAINED_QUEUE).is_some()
-            || publish.message.body().is_empty()
-        {
+        if state.queue(vhost, RETAINED_QUEUE).is_some() || publish.message.body().is_empty() {
             return Ok(());
         }
         self.session()?.authorize_publish(publish).await?;

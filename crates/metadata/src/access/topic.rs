@@ -24,9 +24,16 @@ impl CompiledTopicPermission {
     /// Without a client ID, `{client_id}` stays as it is.
     pub(crate) fn for_client(permission: Arc<TopicPermission>, client_id: Option<&str>) -> Self {
         let matcher = |expression: &str| {
-            let mut expanded = expand_placeholders(expression, &permission.user, &permission.vhost);
-            if let Some(client_id) = client_id {
-                expanded = expanded.replace(CLIENT_ID, &escape(client_id));
+            let mut expanded = expression.to_owned();
+            let values = [Some(&*permission.user), Some(&*permission.vhost), client_id];
+            for (name, value) in ["{username}", "{vhost}", CLIENT_ID].into_iter().zip(values) {
+                let Some(value) = value.filter(|_| expanded.contains(name)) else { continue };
+                // In a binding key, such a value would be a wildcard for those of all other clients.
+                if value.split('.').any(|word| matches!(word, "*" | "#")) {
+                    return Matcher::NOTHING;
+                }
+                // A user named `a+` must not match the keys of a user named `aa`.
+                expanded = expanded.replace(name, &escape(value));
             }
             // Expansion can make a valid pattern invalid. Deny all keys in that case.
             Matcher::permission(&expanded).unwrap_or(Matcher::NOTHING)
@@ -50,10 +57,4 @@ impl CompiledTopicPermission {
             Right::Configure => true,
         }
     }
-}
-
-/// Replaces `{username}` and `{vhost}` by the values, escaped: a user named `a.*` must not match
-/// the keys of a user named `abc`.
-fn expand_placeholders(expression: &str, user: &str, vhost: &str) -> String {
-    expression.replace("{username}", &escape(user)).replace("{vhost}", &escape(vhost))
 }

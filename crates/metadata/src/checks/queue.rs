@@ -101,6 +101,14 @@ impl State {
             access.check_queue(Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
+        // Topic permissions would be pointless if a client could delete the messages of all topics.
+        let is_operator = |tag: &String| matches!(tag.as_str(), "administrator" | "policymaker");
+        if queue.is_retained_store()
+            && access.is_some_and(|it| !it.user.tags.iter().any(is_operator))
+        {
+            let queue = quoted::queue(vhost, name);
+            return Err(Refusal::access_refused(format!("only a policymaker may delete {queue}")));
+        }
         if queue.delayed_exchange.is_some() {
             queue.check_client_access().map_err(|refusal| {
                 Refusal::access_refused(format!("{}; delete the exchange instead", refusal.text))

@@ -100,7 +100,10 @@ impl State {
     }
 
     pub(super) fn bind(&mut self, binding: Binding, out: &mut Outcome) -> Result {
-        if self.check_bind(&binding, None, None)? {
+        // The session may have ended just before, and nothing would remove its membership.
+        let is_orphan =
+            binding.member_queue().is_some_and(|name| self.queue(&binding.vhost, &name).is_none());
+        if self.check_bind(&binding, None, None)? || is_orphan {
             return Ok(());
         }
         let binding = Arc::new(binding);

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use model::id::QueueId;
+use model::id::{NodeId, QueueId};
+use model::mqtt::{TAKEN_OVER, is_subscription_queue};
+use model::refusal::{Refusal, code};
 
 use crate::limits::Footprint as _;
 use crate::objects::binding::{Binding, Destination};
@@ -24,6 +26,14 @@ impl State {
         Ok(())
     }
 
+    /// Refuses a connection that has lost its client ID.
+    pub fn check_claim(&self, claim: &ClientClaim) -> Result {
+        if self.has_claim(claim) {
+            return Ok(());
+        }
+        Err(Refusal::new(code::CONNECTION_FORCED, TAKEN_OVER))
+    }
+
     pub(super) fn release_client_id(&mut self, claim: &ClientClaim, out: &mut Outcome) {
         if self.has_claim(claim)
             && let Some(vhost) = self.vhost_mut(&claim.vhost)
@@ -37,6 +47,21 @@ impl State {
     pub(super) fn claims_of(&self, node: &Node) -> impl Iterator<Item = &Arc<ClientClaim>> {
         let claims = self.vhosts.values().flat_map(|vhost| vhost.client_claims.values());
         claims.filter(|claim| claim.owner.node() == node.number)
+    }
+
+    /// The queues of the sessions that end with their connections to `node`.
+    pub fn clean_session_queues(&self, node: NodeId) -> impl Iterator<Item = &Arc<Queue>> {
+        self.all_queues().filter(move |queue| {
+            queue.exclusive_owner.is_some()
+                && queue.home == node
+                && is_subscription_queue(&queue.name)
+        })
+    }
+
+    pub(super) fn end_clean_sessions(&mut self, node: NodeId, out: &mut Outcome) {
+        for queue in self.clean_session_queues(node).cloned().collect::<Vec<_>>() {
+            self.drop_queue(&queue, out);
+        }
     }
 
     pub(super) fn set_queue_expiry(

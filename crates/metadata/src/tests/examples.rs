@@ -126,7 +126,9 @@ impl<'de> Deserializer<'de> for Example<'_> {
     ) -> Result<V::Value, Error> {
         let mut search = self.search.borrow_mut();
         if search.depth == search.path.len() {
-            search.path.push(variants);
+            // Otherwise the search through a recursive enum would not end.
+            let is_nested = search.path.first().is_some_and(|root| variants.ends_with(root));
+            search.path.push(if is_nested { &variants[..1] } else { variants });
         }
         let field = search.path[search.depth][0];
         search.depth += 1;

@@ -9,7 +9,7 @@ use model::refusal::{RefusalKind, code};
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{self, ConnectAckReason as Refusal, DisconnectReasonCode, Packet};
 
-use super::publish::MAX_TOPIC_ALIAS;
+use super::publish::{MAX_TOPIC_ALIAS, RECEIVE_MAXIMUM};
 use super::{Action, Handover, Session};
 use crate::message;
 use crate::packet::{self, Failure, Version};
@@ -20,14 +20,10 @@ impl Session {
     pub(super) fn on_connect(&mut self, mut connect: v5::Connect) -> Result<(), Failure> {
         self.client.max_packet_size =
             connect.max_packet_size.map_or(usize::MAX, |it| it.get() as usize);
-        let properties = connect.user_properties.iter().flat_map(|(name, value)| [name, value]);
-        if properties
-            .chain([&connect.client_id])
-            .chain(&connect.username)
-            .any(|it| it.contains('\0'))
-        {
-            return Err(Failure::malformed("a string contains a null character"));
-        }
+        packet::check_strings(
+            &connect.user_properties,
+            [&connect.client_id].into_iter().chain(&connect.username).map(|it| &**it),
+        )?;
         if connect.auth_method.is_some() {
             return Err(Failure::new(
                 Refusal::BadAuthenticationMethod,
@@ -61,6 +57,7 @@ impl Session {
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
+        self.client.max_topic_alias = connect.topic_alias_max.min(MAX_TOPIC_ALIAS);
         self.window.limit =
             connect.receive_max.map_or(u16::MAX, u16::from).min(self.config.prefetch);
         let ack = v5::ConnectAck {
@@ -74,6 +71,7 @@ impl Session {
                 .ok(),
             assigned_client_id: is_assigned.then(|| client_id.as_str().into()),
             topic_alias_max: MAX_TOPIC_ALIAS,
+            receive_max: RECEIVE_MAXIMUM,
             ..v5::ConnectAck::default()
         };
         let open = OpenSession { client_id, clean_start: connect.clean_start, expiry, will };
@@ -144,7 +142,7 @@ impl Session {
         let mut actions = Vec::new();
         if !has_queues[1] && self.client.expiry != SessionExpiry::AT_CLOSE {
             // The queue is the record of the session, even without subscriptions.
-            actions.push(Action::Declare { source: Source::Own(1), is_optional: true });
+            actions.push(Action::Declare(Source::Own(1)));
             actions.push(self.consume_action(Source::Own(1), None));
         }
         actions.extend(

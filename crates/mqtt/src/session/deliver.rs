@@ -12,7 +12,7 @@ use rmqtt_codec::v5::{self, Packet, QoS};
 use super::Session;
 use super::publish::is_refusal;
 use crate::message::{Envelope, Outgoing};
-use crate::packet;
+use crate::packet::{self, Failure};
 use crate::subscription::Source;
 use crate::window::{self, InFlight, Inherited, Origin, Stage, Window};
 
@@ -35,6 +35,10 @@ pub(super) struct Backlog {
 impl Backlog {
     pub(super) fn request_retained(&mut self, filter: String) {
         self.filters.insert(filter);
+    }
+
+    pub(super) fn cancel_retained(&mut self, filter: &str) {
+        self.filters.remove(filter);
     }
 
     pub(super) fn has_retained(&self) -> bool {
@@ -243,37 +247,57 @@ impl Session {
 
     /// Returns `false` if the packet is larger than the client accepts.
     fn write_publish(&mut self, outgoing: &Outgoing<'_>, envelope: &Envelope) -> bool {
-        let head = &mut self.scratch.1;
+        let (head, topics) = (&mut self.scratch.1, &mut self.client.aliased_topics);
+        // The first topics keep their aliases for the whole connection.
+        let known = topics.iter().position(|topic| *topic == outgoing.topic);
+        let alias = u16::try_from(known.unwrap_or(topics.len()) + 1)
+            .ok()
+            .filter(|it| *it <= self.client.max_topic_alias);
+        let topic = (if known.is_some() { "" } else { outgoing.topic.as_str() }, alias);
         head.clear();
         let length =
-            outgoing.encode_head(self.version, envelope, self.core.timers.wall_time(), head);
+            outgoing.encode_head(self.version, envelope, topic, self.core.timers.wall_time(), head);
         let fits = length.is_some_and(|length| length <= self.client.max_packet_size);
         if fits {
             self.core.outbox.write_message(head, outgoing.message, &[]);
+            topics.extend((alias.is_some() && known.is_none()).then(|| outgoing.topic.clone()));
         }
         head.shrink_to(1024);
         fits
     }
 
     /// Handles `PUBACK`, or `PUBREC` if `is_receipt`.
-    pub(super) fn on_ack(&mut self, ack: &v5::PublishAck, is_receipt: bool) {
+    pub(super) fn on_ack(&mut self, ack: &v5::PublishAck, is_receipt: bool) -> Result<(), Failure> {
         let (id, is_refused) = (ack.packet_id, is_refusal(ack.reason_code));
+        if self
+            .window
+            .in_flight
+            .get(&id)
+            .is_some_and(|it| (it.qos == QoS::ExactlyOnce) != is_receipt)
+        {
+            return Err(Failure::protocol_error("the acknowledgement does not match the QoS"));
+        }
         if is_receipt && !is_refused {
             let is_known = self.window.on_received(id);
-            return self.write(Packet::PublishRelease(packet::release(id, is_known)));
+            self.write(Packet::PublishRelease(packet::release(id, is_known)));
+        } else {
+            let finished = self.window.in_flight.remove(&id);
+            self.settle(finished, if is_refused { Outcome::Discard } else { Outcome::Accept });
         }
-        let qos = if is_receipt { QoS::ExactlyOnce } else { QoS::AtLeastOnce };
-        let finished = self.window.in_flight.extract_if(id..=id, |_, it| it.qos == qos).next();
-        self.settle(
-            finished.map(|(_, it)| it),
-            if is_refused { Outcome::Discard } else { Outcome::Accept },
-        );
+        Ok(())
     }
 
     /// Handles `PUBCOMP`.
-    pub(super) fn on_complete(&mut self, id: NonZeroU16) {
+    pub(super) fn on_complete(&mut self, id: NonZeroU16) -> Result<(), Failure> {
+        // In a resumed session, it may be meant for an earlier message with that ID.
+        if !self.window.derives_ids
+            && self.window.in_flight.get(&id).is_some_and(|it| it.stage == Stage::Sent)
+        {
+            return Err(Failure::protocol_error("PUBCOMP precedes PUBREL"));
+        }
         let finished = self.window.on_completed(id);
         self.settle(finished, Outcome::Accept);
+        Ok(())
     }
 
     fn settle(&mut self, finished: Option<InFlight>, outcome: Outcome) {

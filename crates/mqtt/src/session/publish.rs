@@ -15,12 +15,22 @@ use crate::message;
 use crate::packet::{self, Failure, Version};
 
 pub(super) const MAX_TOPIC_ALIAS: u16 = 16;
+/// How many unfinished publishes an MQTT 5 client may have.
+pub(super) const RECEIVE_MAXIMUM: NonZeroU16 = NonZeroU16::new(1024).expect("not zero");
 
 #[derive(Debug)]
 struct Acknowledgement {
     id: NonZeroU16,
-    qos: QoS,
+    kind: AckKind,
     reason: PublishAckReason,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AckKind {
+    Ack,
+    Received,
+    /// Waits only if `PUBREL` has arrived before the confirm.
+    Complete,
 }
 
 /// The state of a publish with QoS 2 whose `PUBREL` has not arrived.
@@ -88,6 +98,8 @@ impl Publishes {
                 .get(&alias)
                 .ok_or_else(|| Failure::protocol_error("the topic alias is not defined"))?;
             packet.topic = topic.as_str().into();
+        } else if packet.topic.len() > 255 {
+            self.aliases.remove(&alias);
         } else {
             self.aliases.insert(alias, packet.topic.to_string());
         }
@@ -98,32 +110,61 @@ impl Publishes {
 impl Session {
     pub(super) fn on_publish(&mut self, mut packet: types::Publish) -> Result<Step, Failure> {
         self.publishes.resolve_alias(&mut packet)?;
+        let kind = if packet.qos == QoS::ExactlyOnce { AckKind::Received } else { AckKind::Ack };
+        // The protocol allows such a topic, so the connection stays open if it can.
+        if let Some(id) = packet.packet_id
+            && packet.topic.len() > 255
+            && self.version == Version::V5
+            && model::mqtt::is_valid_topic(&packet.topic)
+        {
+            self.respond(id, kind, PublishAckReason::TopicNameInvalid);
+            return Ok(Step::Consumed);
+        }
         let client_id = self.subscriptions.has_no_local().then_some(self.client.id.as_str());
         let mut publish =
             message::to_publish(&packet, &self.config.exchange, client_id, &self.core)?;
         if let Some(id) = packet.packet_id {
-            let Publishes { acknowledgements, received, .. } = &mut self.publishes;
-            let acknowledgement =
-                Acknowledgement { id, qos: packet.qos, reason: PublishAckReason::Success };
-            let known = received.get(&id).filter(|_| packet.qos == QoS::ExactlyOnce);
-            // A client that has lost its own state starts again with IDs that it had used.
-            match known.filter(|state| packet.dup || **state != Received::Inherited) {
-                Some(Received::Unconfirmed) => return Ok(Step::Consumed),
-                Some(_) => {
-                    let number = acknowledgements.push(acknowledgement, 0);
-                    self.acknowledge(number, PublishAckReason::Success);
-                    return Ok(Step::Consumed);
-                }
-                None if packet.qos == QoS::ExactlyOnce => {
-                    _ = received.insert(id, Received::Unconfirmed);
-                }
-                None => {}
+            if kind == AckKind::Received && !self.receive_once(id, packet.dup)? {
+                return Ok(Step::Consumed);
             }
-            publish.confirm = Some(acknowledgements.push(acknowledgement, 0));
+            let acknowledgement = Acknowledgement { id, kind, reason: PublishAckReason::Success };
+            publish.confirm = Some(self.publishes.acknowledgements.push(acknowledgement, 0));
         }
         self.publishes.last_confirm = publish.confirm;
         self.counts.published += 1;
         Ok(Step::Publish(publish))
+    }
+
+    /// Records a publish with QoS 2, and returns whether it is new.
+    fn receive_once(&mut self, id: NonZeroU16, dup: bool) -> Result<bool, Failure> {
+        let received = &mut self.publishes.received;
+        // A client that has lost its own state starts again with IDs that it had used.
+        if let Some(&state) =
+            received.get(&id).filter(|state| dup || **state != Received::Inherited)
+        {
+            if state != Received::Unconfirmed {
+                self.respond(id, AckKind::Received, PublishAckReason::Success);
+            }
+            return Ok(false);
+        }
+        let limit = usize::from(RECEIVE_MAXIMUM.get());
+        let mut current = received.values().filter(|state| **state != Received::Inherited);
+        if self.version == Version::V5
+            && received.len() >= limit
+            && current.nth(limit - 1).is_some()
+        {
+            let text = format!("more than {limit} publishes are unfinished");
+            return Err(Failure::new(Reason::ReceiveMaximumExceeded, text));
+        }
+        received.insert(id, Received::Unconfirmed);
+        Ok(true)
+    }
+
+    /// Sends an acknowledgement that waits only for the earlier ones.
+    fn respond(&mut self, id: NonZeroU16, kind: AckKind, reason: PublishAckReason) {
+        self.publishes.acknowledgements.push(Acknowledgement { id, kind, reason }, 0);
+        self.publishes.acknowledgements.resolve(self.publishes.acknowledgements.last_number());
+        self.write_acknowledgements();
     }
 
     pub(super) fn on_confirmed(&mut self, number: u64, accepted: bool, is_routed: bool) {
@@ -154,15 +195,20 @@ impl Session {
         let Publishes { acknowledgements, received, .. } = &mut self.publishes;
         let Some(acknowledgement) = acknowledgements.resolve(number) else { return };
         acknowledgement.reason = reason;
-        if acknowledgement.qos == QoS::ExactlyOnce {
+        if acknowledgement.kind == AckKind::Received {
             if is_refusal(reason) {
                 received.remove(&acknowledgement.id);
             } else if let Some(state) = received.get_mut(&acknowledgement.id) {
                 *state = Received::Confirmed;
             }
         }
+        self.write_acknowledgements();
+    }
+
+    fn write_acknowledgements(&mut self) {
         while self.phase == Phase::Running
-            && let Some(Acknowledgement { id, qos, reason }) = self.publishes.acknowledgements.pop()
+            && let Some(Acknowledgement { id, kind, reason }) =
+                self.publishes.acknowledgements.pop()
         {
             if is_refusal(reason) && self.version != Version::V5 {
                 // MQTT 3 cannot refuse a publish. The client sends it again after it has reconnected.
@@ -171,22 +217,27 @@ impl Session {
                     "a queue is full or unavailable, and has refused a message",
                 ));
             }
-            let ack = packet::ack(id, reason);
-            self.write(if qos == QoS::ExactlyOnce {
-                Packet::PublishReceived(ack)
-            } else {
-                Packet::PublishAck(ack)
+            self.write(match kind {
+                AckKind::Ack => Packet::PublishAck(packet::ack(id, reason)),
+                AckKind::Received if is_refusal(reason) => {
+                    Packet::PublishReceived(packet::ack(id, reason))
+                }
+                AckKind::Received => {
+                    Packet::PublishReceived(packet::ack(id, PublishAckReason::Success))
+                }
+                AckKind::Complete => Packet::PublishComplete(packet::release(id, true)),
             });
         }
     }
 
     /// Handles `PUBREL`.
     pub(super) fn on_release(&mut self, id: NonZeroU16) {
-        let mut released =
-            self.publishes.received.extract_if(id..=id, |_, state| *state != Received::Unconfirmed);
-        let is_known = released.next().is_some();
-        drop(released);
-        self.write(Packet::PublishComplete(packet::release(id, is_known)));
+        match self.publishes.received.remove(&id) {
+            Some(Received::Unconfirmed) => {
+                self.respond(id, AckKind::Complete, PublishAckReason::Success);
+            }
+            state => self.write(Packet::PublishComplete(packet::release(id, state.is_some()))),
+        }
     }
 }
 

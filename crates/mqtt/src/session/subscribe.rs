@@ -14,7 +14,7 @@ use rmqtt_codec::v5::{
 };
 
 use super::{Action, Session};
-use crate::packet::{Failure, Version};
+use crate::packet::{self, Failure, Version};
 use crate::subscription::{SHARE_PREFIX, Source, Subscription};
 
 /// A client that does not read loses its oldest messages with QoS 0, instead of filling the disk.
@@ -25,6 +25,7 @@ const SHARED_QOS_0_PREFETCH: u16 = 256;
 
 impl Session {
     pub(super) fn on_subscribe(&mut self, subscribe: v5::Subscribe) -> Result<(), Failure> {
+        packet::check_strings(&subscribe.user_properties, [])?;
         for (filter, options) in subscribe.topic_filters {
             check_syntax(&filter)?;
             if options.no_local && filter.starts_with(SHARE_PREFIX) {
@@ -56,15 +57,15 @@ impl Session {
         let own = if matches!(source, Source::Shared(_)) { &Source::Own(1) } else { source };
         let mut actions = Vec::new();
         if !is_served(own) {
-            actions.push(Action::Declare { source: own.clone(), is_optional: false });
+            actions.push(Action::Declare(own.clone()));
             actions.push(self.consume_action(own.clone(), None));
         }
         let joins_group = own != source && !is_served(source);
-        // Another member may have declared the queue with other settings.
-        actions.extend(
-            joins_group.then(|| Action::Declare { source: source.clone(), is_optional: true }),
-        );
         let binding = &subscription.bindings[0];
+        if joins_group {
+            actions.push(Action::TryBind(Box::new(binding.clone())));
+            actions.push(Action::Declare(source.clone()));
+        }
         actions.push(Action::call(Request::Bind(self.to_request(binding))));
         // Only the binding shows that the user may read the topics of the group.
         actions.extend(
@@ -103,6 +104,7 @@ impl Session {
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: v5::Unsubscribe) -> Result<(), Failure> {
+        packet::check_strings(&unsubscribe.user_properties, [])?;
         for filter in unsubscribe.topic_filters {
             check_syntax(&filter)?;
             self.actions.push_back(Action::Unsubscribe(filter.to_string()));
@@ -132,6 +134,7 @@ impl Session {
 
     pub(super) fn on_unsubscribed(&mut self, filter: &str) {
         self.subscriptions.remove(filter);
+        self.backlog.cancel_retained(filter);
         self.reason_codes.push(UnsubscribeAckReason::Success.into());
     }
 
@@ -185,7 +188,7 @@ impl Session {
         }
     }
 
-    fn to_request(&self, binding: &StoredSubscription) -> Binding {
+    pub(super) fn to_request(&self, binding: &StoredSubscription) -> Binding {
         let StoredSubscription { queue: destination, binding_key: routing_key, arguments } =
             binding.clone();
         let source = self.config.exchange.clone();

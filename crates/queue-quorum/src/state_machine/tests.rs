@@ -221,6 +221,25 @@ fn restarts_of_consumer_nodes_do_not_use_up_the_delivery_limit() {
 }
 
 #[test]
+fn any_node_evicts_a_connection_without_using_up_the_delivery_limit() {
+    let mut fixture = Fixture::with_settings(&Settings {
+        delivery_limit: Some(0),
+        ..Settings::new(Semantics::Quorum)
+    });
+    fixture.apply_next(A, &[consume(A, 1, 2)]);
+    fixture.apply_next(B, &[consume(B, 2, 1)]);
+    fixture.apply_next(A, &vec![publish(); 3]);
+    let evict = |node| QueueCommand::Evict { connection: ConnectionId(node) };
+    fixture.apply_next(B, &[evict(9), evict(A.node.0)]);
+    // The evicted connection does not know yet.
+    fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Accept)]);
+    assert!(fixture.machine.subscriptions.keys().eq([&ConsumerId(2)]));
+    let ready = (0..).map_while(|position| fixture.machine.queue().unwrap().peek(position));
+    let ready: Vec<_> = ready.map(|(seq, meta)| (seq.0, meta.delivered)).collect();
+    assert_eq!(ready, [(1, true), (3, true)]);
+}
+
+#[test]
 fn every_attach_resends_unsettled_deliveries() {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &[consume(A, 1, 2), consume(A, 2, 1)]);
@@ -570,4 +589,5 @@ fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
 
 mod deduplication;
 mod delay;
+mod retained;
 mod stream;

@@ -27,9 +27,10 @@ impl HibernationPolicy {
 }
 
 /// Estimates the memory of an openraft instance that has appended `entries`. It allocates ring
-/// buffers of a fixed size, whose pages become resident as it goes round.
-pub(crate) fn instance_bytes(entries: u64) -> u64 {
-    (120 << 10) + entries.saturating_mul(1280).min(1 << 20)
+/// buffers of a fixed size, whose pages become resident as it goes round. They are resident at
+/// once if the allocator reuses the pages of large entries for them.
+pub(crate) fn instance_bytes(entries: u64, last_entry_bytes: u64) -> u64 {
+    (120 << 10) + entries.saturating_mul(1280).max(last_entry_bytes).min(1 << 20)
 }
 
 /// Idle timeout while the awake groups exceed a limit of the policy.

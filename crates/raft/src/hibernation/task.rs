@@ -30,7 +30,8 @@ pub(crate) async fn run(shared: Weak<HostShared>) {
         }
         host.flush_bootstraps();
         let awake = host.awake_groups.lock().len() as u64;
-        is_near_limit = awake * policy::instance_bytes(0) > host.options.hibernation.max_bytes / 2;
+        is_near_limit =
+            awake * policy::instance_bytes(0, 0) > host.options.hibernation.max_bytes / 2;
         hibernate_idle_groups(&host).await;
     }
 }
@@ -47,7 +48,8 @@ async fn hibernate_idle_groups(shared: &Arc<HostShared>) {
         if let Some(instance) = group.instance() {
             let entries =
                 group.log.last().map_or(0, |id| id.index).saturating_sub(instance.first_index);
-            groups.push((instance.last_used(), policy::instance_bytes(entries), group));
+            let bytes = policy::instance_bytes(entries, group.log.last_entry_bytes());
+            groups.push((instance.last_used(), bytes, group));
         }
     }
     groups.sort_by_key(|(last_used, _, group)| (*last_used, group.id));

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use amq_protocol_types::FieldTable;
 use client_api::request::{
-    Binding, Consume, Delivery, Error, ExchangeDeclare, Flow, Outcome, Request, Unsettled,
+    Binding, Consume, Delivery, Error, ExchangeDeclare, Flow, Outcome, Request,
+    STOMP_SUBSCRIPTION_PREFIX, Unsettled,
 };
 use client_api::status::{ChannelStatus, ConsumerStatus};
 use connection_driver::protocol::{CHANNEL, Phase, Protocol as _};
@@ -12,7 +13,7 @@ use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
 use super::{Action, Pending, Session};
-use crate::destination::{self, CONSUMER_ARGUMENTS, Destination, SUBSCRIPTION_PREFIX};
+use crate::destination::{self, CONSUMER_ARGUMENTS, Destination};
 use crate::frame::{Failure, Frame, TRAILER, Version};
 use crate::headers;
 
@@ -23,8 +24,19 @@ pub(super) struct Options {
     is_cumulative: bool,
     /// A STOMP 1.0 subscription may be identified by its destination instead.
     has_id: bool,
-    /// Whether the queue was declared for the subscription.
-    owns_queue: bool,
+    pub(super) queue: QueueUse,
+}
+
+/// How a subscription relates to its queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum QueueUse {
+    /// The destination is the queue.
+    #[default]
+    Direct,
+    /// The queue is bound for the subscription, under a name by which others can find it.
+    Named,
+    /// The queue has a generated name.
+    Private,
 }
 
 #[derive(Debug)]
@@ -184,7 +196,15 @@ impl Session {
         let options = Options {
             is_cumulative: mode == "client",
             has_id: frame.header("id").is_some(),
-            owns_queue: matches!(destination, Destination::Exchange { .. }),
+            queue: match destination {
+                Destination::Queue(_) | Destination::ExistingQueue(_) => QueueUse::Direct,
+                _ if frame.header("x-queue-name").is_some()
+                    || destination::durability(frame)? == Some(true) =>
+                {
+                    QueueUse::Named
+                }
+                Destination::Exchange { .. } => QueueUse::Private,
+            },
         };
         let queue = match destination {
             Destination::ExistingQueue(queue) => queue,
@@ -220,7 +240,9 @@ impl Session {
             None if destination::durability(frame)? == Some(true) => {
                 destination::durable_queue_name(&routing_key, frame.required("id")?)
             }
-            None => private_queue.insert(self.core.generate_name(SUBSCRIPTION_PREFIX)).clone(),
+            None => {
+                private_queue.insert(self.core.generate_name(STOMP_SUBSCRIPTION_PREFIX)).clone()
+            }
         };
         let declare = destination::declaration(frame, queue.clone(), false)?;
         let exchange = source.clone();
@@ -267,7 +289,8 @@ impl Session {
         let Subscription { consumer, options, .. } = self.subscriptions.get(id).ok_or_else(|| {
             Failure::new("No subscription found", format!("UNSUBSCRIBE must refer to an existing subscription.\nSubscription to {id:?} not found.\n"))
         })?;
-        let is_ended = options.owns_queue && destination::durability(frame)? == Some(true);
+        let is_ended =
+            options.queue != QueueUse::Direct && destination::durability(frame)? == Some(true);
         let deleted = is_ended.then(|| consumer.queue_name.clone());
         let &ConsumerStatus { id: consumer, queue, .. } = consumer;
         self.call(Request::Cancel { channel: CHANNEL, consumer, queue }, Pending::Cancel(consumer));

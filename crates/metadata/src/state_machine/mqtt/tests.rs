@@ -1,1 +1,224 @@
+//! Tests of client IDs, session expiry and shared subscriptions.
 
+use model::id::{ConnectionId, NodeId};
+use model::mqtt::MEMBER_ARGUMENT;
+
+use super::*;
+use crate::access::{Access, Right};
+use crate::command::{Command, DeclareQueue};
+use crate::fixture::{StateExt, exclusive, put_node, queue, records, state, table, text, to_queue};
+use crate::objects::permission::TopicPermission;
+use crate::store::{WriteOp, dump};
+
+const GROUP: &str = "mqtt-shared-g/t";
+
+/// Nodes 7 and 8, which have the numbers 1 and 2.
+fn two_nodes() -> State {
+    let mut state = state();
+    state.apply(put_node(7, "a", 1)).unwrap();
+    state.apply(put_node(8, "b", 1)).unwrap();
+    state
+}
+
+fn connection(node: u16) -> ConnectionId {
+    ConnectionId::new(node, 1, 1)
+}
+
+fn claim(client_id: &str, node: u16) -> ClientClaim {
+    let (vhost, user) = ("/".into(), "guest".into());
+    ClientClaim { vhost, client_id: client_id.into(), owner: connection(node), user }
+}
+
+fn reloaded(state: &State) -> State {
+    let mut bytes = bytes::BytesMut::new();
+    dump::write(state, &mut bytes);
+    let copy = dump::read(&bytes).unwrap();
+    assert_eq!(records(&copy), records(state));
+    copy
+}
+
+/// Applies a command, and checks that its writes turn the old records into the new ones.
+fn apply(state: &mut State, command: Command) -> Outcome {
+    let key = |write: &WriteOp| match write {
+        WriteOp::Put(key, _) | WriteOp::Delete(key) => key.clone(),
+    };
+    let mut stored = records(state);
+    let outcome = state.apply(command).unwrap();
+    for write in &outcome.records {
+        stored.retain(|old| key(old) != key(write));
+        stored.extend(matches!(write, WriteOp::Put(..)).then(|| write.clone()));
+    }
+    stored.sort_by_key(|write| format!("{write:?}"));
+    assert_eq!(stored, records(state));
+    outcome
+}
+
+#[test]
+fn a_claim_replaces_the_earlier_one_and_only_its_owner_releases_it() {
+    let mut state = two_nodes();
+    assert_eq!(apply(&mut state, Command::ClaimClientId(claim("c", 1))).previous_owner, None);
+    let replaced = apply(&mut state, Command::ClaimClientId(claim("c", 2))).previous_owner;
+    assert_eq!(replaced, Some(connection(1)));
+    let mut state = reloaded(&state);
+    assert_eq!(apply(&mut state, Command::ReleaseClientId(claim("c", 1))), Outcome::default());
+    assert!(state.has_claim(&claim("c", 2)) && !state.has_claim(&claim("c", 1)));
+    apply(&mut state, Command::ReleaseClientId(claim("c", 2)));
+    assert_eq!(state.client_claim("/", "c"), None);
+    let elsewhere = ClientClaim { vhost: "missing".into(), ..claim("c", 1) };
+    assert_eq!(state.expect_refusal(Command::ClaimClientId(elsewhere)).code, 404);
+}
+
+#[test]
+fn claims_end_with_their_boot_or_their_vhost() {
+    for (command, remaining) in [
+        (put_node(7, "a", 1), [true, true]),
+        (Command::BootEnded { id: 7, boot: 0 }, [true, true]),
+        (Command::BootEnded { id: 7, boot: 1 }, [false, true]),
+        (put_node(7, "a", 2), [false, true]),
+        (put_node(9, "b", 1), [true, false]),
+        (Command::DeleteVhost { name: "/".into() }, [false, false]),
+    ] {
+        let (mut state, claims) = (two_nodes(), [claim("c", 1), claim("d", 2)]);
+        for claim in &claims {
+            apply(&mut state, Command::ClaimClientId(claim.clone()));
+        }
+        let context = format!("{command:?}");
+        apply(&mut state, command);
+        assert_eq!(claims.map(|claim| state.has_claim(&claim)), remaining, "{context}");
+        assert_eq!(state.has_transient_objects(state.node(NodeId(7)).unwrap()), remaining[0]);
+    }
+}
+
+#[test]
+fn the_expiry_of_a_queue_is_replaced_and_removed() {
+    let mut state = state();
+    let id = state.add_queue("q").id;
+    let before = records(&state);
+    for expires_ms in [Some(1000), Some(2000), None] {
+        let outcome = apply(&mut state, Command::SetQueueExpiry { queue: id, expires_ms });
+        assert_eq!(outcome.queues_changed, [id]);
+        let settings = state.effective_queue(state.queue("/", "q").unwrap());
+        assert_eq!(settings.expires.map(|expires| expires.0), expires_ms);
+        assert_eq!(state.vhosts["/"].footprint, reloaded(&state).vhosts["/"].footprint);
+    }
+    assert_eq!(records(&state), before);
+    let unknown = Command::SetQueueExpiry { queue: QueueId(id.0 + 1), expires_ms: Some(1) };
+    assert_eq!(apply(&mut state, unknown), Outcome::default());
+}
+
+fn membership(member: &str) -> Binding {
+    Binding { arguments: table([(MEMBER_ARGUMENT, text(member))]), ..to_queue("e", "t", GROUP) }
+}
+
+fn delete_queue(name: &str) -> Command {
+    Command::DeleteQueue { vhost: "/".into(), name: name.into(), id: None, term: None }
+}
+
+#[test]
+fn a_group_is_deleted_once_with_its_last_member() {
+    let unbind = |member| Command::Unbind(membership(member));
+    let delete_exchange =
+        Command::DeleteExchange { vhost: "/".into(), name: "e".into(), if_unused: false };
+    let disconnect = Command::DeleteExclusiveQueues { owner: connection(1) };
+    for (commands, remaining) in [
+        (vec![unbind("a")], &["ab"][..]),
+        (vec![delete_queue("a")], &["ab"]),
+        (vec![put_node(7, "a", 2)], &["a"]),
+        (vec![unbind("a"), unbind("ab")], &[]),
+        (vec![delete_queue("a"), disconnect], &[]),
+        (vec![unbind("a"), put_node(7, "a", 2)], &[]),
+        (vec![delete_queue(GROUP)], &[]),
+        (vec![delete_exchange], &[]),
+        (vec![Command::DeleteVhost { name: "/".into() }], &[]),
+    ] {
+        let mut state = two_nodes();
+        state.add_exchange("e", "topic");
+        for declare in [queue(GROUP), queue("a"), exclusive("ab", connection(1).0)] {
+            apply(&mut state, Command::DeclareQueue(DeclareQueue { home: NodeId(7), ..declare }));
+        }
+        state.add_binding(membership("a"));
+        state.add_binding(membership("ab"));
+        let (mut state, context) = (reloaded(&state), format!("{commands:?}"));
+        let deleted = commands.into_iter().flat_map(|it| apply(&mut state, it).queues_deleted);
+        let deletions = deleted.filter(|queue| &*queue.name == GROUP).count();
+        assert_eq!(deletions, usize::from(remaining.is_empty()), "{context}");
+        assert_eq!(state.queue("/", GROUP).is_none(), remaining.is_empty(), "{context}");
+        for member in ["a", "ab"] {
+            let expected = usize::from(remaining.contains(&member));
+            assert_eq!(state.memberships("/", member).count(), expected, "{context}");
+        }
+    }
+}
+
+#[test]
+fn a_group_with_an_ordinary_binding_outlives_its_members() {
+    let mut state = state();
+    state.add_exchange("e", "topic");
+    state.add_queue(GROUP);
+    state.add_queue("a");
+    state.add_binding(membership("a"));
+    state.add_binding(to_queue("e", "other", GROUP));
+    apply(&mut state, delete_queue("a"));
+    assert!(state.queue("/", GROUP).is_some());
+    assert_eq!(membership("mqtt-shared-h/t").member_queue(), None, "groups do not nest");
+}
+
+#[test]
+fn topic_permissions_contain_the_literal_client_id() {
+    let mut state = state();
+    let permit = |state: &mut State, pattern: &str| {
+        let permission = TopicPermission {
+            vhost: "/".into(),
+            user: "guest".into(),
+            exchange: "amq.topic".into(),
+            write: pattern.to_owned(),
+            read: pattern.to_owned(),
+        };
+        state.apply(Command::PutTopicPermission(permission)).unwrap();
+    };
+    let allows = |access: &Access, key| access.check_topic(Right::Read, "amq.topic", key).is_ok();
+    permit(&mut state, r"^d\.{client_id}\.");
+    let access =
+        |id: Option<&str>| state.access("guest", "/").unwrap().for_client(id.map(Arc::from));
+    for (client_id, key, expected) in [
+        (Some("c"), "d.c.#", true),
+        (Some("c"), "d.e.#", false),
+        (Some("c|"), "d.c|.x", true),
+        (Some("c|"), "d.c.x", false),
+        (None, "d.c.x", false),
+        // The binding would receive the messages of every client.
+        (Some("*"), "d.*.#", false),
+    ] {
+        assert_eq!(allows(&access(client_id), key), expected, "{client_id:?} {key}");
+    }
+    let before = access(Some("c"));
+    let mut current = before.clone();
+    state.add_user("other", "", "", "");
+    current.refresh(&state);
+    assert!(current.has_same_permission(&before) && allows(&current, "d.c.x"));
+    permit(&mut state, r"^e\.{client_id}$");
+    current.refresh(&state);
+    assert!(!current.has_same_permission(&before));
+    assert!(allows(&current, "e.c") && !allows(&current, "d.c.x"));
+}
+
+#[test]
+fn a_replaced_connection_changes_nothing() {
+    let mut state = two_nodes();
+    state.apply(Command::DeclareQueue(queue("q"))).unwrap();
+    let delete =
+        |node| Command::Fenced { claim: claim("c", node), command: delete_queue("q").into() };
+    for node in [1, 2] {
+        apply(&mut state, Command::ClaimClientId(claim("c", node)));
+    }
+    assert_eq!(state.apply(delete(1)).unwrap_err().code, code::CONNECTION_FORCED);
+    assert_eq!(apply(&mut state, delete(2)).queues_deleted.len(), 1);
+}
+
+#[test]
+fn a_session_that_has_ended_does_not_join_a_group() {
+    let mut state = two_nodes();
+    state.add_exchange("e", "topic");
+    state.apply(Command::DeclareQueue(queue(GROUP))).unwrap();
+    assert!(!apply(&mut state, Command::Bind(membership("ended"))).created);
+}

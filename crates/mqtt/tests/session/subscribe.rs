@@ -1,0 +1,136 @@
+//! Subscriptions, their options and their stored form.
+
+use mqtt::Config;
+
+use crate::harness::{Harness, PERSISTENT, QOS_0, QOS_1, SHARED, message, string};
+
+const NO_LOCAL: u8 = 0x04;
+const RETAIN_AS_PUBLISHED: u8 = 0x08;
+const NO_RETAINED: u8 = 0x20;
+
+#[test]
+fn a_subscription_is_a_binding_that_a_later_one_replaces() {
+    let mut harness = Harness::connect(5, &[]);
+    for (qos, expected) in [
+        (0, "declare qos0 exclusive; consume qos0 Prefetch(0); bind qos0 a.*"),
+        (0, "bind qos0 a.*"),
+        (1, "declare qos1 exclusive; consume qos1 Prefetch(10); bind qos1 a.*; unbind qos0 a.*"),
+        (2, "bind qos1 a.*; unbind qos1 a.*"),
+    ] {
+        assert_eq!(harness.subscribe("a/+", NO_RETAINED | qos, &[]).requests(), expected);
+        assert_eq!(harness.responses(), format!("SUBACK [{qos}]"));
+    }
+    let message = message("a/b", 2, "x");
+    assert_eq!(harness.deliver(QOS_0, 1, &message).responses(), "a/b=x", "it was queued before");
+    harness.unsubscribe("a/+").unsubscribe("a/+").deliver(QOS_1, 1, &message);
+    assert_eq!(harness.responses(), "UNSUBACK [0]; UNSUBACK [11]");
+    assert_eq!(harness.requests(), "unbind qos1 a.*; Accept [1]");
+    assert!(harness.stored.subscriptions.is_empty());
+}
+
+#[test]
+fn a_message_that_only_the_exchange_matches_is_dropped() {
+    for (filter, topic) in [("#", "$SYS/a"), ("a/b", "a.b"), ("a.b", "a/b"), ("a/*", "a/b")] {
+        let mut harness = Harness::connect(5, PERSISTENT).with_subscription(filter, 1);
+        harness.reconnect().responses();
+        assert_eq!(harness.deliver(QOS_1, 1, &message(topic, 1, "")).responses(), "", "{filter}");
+        assert!(harness.requests().ends_with("Accept [1]"));
+        assert_eq!(harness.unsubscribe(filter).responses(), "UNSUBACK [0]");
+    }
+}
+
+#[test]
+fn overlapping_subscriptions_combine_their_stored_options() {
+    let mut harness = Harness::connect(5, PERSISTENT);
+    harness.subscribe("a/#", 1 | RETAIN_AS_PUBLISHED, b"\x0b\x05");
+    harness.subscribe("a/b", 2, b"\x0b\xff\xff\xff\x7f").subscribe("+/+", 1, &[]);
+    harness.reconnect().responses();
+    for (seq, topic, expected, ids) in [
+        (1, "a/b", "a/b=x q2 #1 retain", &b"\x0b\x05\x0b\xff\xff\xff\x7f"[..]),
+        (2, "a/c", "a/c=x q1 #2 retain", b"\x0b\x05"),
+        (3, "b/c", "b/c=x q1 #3", b""),
+    ] {
+        let publish = harness.publish(5, seq, topic, &[], "x").published.remove(0);
+        assert!(publish.is_retained());
+        assert_eq!(harness.deliver(QOS_1, seq.into(), &publish.message).responses(), expected);
+        assert_eq!(harness.properties, ids);
+    }
+}
+
+#[test]
+fn no_local_skips_only_the_own_messages_of_that_subscription() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("#", 1 | NO_LOCAL);
+    harness.subscribe("b", 1, &[]).reconnect().responses();
+    for (seq, topic) in (1..).zip(["a", "b"]) {
+        let own = harness.publish(0, 0, topic, &[], "own").published.remove(0).message;
+        harness.deliver(QOS_1, seq, &own);
+    }
+    assert_eq!(harness.deliver(QOS_1, 3, &message("a", 0, "x")).responses(), "b=own; a=x");
+}
+
+#[test]
+fn a_shared_subscription_has_a_consumer_of_its_own() {
+    let (mut harness, group) = (Harness::connect(5, PERSISTENT), "mqtt-shared-g/a/+");
+    harness.retained.push(message("a/b", 1, "old"));
+    // The first binding checks the permissions, and another member is faster with the declaration.
+    harness.refusals.extend([("bind", 404), ("declare", 406)]);
+    assert_eq!(harness.subscribe("$share/g/a/+", 2, &[]).responses(), "SUBACK [1]");
+    let consume = format!("consume {group} Prefetch(10)");
+    assert_eq!(
+        harness.requests(),
+        format!("bind {group} a.*; declare {group} 86400000ms; bind {group} a.*; {consume}")
+    );
+    assert!(harness.reconnect().requests().ends_with(&consume));
+    harness.responses();
+    let message = message("a/b", 2, "x");
+    assert!(harness.deliver(SHARED, 1, &message).responses().starts_with("a/b=x q1 #"));
+    harness.unsubscribe("$share/g/a/+").deliver(SHARED, 2, &message);
+    assert_eq!(harness.responses(), "UNSUBACK [0]");
+    assert_eq!(harness.requests(), format!("cancel 2; unbind {group} a.*; Return [2]"));
+    assert!(harness.stored.subscriptions.is_empty());
+    let responses = harness.subscribe("$share/g/a", NO_LOCAL, &[]).responses();
+    assert_eq!(responses, "DISCONNECT 0x82; closed");
+}
+
+#[test]
+fn a_refused_filter_leaves_no_binding_and_does_not_affect_the_next() {
+    let long = "a".repeat(256);
+    for (level, disconnect_on_unauthorized, filter, refusal, expected) in [
+        (5, true, &*long, None, "SUBACK [8f, 1]"),
+        (5, true, "$share/g", None, "SUBACK [8f, 1]"),
+        (5, true, "$share/+/a", None, "SUBACK [8f, 1]"),
+        (5, true, "a", Some(("declare", 406)), "SUBACK [97, 1]"),
+        (5, true, "a", Some(("bind", 404)), "SUBACK [80, 1]"),
+        (5, true, "a", Some(("bind", 403)), "SUBACK [87, 1]; DISCONNECT 0x87; closed"),
+        (5, false, "a", Some(("bind", 403)), "SUBACK [87, 1]"),
+        (4, false, "a", Some(("bind", 403)), "SUBACK [80, 1]"),
+        (5, false, "$share/g/a", Some(("consume mqtt-shared", 403)), "SUBACK [87, 1]"),
+    ] {
+        let config = Config { disconnect_on_unauthorized, ..Config::default() };
+        let mut harness = Harness::new(level, config);
+        harness.log_in(&[]).responses();
+        harness.refusals.extend(refusal);
+        let filters = [string(filter), vec![0], string("b"), vec![1]].concat();
+        assert_eq!(harness.send(0x82, &[0, 1], &[], &filters).responses(), expected, "{filter}");
+        assert!(harness.stored.subscriptions.iter().map(|it| &it.binding_key).eq(["b"]));
+    }
+}
+
+#[test]
+fn a_change_with_an_unknown_result_closes_the_connection() {
+    let mut harness = Harness::connect(5, &[]);
+    harness.refusals.push(("bind", 541));
+    assert_eq!(harness.subscribe("a", 0, &[]).responses(), "DISCONNECT 0x83; closed");
+    let mut harness = Harness::connect(5, &[]).with_subscription("a", 0);
+    harness.refusals.push(("unbind", 403));
+    assert_eq!(harness.unsubscribe("a").responses(), "DISCONNECT 0x87; closed");
+}
+
+#[test]
+fn an_interrupted_replacement_leaves_the_higher_qos() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 1);
+    harness.refusals.push(("unbind", 541));
+    harness.subscribe("a", 0, &[]).reconnect().responses();
+    assert_eq!(harness.deliver(QOS_1, 1, &message("a", 1, "x")).responses(), "a=x q1 #1");
+    assert!(harness.unsubscribe("a").stored.subscriptions.is_empty());
+}
