@@ -310,7 +310,7 @@ groups:
 
       - alert: LeveretBacklogWithoutConsumers
         expr: |
-          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues"} >= 10
+          rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues", queue!="amq.mqtt.retained"} >= 10
           and delta(rabbitmq_detailed_queue_messages_ready[10m]) > 0
           and rabbitmq_detailed_queue_consumers == 0
           unless on (vhost, queue) leveret_stream_next_offset

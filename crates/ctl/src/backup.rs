@@ -17,6 +17,7 @@ use std::fs::File;
 use std::time::{Duration, Instant, SystemTime};
 
 use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER};
+use admin_api::shared_subscriptions::is_transient_group;
 use metadata::object_name::ObjectName;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -34,6 +35,8 @@ use crate::{definitions, migrate};
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// How often a backup reads the retained messages that were published during its previous pass.
+const MAX_EXTRA_PASSES: u32 = 10;
 
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &BackupCommand) -> Result<()> {
     match command {
@@ -141,7 +144,7 @@ fn copy_queue(
             write(Kind::NextOffset, &next_offset)?;
         }
     }
-    let mut next = Some(SeqRange::ALL);
+    let (mut next, mut extra_passes) = (Some(SeqRange::ALL), 0);
     while let Some(SeqRange { first, last }) = next {
         let Some(bytes) = fetch(cx, &format!("?first={first}&last={last}"))? else {
             eprintln!("Warning: {} was deleted during the backup", describe(queue));
@@ -149,9 +152,18 @@ fn copy_queue(
         };
         let mut page = decode_page(bytes)?;
         next = page.next.take();
+        // A retained message that is replaced between two pages moves beyond the end of the range.
+        if queue.is_retained_store() && next.is_none() && last < u64::MAX {
+            if extra_passes < MAX_EXTRA_PASSES {
+                extra_passes += 1;
+                next = Some(SeqRange { first: last + 1, last: u64::MAX });
+            } else {
+                eprintln!("Warning: {} changes too fast; topics may be missing", describe(queue));
+            }
+        }
         page.messages.retain(|entry| entry.durable);
         if !page.messages.is_empty() {
-            if queue.delayed_exchange.is_some() {
+            if queue.is_internal() {
                 write(Kind::Time, now_ms().to_string().as_bytes())?;
             }
             write(Kind::Page, &page.encode())?;
@@ -159,6 +171,11 @@ fn copy_queue(
         progress.add(cx, queue, &page)?;
     }
     Ok(())
+}
+
+/// Whether a backup contains `queue`.
+fn is_saved(state: &State, queue: &Queue) -> bool {
+    queue.durable && !is_transient_group(state, queue)
 }
 
 fn now_ms() -> u64 {

@@ -12,7 +12,9 @@ pub(crate) struct Columns {
 
 impl Columns {
     pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.defaults.split_whitespace().chain(self.others.split_whitespace())
+        let defaults = self.defaults.split_whitespace();
+        let others = self.others.split_whitespace();
+        defaults.clone().chain(others.filter(move |name| !defaults.clone().any(|it| it == *name)))
     }
 
     pub(crate) fn list(&self) -> String {
@@ -58,9 +60,17 @@ pub(crate) const CONNECTIONS: Columns = Columns {
     defaults: "user peer_host peer_port state",
     others: "pid name node vhost host port protocol auth_mechanism ssl ssl_protocol ssl_cipher \
              peer_cert_subject peer_cert_issuer peer_cert_validity channels channel_max frame_max \
-             timeout connected_at client_properties recv_oct recv_cnt send_oct send_cnt send_pend",
-    aliases: &[("pid", "name")],
+             timeout connected_at client_properties recv_oct recv_cnt send_oct send_cnt send_pend \
+             user peer_host peer_port state conn_name client_id",
+    aliases: &[
+        ("pid", "name"),
+        ("conn_name", "name"),
+        ("client_id", "client_properties.client_id"),
+    ],
 };
+
+pub(crate) const MQTT_CONNECTIONS: Columns =
+    Columns { defaults: "client_id conn_name", ..CONNECTIONS };
 
 pub(crate) const CHANNELS: Columns = Columns {
     defaults: "pid user consumer_count messages_unacknowledged",

@@ -4,6 +4,7 @@ use ureq::http::Method;
 
 use crate::cli::ConnectionCommand;
 use crate::client::{Client, error_for_status, path};
+use crate::columns::Columns;
 use crate::exit::Result;
 use crate::run::CommandContext;
 use crate::{columns, list};
@@ -12,6 +13,12 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ConnectionCommand) 
     match command {
         ConnectionCommand::ListConnections { columns } => {
             list::run(cx, "connections", "connections", columns, &columns::CONNECTIONS)
+        }
+        ConnectionCommand::ListMqttConnections { columns } => {
+            list_protocol(cx, "MQTT", columns, &columns::MQTT_CONNECTIONS)
+        }
+        ConnectionCommand::ListStompConnections { columns } => {
+            list_protocol(cx, "STOMP", columns, &columns::CONNECTIONS)
         }
         ConnectionCommand::ListChannels { columns } => {
             list::run(cx, "channels", "channels", columns, &columns::CHANNELS)
@@ -32,6 +39,17 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ConnectionCommand) 
             close(&cx.client, path!("connections/username/{}", username), reason)
         }
     }
+}
+
+fn list_protocol(
+    cx: &mut CommandContext<'_>,
+    protocol: &str,
+    requested: &[String],
+    columns: &Columns,
+) -> Result<()> {
+    let mut items = list::fetch(cx, &format!("{protocol} connections"), "connections")?;
+    items.retain(|item| item["protocol"].as_str().is_some_and(|name| name.contains(protocol)));
+    list::print(cx, &items, requested, columns)
 }
 
 fn close(client: &Client, path: &str, reason: &str) -> Result<()> {

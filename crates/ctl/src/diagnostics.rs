@@ -98,7 +98,7 @@ pub(crate) fn check_running(cx: &CommandContext<'_>) -> Result<()> {
     if !cx.arguments.is_rabbitmq_alias() {
         return check_health(cx, "is-in-service");
     }
-    // Health checks written for RabbitMQ expect an open AMQP port. Liveness probes expect success
+    // Health checks written for RabbitMQ expect an open client port. Liveness probes expect success
     // in maintenance mode, at the connection limit and during a partition.
     check_health(cx, "reached-target-cluster-size")?;
     let response = cx.client.get_response("health/checks/ready-to-serve-clients")?;

@@ -161,13 +161,20 @@ response! {
         config_files: Vec<String> =
             node.config_files.iter().map(|file| file.display().to_string()).collect(),
         log_files: Vec<String> = node.log_files.clone(),
-        /// The RabbitMQ plugins whose HTTP interfaces are built in.
-        enabled_plugins: Vec<String> =
-            vec!["rabbitmq_management".into(), "rabbitmq_prometheus".into()],
+        /// The RabbitMQ plugins whose HTTP interfaces are built in, or whose protocols have a listener.
+        enabled_plugins: Vec<String> = enabled_plugins(node),
         exchange_types: Vec<Capability> = Capability::exchange_types(node),
         auth_mechanisms: Vec<Capability> =
             node.auth_mechanisms.iter().map(|name| Capability::new("SASL", name)).collect(),
     }
+}
+
+fn enabled_plugins(node: &NodeStats) -> Vec<String> {
+    // As in RabbitMQ, a WebSocket plugin implies the plugin of its protocol.
+    let is_served = |name: &&str| node.listeners.iter().any(|it| it.protocol.contains(name));
+    let protocols = ["mqtt", "stomp", "web-mqtt", "web-stomp"].into_iter().filter(is_served);
+    let names = ["management", "prometheus"].into_iter().chain(protocols);
+    names.map(|name| format!("rabbitmq_{}", name.replace('-', "_"))).collect()
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a mean is shown with a few digits")]

@@ -111,7 +111,7 @@ pub struct ChannelInfo {
     pub node: String,
     pub connection: ConnectionId,
     pub connection_name: String,
-    /// The client property `connection_name`, if it is a string.
+    /// The client property `connection_name` or else `client_id`, if it is a string.
     pub client_name: Option<String>,
     pub peer_host: String,
     pub peer_port: u16,

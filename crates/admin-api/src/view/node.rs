@@ -130,7 +130,7 @@ pub struct ClusterLink {
 /// An open listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {
-    /// The name used by RabbitMQ: `amqp`, `amqp/ssl`, `http`, `http/prometheus` or `clustering`.
+    /// The name used by RabbitMQ, such as `amqp/ssl`, `mqtt`, `http/web-stomp` or `clustering`.
     pub protocol: String,
     pub address: String,
     pub port: u16,

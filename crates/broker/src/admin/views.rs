@@ -217,15 +217,14 @@ fn channel_infos(
     record: &ConnectionRecord,
     status: &ConnectionStatus,
 ) -> impl Iterator<Item = ChannelInfo> {
-    status.session.channels.iter().map(|channel| ChannelInfo {
+    let property = |key| metadata::arguments::string(&status.session.client_properties, key);
+    status.session.channels.iter().map(move |channel| ChannelInfo {
         node: local_name.to_owned(),
         connection: record.id,
         connection_name: record.name.clone(),
-        client_name: metadata::arguments::string(
-            &status.session.client_properties,
-            "connection_name",
-        )
-        .map(|name| name.chars().take(MAX_CLIENT_NAME_CHARS).collect()),
+        client_name: property("connection_name")
+            .or_else(|| property("client_id"))
+            .map(|name| name.chars().take(MAX_CLIENT_NAME_CHARS).collect()),
         peer_host: record.peer.remote.ip().to_string(),
         peer_port: record.peer.remote.port(),
         number: channel.number,

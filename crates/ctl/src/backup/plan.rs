@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::browse::RESTORE_PARAMETER;
+use admin_api::shared_subscriptions::is_transient_membership;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::command::{
@@ -21,7 +22,7 @@ use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Map, json};
 
-use super::{describe, shovels};
+use super::{describe, is_saved, shovels};
 use crate::exit::{CommandError, Result};
 
 /// The commands of a restore, in order.
@@ -218,7 +219,7 @@ impl Plan {
         let mut by_journal: BTreeMap<Option<&str>, Vec<Command>> = BTreeMap::new();
         // The declaration of a delayed exchange creates its delay queue.
         let declared = source.queues(vhost).filter(|queue| queue.delayed_exchange.is_none());
-        for queue in declared.filter(|queue| queue.durable) {
+        for queue in declared.filter(|queue| is_saved(source, queue)) {
             by_journal.entry(queue.journal.as_deref()).or_default().push(declare_queue(queue));
         }
         for (journal, declarations) in by_journal {
@@ -257,6 +258,7 @@ impl Plan {
         let bindings = source.bindings(vhost).filter(|binding| match &binding.destination {
             Destination::Queue(name) => {
                 source.queue(vhost, name).is_some_and(|queue| queue.durable)
+                    && !is_transient_membership(source, binding)
             }
             Destination::Exchange(_) => true,
         });
@@ -323,6 +325,8 @@ fn required_objects(command: &Command) -> Vec<String> {
         Command::DeclareExchange(declare) => objects.extend(exchange(&declare.name)),
         Command::Bind(binding) => {
             objects.extend(exchange(&binding.source));
+            let member = binding.member_queue();
+            objects.extend(member.map(|name| ObjectName::new("queue", &name, vhost.as_ref())));
             match &binding.destination {
                 Destination::Exchange(name) => objects.extend(exchange(name)),
                 Destination::Queue(name) => {
@@ -345,7 +349,7 @@ fn declare_queue(queue: &Queue) -> Command {
     Command::DeclareQueue(DeclareQueue {
         vhost: queue.vhost.clone(),
         name: queue.name.clone(),
-        // Permits the reserved prefix of server-named queues.
+        // Permits the reserved prefix of server-named queues and of the retained store.
         generated: true,
         durable: true,
         auto_delete: queue.auto_delete,

@@ -24,7 +24,9 @@ use super::file::{Kind, Position, Reader};
 use super::offsets::StreamEnd;
 use super::plan::{self, Plan};
 use super::routes::find_targets;
-use super::{Progress, Totals, decode_page, describe, fetch_definitions, now_ms, offsets, request};
+use super::{
+    Progress, Totals, decode_page, describe, fetch_definitions, is_saved, now_ms, offsets, request,
+};
 use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
@@ -112,7 +114,7 @@ pub(super) fn verify(
     for name in &options.skip {
         eprintln!("Warning: {name} is not restored, and neither is what depends on it");
     }
-    let durable = source.all_queues().filter(|queue| queue.durable);
+    let durable = source.all_queues().filter(|queue| is_saved(&source, queue));
     let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
         durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
     let mut progress = Progress::new("Verifying", definitions.all_queues().count());
@@ -222,15 +224,15 @@ fn predict_losses(definitions: &State, queues: &[SavedQueue]) -> (BTreeMap<u64, 
 }
 
 impl Backup {
-    /// Passes the pages of `self.queues[index]` to `send`, until it returns `false`. The delays of a
-    /// delay queue are shortened by the time since they were read.
+    /// Passes the pages of `self.queues[index]` to `send`, until it returns `false`. The delays and
+    /// lifetimes in an internal queue are shortened by the time since they were read.
     pub(super) fn read_pages(
         &mut self,
         index: usize,
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
         self.reader.position = self.queues[index].position;
-        let has_due_times = self.queues[index].queue.delayed_exchange.is_some();
+        let has_due_times = self.queues[index].queue.is_internal();
         let mut read_at_ms = None;
         while let Some((kind, payload)) = read_content(&mut self.reader)? {
             if kind == Kind::Time && has_due_times {
@@ -391,8 +393,9 @@ impl Restore {
                 if !send(cx, "", &page.encode())? {
                     return Ok(false);
                 }
-                // Messages leave a delay queue as they become due, so its count proves nothing.
-                if queue.delayed_exchange.is_none() {
+                // Messages of internal queues become due or replace each other, so a count proves
+                // nothing.
+                if !queue.is_internal() {
                     let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
                     *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
                         ready.count() as u64;

@@ -9,7 +9,7 @@ use metadata::objects::binding::Destination;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 
-use super::{describe, shovels};
+use super::{describe, is_saved, shovels};
 
 /// Returns the queues that may receive the dead letters of `queue`.
 ///
@@ -84,7 +84,7 @@ fn shovel_targets(state: &State) -> BTreeMap<u64, Vec<&Arc<Queue>>> {
     all
 }
 
-/// Returns the durable queues, each before those that its messages may move to. Warns about cycles.
+/// Returns the queues to save, each before those that its messages may move to. Warns about cycles.
 pub(super) fn sort_queues(state: &State) -> Vec<&Arc<Queue>> {
     let shovel_targets = shovel_targets(state);
     let mut stack: Vec<_> = state.all_queues().map(|queue| (queue, false)).collect();
@@ -110,7 +110,7 @@ pub(super) fn sort_queues(state: &State) -> Vec<&Arc<Queue>> {
             stack.extend(targets.into_iter().map(|target| (target, false)));
         }
     }
-    sorted.retain(|queue| queue.durable);
+    sorted.retain(|queue| is_saved(state, queue));
     sorted.reverse();
     // Any queue can be a target through the default exchange and a message's own routing key.
     sorted.sort_by_cached_key(|queue| {

@@ -117,6 +117,36 @@ fn delay_queue_is_read_first_in_a_retry_cycle() {
     assert_eq!(backup_order(&delayed_state(Some("later"))), [DELAY_QUEUE, "target"]);
 }
 
+#[test]
+fn shared_subscription_keeps_only_members_that_are_restored() {
+    let membership = |group: &str, member| {
+        Command::Bind(Binding {
+            vhost: "/".into(),
+            source: "amq.topic".into(),
+            destination: Destination::Queue(group.into()),
+            routing_key: "t".into(),
+            arguments: table(Some(("x-mqtt-member", member))),
+        })
+    };
+    let (mixed, transient) = ("mqtt-shared-mixed/t", "mqtt-shared-transient/t");
+    let mut source = empty_state();
+    apply(&mut source, ["a", "b", mixed, transient].map(|name| declare_queue(name, None)));
+    let Command::DeclareQueue(clean) = declare_queue("clean", None) else { unreachable!() };
+    apply(&mut source, [Command::DeclareQueue(DeclareQueue { durable: false, ..clean })]);
+    apply(&mut source, ["a", "b", "clean"].map(|member| membership(mixed, member)));
+    apply(&mut source, [membership(transient, "clean")]);
+    assert!(!backup_order(&source).contains(&transient));
+    let mut target = empty_state();
+    // The second pass is a restart.
+    for _ in 0..2 {
+        let plan = Plan::new(&source, &target, "guest", &["queue 'b' in vhost '/'".to_owned()]);
+        apply(&mut target, plan.unwrap().objects);
+        assert_eq!(target.queues("/").map(|queue| &*queue.name).collect::<Vec<_>>(), ["a", mixed]);
+        let members: Vec<_> = target.bindings("/").map(|it| it.member_queue()).collect();
+        assert_eq!(members, [Some("a".into())]);
+    }
+}
+
 /// The queues `a` and `b`, and a shovel of `guest` between them.
 fn shovelled_state(from: &str, to: &str) -> State {
     let definition =

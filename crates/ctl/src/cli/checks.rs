@@ -44,7 +44,7 @@ pub enum CheckCommand {
     },
     /// Fails if the node has no listener for the protocol.
     CheckProtocolListener {
-        /// Protocol name, such as `amqp`.
+        /// Protocol name, such as `amqp`, `mqtts` or `web-stomp`.
         protocol: String,
     },
     /// Fails if a quorum queue member on the node is still a learner.

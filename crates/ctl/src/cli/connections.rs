@@ -14,6 +14,16 @@ pub enum ConnectionCommand {
         #[arg(help = columns::CONNECTIONS.help())]
         columns: Vec<String>,
     },
+    /// Lists MQTT connections, including those over WebSocket.
+    ListMqttConnections {
+        #[arg(help = columns::MQTT_CONNECTIONS.help())]
+        columns: Vec<String>,
+    },
+    /// Lists STOMP connections, including those over WebSocket.
+    ListStompConnections {
+        #[arg(help = columns::CONNECTIONS.help())]
+        columns: Vec<String>,
+    },
     /// Lists channels.
     ListChannels {
         #[arg(help = columns::CHANNELS.help())]

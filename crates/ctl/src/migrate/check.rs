@@ -223,8 +223,15 @@ fn check_protocols(connections: &[Value]) -> Vec<Finding> {
         }
     }
     let finding = |((vhost, protocol), count): ((&str, &str), u64)| {
-        let detail = format!("{count} use {protocol}, which Leveret does not support");
-        Finding::new(Level::Warning, vhost, "connections", &detail)
+        let (level, advice) = if protocol.contains("MQTT") {
+            (Level::Warning, "needs a listener on Leveret; retained messages are not migrated")
+        } else if protocol.contains("STOMP") {
+            (Level::Info, "needs a listener on Leveret")
+        } else {
+            (Level::Warning, "Leveret does not support")
+        };
+        let detail = format!("{count} use {protocol}, which {advice}");
+        Finding::new(level, vhost, "connections", &detail)
     };
     counts.into_iter().map(finding).collect()
 }

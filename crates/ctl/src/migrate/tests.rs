@@ -111,7 +111,10 @@ fn check_reports_what_needs_attention() {
         definitions: json!({"users": [{"name": "u"}]}),
         queues: listing(&[("busy", busy), ("s", stream), ("old", depth(7))]),
         exchanges: vec![json!({"vhost": "/", "name": "x", "messages_delayed": 4})],
-        connections: vec![json!({"protocol": "MQTT 5-0"}), json!({"protocol": "AMQP 0-9-1"})],
+        connections: Vec::from(
+            ["MQTT 5-0", "Web STOMP 1.2", "AMQP 1-0", "AMQP 0-9-1"]
+                .map(|name| json!({"protocol": name})),
+        ),
     };
     let objects = [json!({"result": "skipped", "vhost": "/", "object": "queue 'old'"})];
     let findings = check::check(&inventory, "u", &objects);
@@ -124,7 +127,8 @@ fn check_reports_what_needs_attention() {
         "retention limits",
         "(messages: 7)",
         "4 delayed",
-        "MQTT",
+        "MQTT 5-0, which needs a listener on Leveret; retained messages are not migrated",
+        "AMQP 1-0, which Leveret does not support",
         "delivery limit",
         "expire on RabbitMQ",
     ];
@@ -132,6 +136,7 @@ fn check_reports_what_needs_attention() {
         assert!(warnings.contains(text), "{text} is missing in {warnings}");
     }
     assert!(!warnings.contains("0-9-1"));
+    assert!(lines(&findings, Level::Info).contains("Web STOMP 1.2, which needs a listener"));
     assert!(lines(&findings, Level::Info).contains("2 to drain, with about 2 messages"));
     assert!(lines(&findings, Level::Error).contains("cannot read"));
 }

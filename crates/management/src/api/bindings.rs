@@ -181,9 +181,9 @@ impl BindingEndpoints {
     }
 }
 
-/// The implicit binding of a queue. The default exchange does not route to delay queues.
+/// The implicit binding of a queue. The default exchange does not route to internal queues.
 fn default_binding(queue: &Arc<Queue>) -> Option<Binding> {
-    queue.delayed_exchange.is_none().then(|| State::default_binding(queue))
+    (!queue.is_internal()).then(|| State::default_binding(queue))
 }
 
 fn to_request(binding: &Binding) -> request::Binding {

@@ -13,6 +13,7 @@ use axum::extract::{OriginalUri, Query};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use metadata::access::Right;
 use metadata::objects::queue::QueueKind;
 use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
@@ -199,6 +200,13 @@ pub(super) async fn find_readable<N: AdminApi>(cx: &RequestContext<N>) -> ApiRes
     let [vhost, name] = cx.params();
     let (user, state) = (&cx.user, &cx.state);
     let access = user.access(state, vhost).await?;
+    // Only administrators may read the retained messages, because no topic permission is checked.
+    if let Some(store) = state.queue(vhost, name).filter(|queue| queue.is_retained_store())
+        && user.is_administrator()
+    {
+        user.authorize(&access, |access| access.check_queue(Right::Read, name)).await?;
+        return Ok(store.id);
+    }
     let queue =
         user.authorize(&access, |access| state.check_use_queue(vhost, name, None, Some(access)));
     Ok(queue.await?.id)

@@ -43,13 +43,14 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 response! {
-    /// An AMQP connection.
+    /// A client connection.
     struct Connection<'a>(info: &'a ConnectionInfo, tls: Option<&'a TlsInfo>, rates: &Rates) {
         name: &'a str = &info.name,
         node: &'a str = &info.node,
         vhost: &'a str = &info.vhost,
         user: &'a str = &info.user,
         user_who_performed_action: &'a str = &info.user,
+        /// Such as `AMQP 0-9-1`, `STOMP 1.2` or `Web MQTT 5-0`.
         protocol: &'a str = &info.protocol,
         r#type: &'a str = "network",
         host: &'a str = &info.host,
@@ -92,9 +93,10 @@ response! {
         #[schema(ignore)]
         erlang: ProcessStats = PROCESS_STATS,
     } optional {
-        /// The client property `connection_name`, normally a string.
-        user_provided_name: Value =
-            info.client_properties.inner().get("connection_name").map(table::value_to_json),
+        /// The client property `connection_name`, normally a string, or else the MQTT client ID.
+        user_provided_name: Value = ["connection_name", "client_id"].into_iter()
+            .find_map(|key| info.client_properties.inner().get(key))
+            .map(table::value_to_json),
     }
 }
 
@@ -146,7 +148,7 @@ response! {
         #[schema(ignore)]
         erlang: ProcessStats = PROCESS_STATS,
     } optional {
-        /// The client property `connection_name` of the connection.
+        /// The client property `connection_name` of the connection, or else its MQTT client ID.
         user_provided_name: &'a str = info.client_name.as_deref(),
         /// Not in listings.
         consumer_details: Vec<Consumer<'a>>,

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use admin_api::body::definitions::{ImportResult, Parameter, SkippedDefinition};
 use admin_api::body::with_fields;
+use admin_api::shared_subscriptions::{is_transient_group, is_transient_membership};
 use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
@@ -175,10 +176,10 @@ fn add_objects<'a, N: AdminApi>(
     name: &'a str,
 ) {
     let (state, vhost) = (&cx.state, file.cluster.is_some().then_some(name));
-    // The declaration of a delayed exchange recreates its delay queue.
-    let queues = state
-        .queues(name)
-        .filter(|queue| queue.exclusive_owner.is_none() && queue.delayed_exchange.is_none());
+    // The broker recreates internal queues when they are needed.
+    let queues = state.queues(name).filter(|queue| {
+        queue.exclusive_owner.is_none() && !queue.is_internal() && !is_transient_group(state, queue)
+    });
     file.queues.extend(queues.map(|queue| QueueDefinition::new(queue, vhost, state)));
     let exchanges = state
         .exchanges(name)
@@ -187,6 +188,7 @@ fn add_objects<'a, N: AdminApi>(
     let bindings = state.bindings(name).filter(|binding| match &binding.destination {
         Destination::Queue(queue) => {
             state.queue(name, queue).is_some_and(|queue| queue.exclusive_owner.is_none())
+                && !is_transient_membership(state, binding)
         }
         Destination::Exchange(_) => true,
     });

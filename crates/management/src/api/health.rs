@@ -483,11 +483,19 @@ async fn check_protocol_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiRespo
 /// Maps a protocol alias to the name that listeners report.
 fn canonical_protocol(alias: &str) -> String {
     let name = alias.to_ascii_lowercase();
-    match name.as_str() {
-        "amqp091" | "amqp0.9.1" | "amqp-0-9-1" | "amqp0-9-1" | "amqp09" => "amqp",
-        "amqps" | "amqp/tls" | "amqp091/tls" => "amqp/ssl",
+    match &*name.replace(['-', '_', '.'], "").replace("/tls", "s").replace("/ssl", "s") {
+        "amqp091" | "amqp09" => "amqp",
+        "amqps" | "amqp091s" => "amqp/ssl",
+        "mqtt31" | "mqtt311" | "mqtt5" | "mqtt50" => "mqtt",
+        "mqtts" => "mqtt/ssl",
+        "webmqtt" => "http/web-mqtt",
+        "webmqtts" => "https/web-mqtt",
+        "stomp10" | "stomp11" | "stomp12" => "stomp",
+        "stomps" => "stomp/ssl",
+        "webstomp" => "http/web-stomp",
+        "webstomps" => "https/web-stomp",
         "prometheus" => "http/prometheus",
-        other => other,
+        _ => name.as_str(),
     }
     .to_owned()
 }
@@ -539,13 +547,14 @@ async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(respond(HealthCheck { expired: (!expired.is_empty()).then_some(expired), ..check }))
 }
 
-/// Checks that the node can accept AMQP connections, has current metadata and reaches every
+/// Checks that the node can accept client connections, has current metadata and reaches every
 /// running node.
 #[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
 async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    let has_listener = stats.listeners.iter().any(|listener| listener.protocol.starts_with("amqp"));
+    let is_served = |name| stats.listeners.iter().any(|listener| listener.protocol.contains(name));
+    let has_listener = ["amqp", "mqtt", "stomp"].into_iter().any(is_served);
     let is_running = stats.serving && !stats.cluster_mismatch && (has_listener || stats.draining);
     let (booting, running, mut nodes) = (Some(!stats.serving), Some(is_running), None);
     let reason = if stats.cluster_mismatch {
@@ -558,7 +567,7 @@ async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
         nodes = Some(stats.broken_links);
         "the node cannot reach other nodes that are running"
     } else if !has_listener {
-        "there are no active listeners for AMQP clients"
+        "there are no active listeners for AMQP, MQTT or STOMP clients"
     } else if !is_below_limit(&stats) {
         "node connection limit is reached"
     } else {

@@ -50,7 +50,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 response! {
     /// Logins since the node started.
     struct AuthAttempts(protocol: &'static str, counters: AuthCounters) {
-        /// `amqp091` or `http`.
+        /// `http`, or `amqp091` for all messaging protocols.
         protocol: &'static str = protocol,
         auth_attempts: u64 = counters.succeeded + counters.failed,
         auth_attempts_failed: u64 = counters.failed,

@@ -1,5 +1,7 @@
 //! `/metrics`: node-wide series, whose number does not depend on the number of queues.
 
+use std::collections::BTreeMap;
+
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::report::NodeReport;
@@ -11,7 +13,7 @@ use model::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};
 
-/// The label of the only protocol.
+/// Counters are not split by protocol. Dashboards written for RabbitMQ select this label.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 
 /// Statistics aggregated over the queues of a node.
@@ -56,6 +58,12 @@ pub fn write_object_counts(families: &mut MetricFamilies, state: &State, report:
     let consumers = report.queues.iter().map(|queue| queue.stats.consumers).sum();
     let exchanges = state.vhosts().map(|vhost| state.exchanges(&vhost.name).count() as u64).sum();
     families.gauge("rabbitmq_connections", "Connections currently open", connections);
+    let mut by_protocol = BTreeMap::from([("AMQP 0-9-1", 0.0)]);
+    for connection in &report.connections {
+        *by_protocol.entry(connection.protocol.as_str()).or_default() += 1.0;
+    }
+    let series = by_protocol.into_iter().map(|(name, count)| (vec![("protocol", name)], count));
+    families.gauges("leveret_connections", "Connections currently open, by protocol", series);
     families.gauge("rabbitmq_channels", "Channels currently open", report.channels.len() as u64);
     families.gauge("rabbitmq_consumers", "Consumers currently connected", consumers);
     families.gauge("rabbitmq_queues", "Queues available", report.queues.len() as u64);

@@ -40,6 +40,7 @@ pub(super) enum ProblemKind {
     ConsumersTooSlow,
     ConsumerStuck,
     DelayedMessagesOverdue,
+    RetainedStoreFull,
     StreamMessagesMissed,
     ShovelsSuspended,
     ShovelStalled,
@@ -113,6 +114,7 @@ impl ProblemKind {
             }
             Self::MessageRedeliveredInLoop => "problems.html#stop-a-redelivery-loop",
             Self::DelayedMessagesOverdue => "delayed-messages.html",
+            Self::RetainedStoreFull => "problems.html#make-room-for-retained-messages",
             Self::StreamMessagesMissed => "streams.html#limit-its-size-and-age",
             Self::ShovelsSuspended | Self::ShovelStalled | Self::ShovelSkippedMessages => {
                 "shovels.html#check-restart-or-delete-a-shovel"
@@ -366,6 +368,14 @@ impl ProblemKind {
                 "Check the queues that the exchange routes to. Make room in those that are full, \
                  and start the nodes of those that are unavailable.",
                 "list_queues --vhost={vhost} name state messages",
+            ),
+            Self::RetainedStoreFull => (
+                Warning,
+                Queue,
+                "Little or no room for retained MQTT messages in",
+                "Clear the retained messages that are not needed, or raise max-length or \
+                 max-length-bytes with an operator policy.",
+                "list_queues --vhost={vhost} name messages message_bytes operator_policy",
             ),
             Self::StreamMessagesMissed => (
                 Warning,

@@ -405,6 +405,18 @@ fn check_queue(
         }
         return;
     }
+    if queue.is_retained_store() {
+        let (limits, stats) = (facts.state.effective_queue(queue), &info.stats);
+        // A message is refused before the size limit is reached exactly.
+        let is_near = |used, limit: Option<u64>| limit.is_some_and(|max| used >= max - max / 20);
+        if is_near(stats.ready, limits.max_length) || is_near(stats.ready_bytes, limits.max_bytes) {
+            let cause = "The store has reached 95% of a limit, at which it refuses new topics.";
+            let detail = format!("{} topics, {} bytes", stats.ready, stats.ready_bytes);
+            let object = ProblemExample::queue(queue).with_detail(detail);
+            findings.add(ProblemKind::RetainedStoreFull, cause, object);
+        }
+        return;
+    }
     if let Some(missed @ 1..) = info.stats.stream.map(|stream| stream.max_missed) {
         let cause = "Retention has removed messages that a consumer with a tracked offset had not \
                      acknowledged.";

@@ -18,6 +18,7 @@ mod lists;
 mod messages;
 mod metrics;
 mod moves;
+mod mqtt;
 mod node;
 mod paths;
 mod problems;

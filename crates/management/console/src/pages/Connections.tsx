@@ -15,6 +15,7 @@ import { Name, Pairs } from "../ui/text";
 import { CHANNEL_COLUMNS } from "./Channels";
 
 const clientName = (connection?: Connection) => valueText(connection?.user_provided_name ?? "");
+const isAmqp = (connection: Connection) => connection.protocol.endsWith("0-9-1");
 
 export function Connections() {
   const { url, vhostColumn } = useScope("connections");
@@ -42,6 +43,7 @@ export function Connections() {
           },
           vhostColumn,
           { title: "User", sort: "user", cell: (row) => <UserLink name={row.user} /> },
+          { title: "Protocol", sort: "protocol", cell: (row) => row.protocol },
           { title: "State", sort: "state", cell: (row) => <State of={row.state} /> },
           { title: "Node", sort: "node", cell: (row) => <NodeLink name={row.node} /> },
           numeric("Channels", (row) => count(row.channels), "channels"),
@@ -100,6 +102,7 @@ export function ConnectionPage({ name }: { name: string }) {
                   User: <UserLink name={connection.user} />,
                   "Virtual host": <VhostLink name={connection.vhost} />,
                   Node: <NodeLink name={connection.node} />,
+                  Protocol: connection.protocol,
                   Connected: dateTime(connection.connected_at),
                   Authentication: connection.auth_mechanism,
                   TLS: connection.ssl ? (connection.ssl_protocol ?? "On") : "Off",
@@ -107,8 +110,8 @@ export function ConnectionPage({ name }: { name: string }) {
                     <Name of={connection.peer_cert_subject} />
                   ),
                   Heartbeat: connection.timeout ? `${connection.timeout} s` : "Off",
-                  "Frame limit": bytes(connection.frame_max),
-                  "Channel limit": count(connection.channel_max),
+                  "Frame limit": isAmqp(connection) && bytes(connection.frame_max),
+                  "Channel limit": isAmqp(connection) && count(connection.channel_max),
                 }}
               />
             </Section>

@@ -1,4 +1,5 @@
 import { send } from "../api/client";
+import { can } from "../api/session";
 import type { Scoped } from "../api/shapes";
 import type { Binding, Queue } from "../api/types";
 import { age, amount, bytes, count, percent } from "../lib/format";
@@ -7,7 +8,7 @@ import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { DelayedCounts } from "../parts/delayed";
 import { GetMessages } from "../parts/GetMessages";
-import { ExchangeLink, NodeLink, queuePath, VhostLink } from "../parts/links";
+import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
@@ -46,9 +47,11 @@ export function QueuePage({ vhost, name }: Scoped) {
         queue &&
         !queue.delayed_exchange && (
           <>
-            {queue.type !== "stream" && <Purge queue={queue} />}
+            {queue.type !== "stream" && !isRetainedStore(queue) && <Purge queue={queue} />}
             <Delete queue={queue} />
-            <Publish exchange={{ vhost, name: "" }} routingKey={name} />
+            {!isRetainedStore(queue) && (
+              <Publish exchange={{ vhost, name: "" }} routingKey={name} />
+            )}
           </>
         )
       }
@@ -78,12 +81,10 @@ export function QueuePage({ vhost, name }: Scoped) {
 /** The views of a queue that clients can use directly, which a delay queue is not. */
 function clientTabs(queue: Queue): (Tab | false)[] {
   const isStream = queue.type === "stream";
+  const messages = { id: "messages", label: "Messages", content: <Messages queue={queue} /> };
+  if (isRetainedStore(queue)) return [can("administrator") && messages];
   return [
-    !queue.exclusive && {
-      id: "messages",
-      label: "Messages",
-      content: <Messages queue={queue} />,
-    },
+    !queue.exclusive && messages,
     isStream && {
       id: "offsets",
       label: "Tracked offsets",
@@ -135,6 +136,16 @@ function Summary({ queue }: { queue: Queue }) {
             it. Open the exchange to publish, list, cancel or purge messages.
           </Notice>
           <DelayedCounts pending={queue.messages_delayed} due={queue.messages_dlx} />
+        </>
+      ) : isRetainedStore(queue) ? (
+        <>
+          <Notice tone="idle">
+            This queue stores the retained MQTT message of each topic. Deleting it clears them all,
+            and the next retained message creates it again.
+          </Notice>
+          <Stats
+            of={{ Topics: count(queue.messages), "Message bodies": bytes(queue.message_bytes) }}
+          />
         </>
       ) : isStream ? (
         <StreamCounts stream={queue} />

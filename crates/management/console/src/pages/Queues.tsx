@@ -2,7 +2,7 @@ import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import type { Queue } from "../api/types";
 import { count, rate } from "../lib/format";
-import { NodeLink, QueueLink, queuePath, useScope } from "../parts/links";
+import { isRetainedStore, NodeLink, QueueLink, queuePath, useScope } from "../parts/links";
 import { QueueState } from "../parts/QueueState";
 import { VhostSelect } from "../parts/selects";
 import { StreamList } from "../parts/streams";
@@ -111,6 +111,7 @@ export function QueueBadges({ queue }: { queue: Queue }) {
       of={[
         queue.type,
         !!queue.delayed_exchange && "delay queue",
+        isRetainedStore(queue) && "retained messages",
         !!queue.arguments?.["x-journal"] && "journal",
         !queue.durable && "transient",
         queue.exclusive && "exclusive",

@@ -10,7 +10,7 @@ import { Values } from "../ui/Form";
 import { Notice } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
-import { queuePath } from "./links";
+import { isRetainedStore, queuePath } from "./links";
 import { deathsOf, MessageView } from "./MessageView";
 import { StartMove } from "./moves";
 
@@ -42,6 +42,7 @@ export function Messages({ queue }: { queue: Queue }) {
   const { params } = route.use();
   const filters = Object.fromEntries(FILTERS.map((key) => [key, params.get(key) ?? ""]));
   const isStream = queue.type === "stream";
+  const canMove = !isStream && !isRetainedStore(queue);
   // The ID of a message in a stream is its offset, so it can serve as the first cursor.
   const { offset, time, ...conditions } = filters;
   const isSearch = Object.values(conditions).some(Boolean);
@@ -68,7 +69,7 @@ export function Messages({ queue }: { queue: Queue }) {
     const ready = items.filter(({ state }) => state === "ready").map(({ id }) => id);
     return (
       <div class="listing">
-        {!isStream && (
+        {canMove && (
           <div class="pager">
             <div class="toolbar">
               <label class="check">
@@ -103,7 +104,7 @@ export function Messages({ queue }: { queue: Queue }) {
             )
           }
           columns={[
-            !isStream && {
+            canMove && {
               title: "Select",
               kind: "actions",
               cell: ({ id, state }) => (

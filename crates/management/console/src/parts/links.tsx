@@ -7,6 +7,9 @@ import { Name, Status } from "../ui/text";
 
 export const DEFAULT_EXCHANGE = "amq.default";
 
+/** Whether the queue stores the retained MQTT messages of its virtual host. */
+export const isRetainedStore = ({ name }: { name: string }) => name === "amq.mqtt.retained";
+
 export const queuePath = ({ vhost, name }: Scoped) => path`queues/${vhost}/${name}`;
 export const exchangePath = ({ vhost, name }: Scoped) =>
   path`exchanges/${vhost}/${name || DEFAULT_EXCHANGE}`;

@@ -24,7 +24,7 @@ const PATH_PARAMETERS: &[(&str, &str, &str)] = &[
     ("position", "1", "The position among the ready messages, from 1."),
     ("pattern", "^orders", "A regular expression for queue names."),
     ("port", "5672", "A TCP port."),
-    ("protocols", "amqp", "Comma-separated protocols, such as `amqp`, `amqps` or `prometheus`."),
+    ("protocols", "amqp", "Comma-separated protocols, such as `amqp`, `mqtts` or `web-stomp`."),
     ("within", "4", "The number of time units."),
     ("unit", "weeks", "`days`, `weeks`, `months` or `years`."),
     ("backup/id", "1", "The ID of a queue in the metadata snapshot."),

@@ -110,8 +110,7 @@ async fn dry_run<N: AdminApi>(cx: &RequestContext<N>, is_operator: bool) -> ApiR
     let query = StatsQuery { only_queues, head_timestamps: false, ..StatsQuery::QUEUES };
     let stats = cx.node.cluster_stats(query).await;
     let mut objects = Vec::new();
-    for queue in after.queues(vhost).filter(|queue| is_operator || queue.delayed_exchange.is_none())
-    {
+    for queue in after.queues(vhost).filter(|queue| is_operator || !queue.is_internal()) {
         let [old, new] = [&*cx.state, &after].map(|state| state.effective_queue(queue));
         let policies = [&old, &new].map(|it| {
             if is_operator { it.operator_policy.as_deref() } else { it.policy.as_deref() }
