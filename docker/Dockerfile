@@ -62,6 +62,8 @@ ENV LEVERET_CONTROL_SOCKET=/dev/shm/leveret.sock
 # /var/lib/rabbitmq is not declared, so that the entry point can tell whether it was mounted.
 VOLUME /var/lib/leveret
 EXPOSE 5671 5672 15671 15672 15692 25672
+# MQTT and STOMP, if they are enabled.
+EXPOSE 1883 8883 15673 15674 15675 15676 61613 61614
 HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["leveretctl", "-q", "check_running"]
 # SIGTERM closes connections cleanly and syncs the journal. The stop timeout must exceed shutdown_timeout.
 STOPSIGNAL SIGTERM

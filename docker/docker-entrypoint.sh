@@ -92,7 +92,7 @@ warn_about_rabbitmq_files() {
   plugins=${RABBITMQ_ENABLED_PLUGINS_FILE:-/etc/rabbitmq/enabled_plugins}
   [ -f "$plugins" ] || return 0
   sed 's/%.*//' "$plugins" | grep -oE '[a-z][a-z0-9_]*' | while read -r plugin; do
-    rabbitmq-plugins is_enabled "$plugin" >/dev/null 2>&1 || log "warning: $plugins enables $plugin, which Leveret does not provide"
+    rabbitmq-plugins list --minimal | grep -qx "$plugin" || log "warning: $plugins enables $plugin, which Leveret does not provide"
   done
 }
 

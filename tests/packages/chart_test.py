@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import socket
 import ssl
 import subprocess
 import sys
@@ -22,6 +23,7 @@ VALUES = {
     "auth": {"password": ADMIN[1]},
     "config": {"limits.connections": 1000000, "loopback_users": ["guest", "ops"]},
     "definitions": {"inline": definitions(ADMIN)},
+    "protocols": {"mqtt": True, "webMqtt": True, "stomp": True, "webStomp": True},
     "tls": {"enabled": True, "existingSecret": "certificate", "allowPlaintext": True},
     "metrics": {"serviceMonitor": {"enabled": True}},
 }
@@ -64,8 +66,18 @@ def validate():
         objects = [item for item in render(values).values() if item["kind"] != "ServiceMonitor"]
         manifest = write(work / "manifest.yaml", yaml.safe_dump_all(objects))
         run(Path(sys.executable).with_name("kubernetes-validate"), "--strict", manifest)
-    for values in ({"replica": 3}, {"replicas": 0}, {"tls": {"enabled": True}}):
+    for values in ({"replica": 3}, {"replicas": 0}, {"protocols": {"amqp": False}}, {"tls": {"enabled": True}}):
         assert helm("template", values=values, check=False).returncode != 0, f"{values} was accepted"
+
+
+def service_ports(objects):
+    return {port["name"]: port["port"] for port in objects["Service", "shop-leveret"]["spec"]["ports"]}
+
+
+def validate_ports():
+    assert service_ports(render({})) == {"amqp": 5672, "http": 15672}
+    values = {"protocols": {"webMqtt": True}, "tls": {"enabled": True, "existingSecret": "certificate"}}
+    assert service_ports(render(values)) == {"amqps": 5671, "https": 15671, "web-mqtts": 15676}
 
 
 def scrape_jobs(objects):
@@ -202,6 +214,11 @@ def three_replicas():
     assert can_log_in(pods[1].address, ADMIN, port=5671, ssl_options=pika.SSLOptions(tls))
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
     http.open(f"https://{pods[1].address}:15671/api/health/checks/is-in-service", timeout=30).close()
+    ports = service_ports(release.objects)
+    assert len(ports) == 12
+    assert ports.items() <= {port["name"]: port["containerPort"] for port in release.container["ports"]}.items()
+    for port in ports.values():
+        socket.create_connection((pods[1].address, port), timeout=30).close()
     publish(pods[0].address, ADMIN, "quorum")
     assert "rabbitmq_identity_info{" in release.scrape("shop-leveret")
     backlog = re.compile(r'^rabbitmq_detailed_queue_messages_ready{.*queue="orders".*} 1$', re.M)
@@ -250,6 +267,7 @@ def scale_up():
 with workspace() as work:
     print("helm lint and schema validation")
     validate()
+    validate_ports()
     validate_job_names()
     image = Image(work)
     three_replicas()

@@ -129,7 +129,7 @@ def typical_rabbitmq_service(work):
         "/etc/rabbitmq/rabbitmq.conf": write(work / "rabbitmq.conf", config),
         "/etc/rabbitmq/conf.d/20-limits.conf": write(work / "limits.conf", "channel_max = 99\n"),
         "/etc/rabbitmq/definitions.json": write(work / "definitions.json", json.dumps(definitions(IMPORTED))),
-        "/etc/rabbitmq/enabled_plugins": write(work / "plugins", "[rabbitmq_management,rabbitmq_mqtt].\n"),
+        "/etc/rabbitmq/enabled_plugins": write(work / "plugins", "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_top].\n"),
     }
     env = {**ADMIN_ENV, "RABBITMQ_ERLANG_COOKIE": "unused"}
     node = check_persistence(ADMIN, command=["rabbitmq-server"], env=env, mounts=mounts)
@@ -148,9 +148,11 @@ def typical_rabbitmq_service(work):
     publish(node.address(), IMPORTED)
     assert is_refused(node.address(), GUEST)
     check_http_login(node.address(15672), ADMIN)
+    run_client(IMAGE, "nc", "-z", *node.address(1883).split(":"))
+    assert node.exec("nc", "-z", "127.0.0.1", "61613", check=False).returncode != 0
 
     log = node.log()
-    assert "enables rabbitmq_mqtt" in log and "enables rabbitmq_management" not in log
+    assert re.findall(r"enables (rabbitmq_\w+)", log) == ["rabbitmq_top"]
     assert "mnesia is not read" in log and GUEST_WARNING not in log and ADMIN[1] not in log
     assert node.exec("sh", "-c", f"stat -c %u {rabbitmq_data}/*; cat {rabbitmq_data}/*").stdout == "0\nschema\n"
 
@@ -302,12 +304,17 @@ def find_compose():
 
 def entry_script_prepares_a_detached_node(_work):
     script = """
-        rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel
+        rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_shovel rabbitmq_web_stomp rabbitmq_mqtt
+        rabbitmq-plugins disable --offline rabbitmq_mqtt
+        rabbitmq-plugins is_enabled rabbitmq_stomp
+        rabbitmq-plugins is_enabled rabbitmq_mqtt 2>&1 | grep 'not enabled'
         rabbitmq-plugins enable rabbitmq_federation 2>&1 | grep 'not provide rabbitmq_federation'
         echo 'ssl_options.ciphers.1 = TLS_AES_128_GCM_SHA256' >>/etc/rabbitmq/rabbitmq.conf
         /opt/rabbitmq/sbin/rabbitmqctl hash_password secret
         rabbitmq-server -detached
         rabbitmqctl await_startup
+        nc -z 127.0.0.1 15674
+        nc -z 127.0.0.1 61613
         rabbitmqadmin declare vhost name=shop
         rabbitmqadmin -V shop declare queue name=orders queue_type=quorum
         rabbitmqadmin --vhost shop exchanges declare --name events --type topic

@@ -29,14 +29,25 @@ definitions:
   inline: {}
   existingSecret: ""
 
+# Protocols to serve in addition to AMQP 0.9.1.
+protocols:
+  # Port 1883, or 8883 with TLS.
+  mqtt: false
+  # MQTT over WebSocket: port 15675, or 15676 with TLS.
+  webMqtt: false
+  # Port 61613, or 61614 with TLS.
+  stomp: false
+  # STOMP over WebSocket: port 15674, or 15673 with TLS.
+  webStomp: false
+
 tls:
-  # Serves AMQP on port 5671 and the HTTP API on port 15671 over TLS.
+  # Serves AMQP on port 5671, the HTTP API on port 15671 and the enabled `protocols` over TLS.
   enabled: false
   # A Secret with the keys `tls.crt` and `tls.key`, and `ca.crt` unless `verify` is none.
   existingSecret: ""
-  # Verification of the certificates of AMQP clients: none, optional or required.
+  # Verification of the certificates of AMQP, MQTT and STOMP clients: none, optional or required.
   verify: none
-  # Keeps ports 5672 and 15672 open.
+  # Keeps the ports without TLS open, such as 5672 and 15672.
   allowPlaintext: false
 
 metrics:

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, Origin};
 use super::keys;
-use super::rabbitmq::{self, Host, Translation};
+use super::rabbitmq::{self, EnabledPlugins, Host, Translation};
 use super::sources::{self, ConfigEntry};
 use super::value::RawValue;
 use crate::limits::memory;
@@ -19,6 +19,7 @@ pub fn current_host() -> Host {
         name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
         memory: memory::detect(Path::new("/")).bytes,
         variables: variables.collect(),
+        plugins: None,
     }
 }
 
@@ -29,6 +30,8 @@ struct Files {
     toml: Option<PathBuf>,
     /// Files in Erlang syntax that RabbitMQ would read if they exist.
     erlang: Vec<PathBuf>,
+    /// RabbitMQ's list of enabled plugins, which need not exist.
+    plugins: Option<PathBuf>,
 }
 
 impl Files {
@@ -39,6 +42,7 @@ impl Files {
             .map(|path| if path.is_file() { path } else { path.with_added_extension("conf") });
         let mut extra = variable("RABBITMQ_CONFIG_FILES")
             .map(|path| if path.ends_with("*.conf") { path.with_file_name("") } else { path });
+        let mut plugins = variable("RABBITMQ_ENABLED_PLUGINS_FILE");
         let mut files = Self::default();
         match config {
             Some(directory) if directory.is_dir() => {
@@ -47,6 +51,7 @@ impl Files {
                 files.add_erlang_files(directory);
                 main = main.or_else(|| existing("rabbitmq.conf"));
                 extra = extra.or_else(|| existing("conf.d"));
+                plugins = plugins.or_else(|| existing("enabled_plugins"));
             }
             Some(file) if is_rabbitmq_format(file) => main = Some(file.to_owned()),
             Some(file) => return Ok(Self { toml: Some(file.to_owned()), ..files }),
@@ -55,8 +60,10 @@ impl Files {
         if let Some(main) = main {
             files.add_erlang_files(&main.with_file_name(""));
             extra = extra.or(Some(main.with_file_name("conf.d")).filter(|path| path.exists()));
+            plugins = plugins.or(Some(main.with_file_name("enabled_plugins")));
             files.rabbitmq.push(main);
         }
+        files.plugins = plugins;
         files.erlang.extend(variable("RABBITMQ_ADVANCED_CONFIG_FILE"));
         if let Some(extra) = extra {
             files
@@ -119,7 +126,17 @@ pub fn read(config: Option<&Path>, host: &Host) -> Translation {
     let texts: Vec<_> = files.rabbitmq.into_iter().filter_map(&mut read).collect();
     let existing = files.erlang.into_iter().filter(|path| path.exists());
     let erlang_texts: Vec<_> = existing.filter_map(&mut read).collect();
-    let mut result = rabbitmq::translate_files(&texts, &erlang_texts, host);
+    let variable = "RABBITMQ_ENABLED_PLUGINS";
+    let plugins = match host.variable(variable) {
+        Some(names) => Some(EnabledPlugins::parse(names, Origin::Environment(variable.to_owned()))),
+        None => {
+            files.plugins.filter(|path| path.exists()).and_then(&mut read).map(|(path, text)| {
+                EnabledPlugins::parse(&text, Origin::File { path: path.into(), line: 1 })
+            })
+        }
+    };
+    let host = Host { plugins, ..host.clone() };
+    let mut result = rabbitmq::translate_files(&texts, &erlang_texts, &host);
     if let Some((path, text)) = files.toml.and_then(read) {
         let (entries, errors) = sources::parse_file(path, &text);
         result.entries.extend(entries);
@@ -225,6 +242,32 @@ mod tests {
         let last = |key| entries.iter().rfind(|entry| entry.starts_with(key)).unwrap();
         assert!(last("listeners.https ").contains("15671"), "{entries:?}");
         assert!(last("loopback_users ").contains("guest"), "{entries:?}");
+    }
+
+    #[test]
+    fn enabled_plugins_is_read_unless_the_configuration_is_a_toml_file() {
+        let plugins = ("enabled_plugins", "[rabbitmq_stomp].");
+        let expected = ["listeners.stomp Text(\"0.0.0.0:61613\")"];
+        assert_eq!(load(&[plugins], "").0, expected);
+        assert_eq!(load(&[plugins, ("rabbitmq.conf", "")], "rabbitmq.conf").0, expected);
+        assert_eq!(load(&[plugins, ("leveret.toml", "")], "leveret.toml"), (vec![], vec![]));
+    }
+
+    #[test]
+    fn variables_replace_enabled_plugins() {
+        let directory = tempfile::tempdir().unwrap();
+        let other = directory.path().join("other");
+        fs::write(directory.path().join("enabled_plugins"), "[rabbitmq_stomp].").unwrap();
+        fs::write(&other, "[rabbitmq_mqtt].").unwrap();
+        for (name, value) in [
+            ("RABBITMQ_ENABLED_PLUGINS_FILE", other.to_str().unwrap()),
+            ("RABBITMQ_ENABLED_PLUGINS", "rabbitmq_management,rabbitmq_mqtt"),
+        ] {
+            let host = Host { variables: [(name.into(), value.into())].into(), ..Host::default() };
+            let entries = read(Some(directory.path()), &host).entries;
+            let keys: Vec<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+            assert_eq!(keys, ["listeners.mqtt"], "{name}");
+        }
     }
 
     #[test]

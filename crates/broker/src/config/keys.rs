@@ -512,7 +512,7 @@ settings! {
         path: String = "/ws", TEXT;
         /// If not empty, the only origins whose pages may connect, each as "SCHEME://HOST[:PORT]".
         /// A page that is neither listed nor served from a loopback host cannot log in as one of
-        /// loopback_users or with a certificate.
+        /// loopback_users, or without credentials.
         allow_origins: Vec<String> = [], list(&[]);
     }
 
@@ -533,7 +533,7 @@ settings! {
         path: String = "/ws", TEXT;
         /// If not empty, the only origins whose pages may connect, each as "SCHEME://HOST[:PORT]".
         /// A page that is neither listed nor served from a loopback host cannot log in as one of
-        /// loopback_users or with a certificate.
+        /// loopback_users, or without credentials.
         allow_origins: Vec<String> = [], list(&[]);
     }
 

@@ -9,6 +9,7 @@
 
 mod convert;
 mod erlang_flags;
+mod plugins;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+pub use plugins::EnabledPlugins;
 use table::Rule;
 
 use super::error::{ConfigError, Origin};
@@ -51,6 +53,8 @@ const REFUSED_VARIABLES: &[&str] = &["RABBITMQ_QUORUM_DIR", "RABBITMQ_STREAM_DIR
 /// The only other variable that is reported. Applications use the prefix `RABBITMQ_` too.
 const MEMORY_VARIABLE: &str = "RABBITMQ_VM_MEMORY_HIGH_WATERMARK";
 
+const SHARED_TLS: &str = "AMQP, MQTT and STOMP listeners share tls.*, so use the same settings";
+
 /// Properties of the host on which translated values can depend.
 #[derive(Debug, Clone, Default)]
 pub struct Host {
@@ -58,6 +62,8 @@ pub struct Host {
     /// Memory of the cgroup or host, in bytes.
     pub memory: u64,
     pub variables: BTreeMap<String, String>,
+    /// RabbitMQ's list of plugins. Without one, the keys of every plugin take effect.
+    pub plugins: Option<EnabledPlugins>,
 }
 
 impl Host {
@@ -141,6 +147,11 @@ impl<'a> Input<'a> {
         self.all.get(name).copied()
     }
 
+    /// Whether `key` belongs to a protocol plugin that is not enabled.
+    fn is_disabled(&self, key: &str) -> bool {
+        self.host.plugins.as_ref().is_some_and(|plugins| plugins.disables(key))
+    }
+
     /// As in RabbitMQ, `management.ssl` replaces the options of the legacy listener.
     fn is_superseded(&self) -> bool {
         self.group == "management.listener.ssl_opts" && !self.children("management.ssl").is_empty()
@@ -192,6 +203,9 @@ pub fn translate_files(
             }
             Err(message) => translation.errors.push(ConfigError::new(origin, message)),
         }
+    }
+    if let Some(plugins) = &host.plugins {
+        plugins.add_default_listeners(&mut translation);
     }
     translation.add_all(&assignments, host);
     translation
@@ -281,6 +295,10 @@ impl Translation {
             }
             return;
         };
+        if input.is_disabled(name) && !keys::is_known(name) {
+            let outcome = Outcome::Unnecessary("its plugin is not enabled");
+            return self.add_notice(name, origin, outcome);
+        }
         let input = Input { group: found.group, ..input };
         let entries = match found.rule {
             Rule::Copy(key) => Ok(vec![(*key, value.into())]),
@@ -306,10 +324,22 @@ impl Translation {
                 // A derived value must not replace one that is set with Leveret's own key.
                 let is_set = |key: &str| input.get(key).is_some() && table::find(key).is_none();
                 let entries = entries.filter(|(key, _)| !is_set(key) && !input.is_superseded());
-                self.add_entries(name, origin, entries.collect());
+                let entries: Vec<_> = entries.collect();
+                self.check_shared_tls(name, origin, &entries);
+                self.add_entries(name, origin, entries);
             }
             Err(problem) => {
                 self.errors.push(ConfigError::new(origin.clone(), format!("{name}: {problem}")));
+            }
+        }
+    }
+
+    /// Several of RabbitMQ's groups of TLS options set `tls.*`, and none may override another.
+    fn check_shared_tls(&mut self, name: &str, origin: &Origin, entries: &[(String, RawValue)]) {
+        for (key, raw) in entries.iter().filter(|(key, _)| key.starts_with("tls.")) {
+            if let Some(other) = self.entries.iter().find(|it| it.name == *key && it.raw != *raw) {
+                let problem = format!("{name}: differs from {}; {SHARED_TLS}", other.origin);
+                self.errors.push(ConfigError::new(origin.clone(), problem));
             }
         }
     }

@@ -35,15 +35,17 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end -}}
 {{- end }}
 
-{{/* The ports for clients, by the name of their listener. */}}
+{{/* The ports for clients, by the name of their listener. A port's name cannot have underscores. */}}
 {{- define "leveret.clientPorts" -}}
-{{- if or (not .Values.tls.enabled) .Values.tls.allowPlaintext }}
-amqp: 5672
-http: 15672
+{{- $plain := dict "amqp" 5672 "http" 15672 "mqtt" 1883 "webMqtt" 15675 "stomp" 61613 "webStomp" 15674 }}
+{{- $tls := dict "amqp" 5671 "http" 15671 "mqtt" 8883 "webMqtt" 15676 "stomp" 61614 "webStomp" 15673 }}
+{{- range $name, $enabled := merge (dict "amqp" true "http" true) (.Values.protocols | default dict) }}
+{{- if and $enabled (or (not $.Values.tls.enabled) $.Values.tls.allowPlaintext) }}
+{{ kebabcase $name }}: {{ get $plain $name }}
 {{- end }}
-{{- if .Values.tls.enabled }}
-amqps: 5671
-https: 15671
+{{- if and $enabled $.Values.tls.enabled }}
+{{ kebabcase $name }}s: {{ get $tls $name }}
+{{- end }}
 {{- end }}
 {{- end }}
 
@@ -74,7 +76,7 @@ metrics: 15692
   "quorum_queue.continuous_membership_reconciliation.enabled" true
 }}
 {{- range $name, $port := include "leveret.ports" . | fromYaml }}
-  {{- $_ := set $config (print "listeners." $name) (print "0.0.0.0:" $port) }}
+  {{- $_ := set $config (print "listeners." (replace "-" "_" $name)) (print "0.0.0.0:" $port) }}
 {{- end }}
 {{- if .Values.tls.enabled }}
   {{- range list "tls" "management.tls" }}

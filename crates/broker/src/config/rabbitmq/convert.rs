@@ -8,7 +8,8 @@ use metadata::placement::Locator;
 use model::address::short_node_name;
 use runtime::sockets::tls::CIPHER_NAMES;
 
-use super::Input;
+use super::{Input, SHARED_TLS};
+use crate::config::sources::parse_inline_value;
 use crate::config::value::{DisplaySize, RawValue};
 
 /// A converted value, or a description of the problem.
@@ -18,6 +19,9 @@ pub(super) type Entries = Vec<(&'static str, RawValue)>;
 /// The longest `consumer_timeout`, in milliseconds. RabbitMQ has no value for "never", so
 /// configurations use a year or more instead.
 const MAX_CONSUMER_TIMEOUT: u128 = 365 * 24 * 3_600_000;
+
+/// The longest `mqtt.max_session_expiry`, in seconds.
+const MAX_SESSION_EXPIRY: u64 = 10 * 365 * 24 * 3600;
 
 fn to_list(items: impl IntoIterator<Item = impl Into<RawValue>>) -> RawValue {
     RawValue::List(items.into_iter().map(Into::into).collect())
@@ -32,6 +36,11 @@ fn siblings<'a>(input: &Input<'a>) -> impl Iterator<Item = &'a str> + use<'a> {
 /// Collects `key.1`, `key.2` and so on.
 pub(super) fn list(input: &Input<'_>) -> Converted {
     Ok(to_list(siblings(input)))
+}
+
+/// Converts a list that is given as one value, which in RabbitMQ can only be `none`.
+pub(super) fn list_or_none(input: &Input<'_>) -> Converted {
+    Ok(parse_inline_value(if input.value == "none" { "" } else { input.value }.to_owned()))
 }
 
 pub(super) fn limit(input: &Input<'_>) -> Converted {
@@ -56,6 +65,16 @@ pub(super) fn channel_max(input: &Input<'_>) -> Converted {
 pub(super) fn consumer_timeout(input: &Input<'_>) -> Converted {
     let is_never = input.value.parse().is_ok_and(|millis: u128| millis > MAX_CONSUMER_TIMEOUT);
     Ok(if is_never { "none" } else { input.value }.into())
+}
+
+/// Converts seconds, or the milliseconds of the older key `mqtt.subscription_ttl`.
+pub(super) fn session_expiry(input: &Input<'_>) -> Converted {
+    let per_second = if input.name == "mqtt.subscription_ttl" { 1000 } else { 1 };
+    match input.value.parse().map(|count: u64| count.div_ceil(per_second).max(1)) {
+        Ok(seconds @ ..=MAX_SESSION_EXPIRY) => Ok(format!("{seconds}s").into()),
+        Err(_) if !["infinity", "undefined"].contains(&input.value) => Ok(input.value.into()),
+        _ => Ok("none".into()),
+    }
 }
 
 /// Formats `ADDRESS:PORT`. Without an address, the listener accepts all IPv4 clients.
@@ -94,6 +113,31 @@ fn http_listener(input: &Input<'_>, prefix: &str, default_port: &str) -> Option<
     let option = |name: &str| input.get(&format!("{prefix}.{name}"));
     let address = join_address(option("ip"), option("port").unwrap_or(default_port));
     (!input.children(prefix).is_empty()).then_some(address)
+}
+
+/// Converts the keys `listener`, `ip` and `port` below `prefix`.
+pub(super) fn web_listener(input: &Input<'_>, prefix: &str, default_port: &str) -> Converted {
+    let option = |name: &str| input.get(&format!("{prefix}.{name}"));
+    let address = match option("listener") {
+        Some("none") => return Ok("none".into()),
+        Some(address) => parse_address(address),
+        None => join_address(option("ip"), option("port").unwrap_or(default_port)),
+    };
+    // Leaving `verify` out also selects a mode, so comparing the given options is not enough.
+    let verify = |group: &str| tls_verify(&Input { group, ..*input }).ok();
+    let mut groups = vec!["ssl_options", "web_mqtt.ssl", "web_stomp.ssl"];
+    groups.retain(|group| !input.is_disabled(group) && !input.children(group).is_empty());
+    if groups.contains(&prefix)
+        && let Some(other) = groups.iter().find(|group| verify(group) != verify(prefix))
+    {
+        return Err(format!("{prefix} and {other} verify clients differently; {SHARED_TLS}"));
+    }
+    Ok(address.into())
+}
+
+/// `web_stomp.port` is an older name of `web_stomp.tcp.port`.
+pub(super) fn web_stomp_listener(input: &Input<'_>) -> Converted {
+    web_listener(input, "web_stomp.tcp", input.get("web_stomp.port").unwrap_or("15674"))
 }
 
 fn listener_pair(keys: [&'static str; 2], addresses: [Option<String>; 2]) -> Entries {
@@ -139,8 +183,15 @@ pub(super) fn metrics_certificate(input: &Input<'_>) -> Converted<Entries> {
 }
 
 pub(super) fn proxy_protocol(input: &Input<'_>) -> Converted {
-    let listeners: &[&str] = if parse_flag(input.value)? { &["amqp", "amqps"] } else { &[] };
-    Ok(to_list(listeners.iter().copied()))
+    parse_flag(input.value)?;
+    let mut listeners = Vec::new();
+    for name in ["amqp", "mqtt", "web_mqtt", "stomp", "web_stomp"] {
+        let key = format!("{name}.proxy_protocol");
+        if input.get(key.trim_start_matches("amqp.")) == Some("true") && !input.is_disabled(&key) {
+            listeners.extend([name.to_owned(), format!("{name}s")]);
+        }
+    }
+    Ok(to_list(listeners))
 }
 
 fn parse_flag(value: &str) -> Converted<bool> {

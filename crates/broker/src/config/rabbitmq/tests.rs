@@ -8,7 +8,7 @@ use crate::config::{Config, EffectiveConfig};
 fn host() -> Host {
     let variables = [("PORT", "5999"), ("RABBITMQ_ERLANG_COOKIE", "a cookie of 16 or more")];
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Host { name: "mq2".to_owned(), memory: 8 << 30, variables }
+    Host { name: "mq2".to_owned(), memory: 8 << 30, variables, plugins: None }
 }
 
 fn translate(text: &str) -> Translation {
@@ -197,9 +197,16 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
         "default_user_tags.monitoring = true",
         "definitions.import_backend = https",
         "management.disable_basic_auth = true",
+        "mqtt.sparkplug = true",
+        "mqtt.ssl_cert_client_id_from = distinguished_name",
         "prometheus.authentication.enabled = true",
         "raft.data_dir = /srv/raft",
         "ssl_options.crl_check = true",
+        "stomp.implicit_connect = true",
+        "web_mqtt.ssl.crl_check = true",
+        "web_mqtt.use_http_auth = true",
+        "web_stomp.hsts.policy = max-age=60",
+        "web_stomp.use_http_auth = true",
     ] {
         assert_refused(text, "not supported");
     }
@@ -215,14 +222,14 @@ fn key_that_keeps_its_name_is_not_reported() {
 
 #[test]
 fn every_key_is_reported() {
-    let text = "frame_max = 8192\ncluster_partition_handling = autoheal\nmqtt.vhost = /";
+    let text = "frame_max = 8192\ncluster_partition_handling = autoheal\nmotd_file = m";
     let notices: Vec<String> = translate(text).notices.iter().map(ToString::to_string).collect();
     assert_eq!(
         notices,
         [
             "rabbitmq.conf:1: frame_max is mapped to limits.frame_size",
             "rabbitmq.conf:2: cluster_partition_handling is unnecessary: Raft resolves partitions",
-            "rabbitmq.conf:3: mqtt.vhost is not supported and is ignored: only AMQP 0.9.1 is served",
+            "rabbitmq.conf:3: motd_file is not supported and is ignored: the product name is fixed",
         ]
     );
 }
@@ -285,6 +292,122 @@ fn data_directories_of_rabbitmq_are_used_or_refused() {
     let entry = default_data_dir(&with_variable("RABBITMQ_MNESIA_BASE", "/data/")).unwrap();
     assert_eq!(entry.raw, "/data/leveret".into());
     assert_eq!(translate_environment(&with_variable("RABBITMQ_QUORUM_DIR", "/q")).errors.len(), 1);
+}
+
+/// Returns the open MQTT and STOMP listeners as `NAME ADDRESS`, given `enabled_plugins`.
+fn protocol_listeners(plugins: Option<&str>, text: &str) -> Vec<String> {
+    let plugins = plugins.map(|text| EnabledPlugins::parse(text, Origin::CommandLine));
+    let files = [("rabbitmq.conf".into(), text.to_owned())];
+    let Translation { entries, errors, .. } =
+        translate_files(&files, &[], &Host { plugins, ..host() });
+    let mut listeners = Vec::new();
+    for (listener, addresses) in Config::from_entries(entries, errors).unwrap().0.listeners.clients
+    {
+        listeners.extend(addresses.iter().map(|address| format!("{} {address}", listener.name)));
+    }
+    listeners.retain(|listener| !listener.starts_with("amqp"));
+    listeners
+}
+
+#[test]
+fn mqtt_and_stomp_listeners_are_translated() {
+    let text = "mqtt.listeners.tcp.1 = 1\nmqtt.listeners.ssl.default = ::1:2\n\
+                web_mqtt.tcp.ip = 127.0.0.1\nweb_mqtt.ssl.port = 4\n\
+                stomp.listeners.tcp.a = 127.0.0.1:5\nstomp.listeners.ssl.1 = 6\n\
+                web_stomp.port = 7\nweb_stomp.ssl.listener = 127.0.0.1:8";
+    assert_eq!(
+        protocol_listeners(None, &format!("{CERTIFICATE}{text}")),
+        [
+            "mqtt 0.0.0.0:1",
+            "mqtts [::1]:2",
+            "web_mqtt 127.0.0.1:15675",
+            "web_mqtts 0.0.0.0:4",
+            "stomp 127.0.0.1:5",
+            "stomps 0.0.0.0:6",
+            "web_stomp 0.0.0.0:7",
+            "web_stomps 127.0.0.1:8",
+        ]
+    );
+    assert!(protocol_listeners(None, "mqtt.vhost = a\nweb_stomp.ws_path = /s").is_empty());
+}
+
+#[test]
+fn enabled_plugins_open_their_default_ports() {
+    let open = |plugins| protocol_listeners(Some(plugins), "");
+    assert!(open("[rabbitmq_management]. % rabbitmq_mqtt").is_empty());
+    assert_eq!(open("[rabbitmq_shovel,\r\n 'rabbitmq_mqtt']."), ["mqtt 0.0.0.0:1883"]);
+    for plugins in ["[rabbitmq_web_stomp].", "[rabbitmq_web_stomp_examples]."] {
+        assert_eq!(open(plugins), ["stomp 0.0.0.0:61613", "web_stomp 0.0.0.0:15674"]);
+    }
+    assert_eq!(open("ALL").len(), 4);
+}
+
+#[test]
+fn configured_listeners_replace_default_ports() {
+    let open = |text: &str| protocol_listeners(Some("[rabbitmq_web_mqtt]."), text);
+    assert_eq!(open("mqtt.listeners.tcp = none\nweb_mqtt.tcp.port = 1"), ["web_mqtt 0.0.0.0:1"]);
+    assert!(open("listeners.mqtt = none\nweb_mqtt.tcp.listener = none").is_empty());
+    assert_eq!(
+        open(&format!("{CERTIFICATE}mqtt.listeners.ssl.1 = 2")),
+        ["mqtt 0.0.0.0:1883", "mqtts 0.0.0.0:2", "web_mqtt 0.0.0.0:15675"]
+    );
+}
+
+#[test]
+fn keys_of_a_plugin_that_is_not_enabled_have_no_effect() {
+    let text = "stomp.listeners.tcp.1 = 1\nstomp.implicit_connect = true\n\
+                stomp.proxy_protocol = true\nproxy_protocol = false\n\
+                web_mqtt.ssl.port = 2\nlisteners.web_stomp = 127.0.0.1:3";
+    assert_eq!(
+        protocol_listeners(Some("[rabbitmq_mqtt]."), text),
+        ["mqtt 0.0.0.0:1883", "web_stomp 127.0.0.1:3"]
+    );
+}
+
+#[test]
+fn mqtt_and_stomp_settings_are_translated() {
+    for (text, key, value) in [
+        ("mqtt.vhost = iot", "mqtt.vhost", r#""iot""#),
+        ("mqtt.allow_anonymous = false", "mqtt.allow_anonymous", "false"),
+        ("mqtt.ssl_cert_login = true", "mqtt.certificate_login", "true"),
+        ("mqtt.max_session_expiry_interval_seconds = 7", "mqtt.max_session_expiry", r#""7s""#),
+        ("mqtt.max_session_expiry_interval_seconds = 0", "mqtt.max_session_expiry", r#""1s""#),
+        ("mqtt.subscription_ttl = 7000", "mqtt.max_session_expiry", r#""7s""#),
+        ("stomp.default_vhost = shop", "stomp.vhost", r#""shop""#),
+        ("stomp.default_topic_exchange = events", "stomp.topic_exchange", r#""events""#),
+        ("stomp.default_nack_requeue = false", "stomp.nack_requeue", "false"),
+        ("web_mqtt.ws_path = /mqtt", "web_mqtt.path", r#""/mqtt""#),
+        ("web_mqtt.allow_origins = none", "web_mqtt.allow_origins", "[]"),
+        ("web_stomp.allow_origins.1 = https://a", "web_stomp.allow_origins", r#"["https://a"]"#),
+        ("stomp.default_user = app", "auth.anonymous_user", r#""none""#),
+    ] {
+        assert_sets(text, &[(key, value)]);
+    }
+    for value in ["infinity", "4294967295"] {
+        let text = format!("mqtt.max_session_expiry_interval_seconds = {value}");
+        assert_sets(&text, &[("mqtt.max_session_expiry", "\"none\"")]);
+    }
+    assert_sets(
+        "proxy.trusted = 10.0.0.1\nweb_stomp.proxy_protocol = true\nproxy_protocol = true\n\
+         mqtt.proxy_protocol = false",
+        &[("proxy.protocol", r#"["amqp", "amqps", "web_stomp", "web_stomps"]"#)],
+    );
+}
+
+#[test]
+fn websocket_listeners_share_the_tls_settings_unless_they_conflict() {
+    let web = "web_mqtt.ssl.port = 1\nweb_mqtt.ssl.certfile = c\nweb_mqtt.ssl.keyfile = k\n";
+    let verify = |group| format!("{group}.cacertfile = ca\n{group}.verify = verify_peer\n");
+    let (amqp_verify, web_verify) = (verify("ssl_options"), verify("web_mqtt.ssl"));
+    assert_sets(web, &[("tls.certificate", "\"c\""), ("tls.key", "\"k\"")]);
+    assert_sets(
+        &format!("{CERTIFICATE}{amqp_verify}{web}{web_verify}"),
+        &[("tls.verify", "\"required\"")],
+    );
+    assert_refused(&format!("{web}ssl_options.certfile = d"), "differs from rabbitmq.conf:2");
+    for one_side in [amqp_verify, web_verify] {
+        assert_refused(&format!("{CERTIFICATE}{web}{one_side}"), "verify clients differently");
+    }
 }
 
 proptest! {

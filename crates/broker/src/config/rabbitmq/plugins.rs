@@ -1,0 +1,48 @@
+//! RabbitMQ's list of enabled plugins, which decides whether MQTT and STOMP are served.
+
+use super::convert::join_address;
+use super::{Origin, RawValue, Translation};
+
+/// The protocol plugins, without the prefix `rabbitmq_`, and their default ports. Each name is also
+/// the prefix of the plugin's keys and the name of Leveret's listener.
+const PROTOCOLS: &[(&str, &str)] =
+    &[("mqtt", "1883"), ("web_mqtt", "15675"), ("stomp", "61613"), ("web_stomp", "15674")];
+
+/// The contents of `enabled_plugins` or `RABBITMQ_ENABLED_PLUGINS`.
+#[derive(Debug, Clone)]
+pub struct EnabledPlugins {
+    names: Vec<String>,
+    origin: Origin,
+}
+
+impl EnabledPlugins {
+    /// Parses an Erlang list with `%` comments, or names that are separated by commas.
+    pub(crate) fn parse(text: &str, origin: Origin) -> Self {
+        let code = text.lines().filter_map(|line| line.split('%').next());
+        let is_separator = |letter: char| !letter.is_alphanumeric() && letter != '_';
+        let names = code.flat_map(|line| line.split(is_separator)).map(str::to_owned).collect();
+        Self { names, origin }
+    }
+
+    /// A plugin is also enabled by those that depend on it: its WebSocket plugin and the examples.
+    fn enables(&self, protocol: &str) -> bool {
+        self.names.iter().any(|name| {
+            let plugin = name.trim_start_matches("rabbitmq_").trim_end_matches("_examples");
+            name == "ALL" || plugin == protocol || plugin.strip_prefix("web_") == Some(protocol)
+        })
+    }
+
+    /// Whether `key` belongs to a protocol plugin that is not enabled.
+    pub(super) fn disables(&self, key: &str) -> bool {
+        let prefix = key.split('.').next();
+        PROTOCOLS.iter().any(|(name, _)| prefix == Some(name) && !self.enables(name))
+    }
+
+    /// Opens the default port of each enabled plugin. Entries that are added later override it.
+    pub(super) fn add_default_listeners(&self, translation: &mut Translation) {
+        for (name, port) in PROTOCOLS.iter().filter(|(name, _)| self.enables(name)) {
+            let entry = (format!("listeners.{name}"), RawValue::Text(join_address(None, port)));
+            translation.add_entries(&format!("rabbitmq_{name}"), &self.origin, vec![entry]);
+        }
+    }
+}
