@@ -9,6 +9,7 @@
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
 #   haproxy          the load balancer tests
+#   mosquitto_pub    the MQTT client tests
 #   chromium, a font the browser tests of the web console
 #   prometheus       the tests of the alert rules and the dashboard
 #   cargo-nextest    the test runner
@@ -42,6 +43,7 @@ if [ -n "$for_tests" ]; then
   { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
   command -v openssl >/dev/null || packages+=(openssl)
   PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || packages+=(haproxy)
+  command -v mosquitto_pub >/dev/null || packages+=(mosquitto-clients)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
 if [ ${#packages[@]} -gt 0 ]; then

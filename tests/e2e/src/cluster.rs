@@ -37,6 +37,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct ClusterBuilder {
     size: usize,
     proxied: bool,
+    listeners: Vec<&'static str>,
     settings: Vec<(String, String)>,
     node_settings: Vec<(usize, String, String)>,
     joining_nodes: Vec<(usize, usize)>,
@@ -48,6 +49,7 @@ impl ClusterBuilder {
         Self {
             size: 3,
             proxied: false,
+            listeners: Vec::new(),
             settings: Vec::new(),
             node_settings: Vec::new(),
             joining_nodes: Vec::new(),
@@ -79,6 +81,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn set_on(mut self, node: usize, key: &str, value: impl Into<String>) -> Self {
         self.node_settings.push((node, key.to_owned(), value.into()));
+        self
+    }
+
+    /// Enables listeners, such as `mqtt` and `stomp`, on all nodes. See [`Cluster::listener`].
+    #[must_use]
+    pub fn listeners(mut self, names: &[&'static str]) -> Self {
+        self.listeners.extend(names);
         self
     }
 
@@ -131,6 +140,7 @@ impl ClusterBuilder {
                 peers.push(format!("\"{}@{dial_address}\"", node_name(other)));
             }
             let mut setup = node::NodeBuilder::new()
+                .listeners(&self.listeners)
                 .set("node.name", node_name(index))
                 .set("listeners.peer", local(*local_port).to_string())
                 .set("cluster.peers", format!("[{}]", peers.join(",")));
@@ -203,6 +213,11 @@ impl Cluster {
     /// Returns a node's AMQP address.
     pub fn amqp(&self, node: usize) -> SocketAddr {
         self.nodes.get(node).expect("node index out of range").amqp
+    }
+
+    /// Returns the address of a listener that was enabled with [`ClusterBuilder::listeners`].
+    pub fn listener(&self, node: usize, name: &str) -> SocketAddr {
+        self.nodes.get(node).expect("node index out of range").listener(name)
     }
 
     /// Returns the AMQP addresses of all nodes.

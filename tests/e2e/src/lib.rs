@@ -1,4 +1,4 @@
-//! End-to-end test harness: runs broker processes and drives them over AMQP and HTTP.
+//! End-to-end test harness: runs brokers and drives them over AMQP, MQTT, STOMP and HTTP.
 //!
 //! The tests are in `tests/`, and long-running measurements are in the `acceptance` binary.
 //! `README.md` lists them and explains how to run the tests against another broker.
@@ -20,10 +20,12 @@ pub mod hanging_disk;
 pub mod hibernation;
 pub mod http;
 pub mod load;
+pub mod mqtt;
 pub mod node;
 pub mod pair;
 pub mod proxy;
 pub mod recovery_fixture;
 pub mod runbook;
+pub mod stomp;
 pub mod wait;
 pub mod workload;

@@ -103,6 +103,14 @@ impl NodeBuilder {
         self
     }
 
+    /// Enables listeners, such as `mqtt` and `web_stomp`, on free ports. See [`Node::listener`].
+    #[must_use]
+    pub fn listeners(self, names: &[&str]) -> Self {
+        names.iter().fold(self, |setup, name| {
+            setup.set(&format!("listeners.{name}"), format!("127.0.0.1:{}", free_port()))
+        })
+    }
+
     /// Uses a data directory that outlives the node.
     #[must_use]
     pub fn directory(mut self, directory: &Path) -> Self {
@@ -212,6 +220,11 @@ impl Node {
             .rev()
             .find_map(|argument| argument.get(value_offset(argument)?..));
         found.expect("setting not found")
+    }
+
+    /// Returns the address of a listener that was enabled with [`NodeBuilder::listeners`].
+    pub fn listener(&self, name: &str) -> SocketAddr {
+        self.setting(&format!("listeners.{name}")).parse().expect("the listener has one address")
     }
 
     /// Starts the process on the same data directory and ports.

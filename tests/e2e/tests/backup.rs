@@ -1,5 +1,6 @@
 //! `leveretctl backup` and `leveretctl restore`, and the commands of their runbook.
 
+use std::num::NonZeroU32;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
 use std::process::Command;
@@ -13,6 +14,7 @@ use e2e::codec::Value;
 use e2e::content::{Delivery, Properties};
 use e2e::ctl::leveretctl;
 use e2e::http::Api;
+use e2e::mqtt::{self, Options, QoS};
 use e2e::node::{self, NodeBuilder};
 use e2e::pair::await_in_sync;
 use e2e::table;
@@ -381,4 +383,60 @@ fn definitions_that_fill_the_capacity_fit_a_slightly_smaller_node() {
     run_runbook("Restore a backup", &api, &path);
     assert_eq!(declare(&api, count - 1).status, 204);
     assert!(declare(&api, count).reason().contains("is exhausted"));
+}
+
+#[tokio::test]
+async fn retained_messages_and_durable_mqtt_sessions_are_restored() {
+    let start = || NodeBuilder::new().listeners(&["mqtt"]).start();
+    let (source, target) = (start(), start());
+    let options = |node: &node::Node, id| Options::new(node.listener("mqtt"), id);
+    let mut durable = options(&source, "durable").session(3600).connect().await.unwrap();
+    for filter in ["own", "$share/mixed/jobs"] {
+        durable.subscribe(filter, QoS::AtLeastOnce).await.unwrap();
+    }
+    durable.disconnect().await.unwrap();
+    let mut clean = options(&source, "clean").connect().await.unwrap();
+    let mut expiring = mqtt::retained("state/v1.0", "expiring");
+    expiring.properties.get_or_insert_default().message_expiry_interval = NonZeroU32::new(600);
+    for message in [
+        mqtt::message("own", "own", QoS::AtLeastOnce),
+        mqtt::message("jobs", "job", QoS::AtLeastOnce),
+        mqtt::Publish { qos: QoS::AtMostOnce, ..mqtt::retained("state/a", "lasting") },
+        expiring,
+    ] {
+        clean.publish(message).await.unwrap();
+    }
+    // Without an acknowledgement, the job stays in the queue of its group.
+    for filter in ["$share/mixed/jobs", "$share/transient/jobs"] {
+        clean.subscribe(filter, QoS::AtLeastOnce).await.unwrap();
+    }
+    let (source_api, api) = (Api::new(source.http), Api::new(target.http));
+    let path = source.temp_dir().join("backup");
+    run_runbook("Take a backup", &source_api, &path);
+    run_runbook("Restore a backup", &api, &path);
+
+    assert_eq!(api.get("queues/%2F/mqtt-shared-transient%2Fjobs").status, 404);
+    let [exported, restored] = [&source_api, &api].map(|api| api.get_json("definitions"));
+    for section in ["queues", "bindings"] {
+        assert_eq!(exported[section].as_array().unwrap().len(), 2, "{exported}");
+        assert_eq!(exported[section], restored[section]);
+    }
+    let stored = api.get_json("queues/%2F/amq.mqtt.retained/messages");
+    let lifetimes = [0, 1].map(|index| stored["items"][index]["expires_in_ms"].as_u64());
+    assert!(matches!(lifetimes, [None, Some(1..600_000)]), "{stored}");
+
+    let mut client = options(&target, "durable").session(3600).connect().await.unwrap();
+    assert!(client.session_present);
+    client.subscribe("state/#", QoS::AtLeastOnce).await.unwrap();
+    client.publish(mqtt::message("jobs", "new job", QoS::AtLeastOnce)).await.unwrap();
+    let mut received = Vec::new();
+    for _ in 0..5 {
+        let message = client.consume().await.unwrap();
+        received.push(format!("{} {}", message.topic, String::from_utf8_lossy(&message.payload)));
+    }
+    received.sort();
+    assert_eq!(
+        received,
+        ["jobs job", "jobs new job", "own own", "state/a lasting", "state/v1.0 expiring"]
+    );
 }

@@ -178,3 +178,34 @@ fn ansible_modules_are_idempotent() {
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../python/ansible_modules.py"));
     expect_exit(command.env("PATH", programs.path()).env("LEVERET_DATA_DIR", &node.directory), 0);
 }
+
+#[tokio::test]
+async fn node_without_amqp_reports_its_other_listeners_and_clients() {
+    let mut node = NodeBuilder::new().listeners(&["mqtt", "web_stomp"]).start();
+    node.kill();
+    node.set("listeners.amqp", "[]");
+    node.spawn();
+    let api = Api::new(node.http);
+    e2e::wait::until("the node is ready", || {
+        let response = api.request("GET", "/api/health/checks/ready-to-serve-clients", None);
+        response.is_ok_and(|response| response.status == 200)
+    });
+    let run = |line, code| expect_exit(&mut command(&node, line), code);
+    run("leveretctl check_port_connectivity", 0);
+    run("leveretctl check_protocol_listener mqtt3.1.1,web-stomp,http/web-stomp", 0);
+    run("leveretctl check_protocol_listener web-mqtt", 69);
+    assert_eq!(
+        api.get_json("nodes")[0]["enabled_plugins"].as_array().unwrap()[2..],
+        ["rabbitmq_mqtt", "rabbitmq_stomp", "rabbitmq_web_stomp"]
+    );
+
+    let _client = e2e::mqtt::Options::new(node.listener("mqtt"), "sensor").connect().await.unwrap();
+    let listed = run("leveretctl --silent list_mqtt_connections client_id protocol", 0);
+    assert_eq!(listed, "sensor\tMQTT 5-0\n");
+    assert_eq!(run("leveretctl --silent list_stomp_connections", 0), "");
+    for path in ["connections", "channels"] {
+        assert_eq!(api.get_json(path)[0]["user_provided_name"], "sensor", "{path}");
+    }
+    let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
+    assert!(metrics.contains("leveret_connections{protocol=\"MQTT 5-0\"} 1\n"), "{metrics}");
+}

@@ -47,6 +47,7 @@ mod members;
 mod memory;
 mod monitoring;
 mod moves;
+mod mqtt_stomp;
 mod nodes;
 mod paging;
 mod pair_repair;

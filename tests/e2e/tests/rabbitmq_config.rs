@@ -26,7 +26,7 @@ fn queue_definitions(queue: &str) -> Value {
 fn node_starts_from_the_files_and_variables_of_a_rabbitmq_container() {
     let etc = tempfile::tempdir().unwrap();
     let definitions = write(etc.path(), "definitions.json", queue_definitions("orders"));
-    let main = format!("load_definitions = {definitions}\nmqtt.vhost = /\ncluster_name = old");
+    let main = format!("load_definitions = {definitions}\nmotd_file = m\ncluster_name = old");
     write(etc.path(), "rabbitmq.conf", main);
     write(etc.path(), "conf.d/20-name.conf", "cluster_name = shop");
     let mut node = NodeBuilder::new()
@@ -40,7 +40,7 @@ fn node_starts_from_the_files_and_variables_of_a_rabbitmq_container() {
     let api = api.login("app", "s3cret");
     assert_eq!(api.get_json("overview")["cluster_name"], "shop");
     assert_eq!(api.get("queues/%2F/orders").status, 200);
-    node.await_log("rabbitmq.conf:2: mqtt.vhost is not supported");
+    node.await_log("rabbitmq.conf:2: motd_file is not supported");
 }
 
 #[test]

@@ -6,12 +6,12 @@
 
 #![no_main]
 
+#[path = "common/choices.rs"]
+mod choices;
+
 use std::io::IoSlice;
 use std::sync::Arc;
 
-use connection_driver::protocol::Protocol as _;
-use connection_driver::session::Session as _;
-use connection_driver::protocol::Limits;
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue, tx};
 use amq_protocol::types::{AMQPValue, FieldTable};
 use amqp::config::SessionConfig;
@@ -21,27 +21,19 @@ use amqp_codec::method::write_method;
 use arbitrary::Unstructured;
 use bytes::{Buf, BytesMut};
 use client_api::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
+use connection_driver::protocol::Limits;
+use connection_driver::protocol::Protocol as _;
+use connection_driver::session::Session as _;
 use model::cancel::CancelReason::QueueDeleted;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
+
+use crate::choices::Choices;
 
 libfuzzer_sys::fuzz_target!(|input: (&[u8], &[u8])| {
     // Separate streams, so that mutating the client's choices does not shift the broker's.
     run_session(Choices(Unstructured::new(input.0)), Choices(Unstructured::new(input.1)));
 });
-
-/// Decisions drawn from the fuzzer's input. Yields 0 and `false` once the input is exhausted.
-struct Choices<'a>(Unstructured<'a>);
-
-impl Choices<'_> {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0.choose_index(bound).unwrap_or(0)
-    }
-
-    fn one_in(&mut self, bound: usize) -> bool {
-        self.below(bound) == 1
-    }
-}
 
 fn run_session(mut choices: Choices<'_>, broker_choices: Choices<'_>) {
     let frame_max = if choices.one_in(3) { 4096 } else { 131_072 };

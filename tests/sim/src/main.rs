@@ -1,7 +1,7 @@
 //! Deterministic simulation of a Leveret cluster.
 //!
-//! Up to five production nodes run on one thread, on simulated clocks, disks and sockets. AMQP
-//! clients and an operator use them while faults are injected. A seed determines the whole run.
+//! Up to five production nodes run on one thread, on simulated clocks, disks and sockets.
+//! Clients and an operator use them while faults are injected. A seed determines the whole run.
 //!
 //! ```text
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
@@ -9,6 +9,8 @@
 //!                                             ├─ delayed
 //!                                             ├─ shovel
 //!                                             ├─ stream
+//!                                             ├─ mqtt
+//!                                             ├─ stomp
 //!                                             ├─ faults
 //!                                             ├─ baseline
 //!                                             └─ operator
@@ -23,12 +25,14 @@ mod delayed;
 mod entropy;
 mod faults;
 mod host;
+mod mqtt;
 mod network;
 mod operator;
 mod oracle;
 mod plan;
 mod scenario;
 mod shovel;
+mod stomp;
 mod stream;
 mod sweep;
 mod trace;

@@ -5,7 +5,7 @@ use broker::config::{Config, sources};
 use journal::sim::SimRng;
 use rand::seq::IteratorRandom;
 
-use crate::client::{AMQP_PORT, HTTP_PORT, METRICS_PORT};
+use crate::client::{AMQP_PORT, HTTP_PORT, METRICS_PORT, MQTT_PORT, STOMP_PORT};
 use crate::entropy::{one_in, pick};
 use crate::faults::Fault;
 use crate::network::address;
@@ -33,6 +33,8 @@ pub(crate) struct Plan {
     pub(crate) deduplication_seed: Option<u64>,
     /// The seed of the stream workload, if the run includes it.
     pub(crate) stream_seed: Option<u64>,
+    /// Whether the run includes the MQTT and STOMP listeners and workloads.
+    pub(crate) has_mqtt_and_stomp: bool,
     pub(crate) segment_size: u64,
     /// The threshold of the disk alarm in bytes, or 0 if it is disabled.
     pub(crate) disk_free_limit: u64,
@@ -85,6 +87,7 @@ impl Plan {
         let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
         let mut key_rng = SimRng((!seed).rotate_left(16) ^ u64::from_be_bytes(*b"dedupkey"));
         let mut stream_rng = SimRng((!seed).rotate_left(48) ^ u64::from_be_bytes(*b"readers!"));
+        let mut protocol_rng = SimRng((!seed).rotate_left(8) ^ u64::from_be_bytes(*b"mqtt+stp"));
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -102,6 +105,7 @@ impl Plan {
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
             stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
+            has_mqtt_and_stomp: protocol_rng.one_in(5),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
             disk_free_limit: if has_disk_alarm { 1536 << 10 } else { 0 },
@@ -130,6 +134,13 @@ impl Plan {
             "data_dir=/data".into(),
             "loopback_users=[]".into(),
         ]);
+        if self.has_mqtt_and_stomp {
+            settings.extend([
+                format!("listeners.mqtt={}", address(node, MQTT_PORT)),
+                format!("listeners.stomp={}", address(node, STOMP_PORT)),
+                "mqtt.durable_queue_type=quorum".into(),
+            ]);
+        }
         if members.len() > 1 {
             let peer = |&node| format!("{}@{}", world::host(node).name, address(node, PEER_PORT));
             settings.extend([

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join4, join5};
+use futures_util::future::{join, join_all, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -16,9 +16,11 @@ use crate::definitions::Definitions;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
+use crate::mqtt::MqttFlow;
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::plan::Plan;
 use crate::shovel::ShovelFlow;
+use crate::stomp::StompFlow;
 use crate::stream::StreamFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
@@ -54,11 +56,16 @@ async fn run_workloads(operator: &Operator) {
     let shovel = Box::pin(ShovelFlow::declare(operator)).await;
     let deduplication = Box::pin(DeduplicationFlow::declare(operator)).await;
     let stream = Box::pin(StreamFlow::declare(operator)).await;
+    let mqtt = Box::pin(MqttFlow::declare(operator)).await;
+    let stomp = Box::pin(StompFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
     let check = timeout(Duration::from_secs(15), workload::check_single_active_consumer(operator));
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
+    if let Some(mqtt) = &mqtt {
+        Box::pin(mqtt.check_without_faults()).await;
+    }
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
     let clients = join5(
@@ -68,11 +75,15 @@ async fn run_workloads(operator: &Operator) {
             workload::revoke_access(operator, node, "restricted").await
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
-        join4(
+        join5(
             definitions.run(),
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
+            join(
+                join_all(mqtt.iter().map(MqttFlow::run)),
+                join_all(stomp.iter().map(StompFlow::run)),
+            ),
         ),
     );
     let script = async {
@@ -89,6 +100,12 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(deduplication) = &deduplication {
             deduplication.is_publishing.set(false);
+        }
+        if let Some(mqtt) = &mqtt {
+            mqtt.is_publishing.set(false);
+        }
+        if let Some(stomp) = &stomp {
+            stomp.is_publishing.set(false);
         }
         if let Some(stream) = &stream {
             stream.is_publishing.set(false);
@@ -109,10 +126,16 @@ async fn run_workloads(operator: &Operator) {
         if let Some(stream) = &stream {
             Box::pin(stream.check_outcome()).await;
         }
+        if let Some(stomp) = &stomp {
+            Box::pin(stomp.check_outcome()).await;
+        }
     };
     tokio::select! {
         _ = Box::pin(clients) => unreachable!("clients run forever"),
         () = Box::pin(script) => {}
+    }
+    if let Some(mqtt) = &mqtt {
+        Box::pin(mqtt.check_outcome()).await;
     }
 }
 

@@ -1,0 +1,217 @@
+//! Replicated MQTT sessions, retained messages and shared subscriptions on three nodes.
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU16;
+use std::time::{Duration, Instant};
+
+use e2e::cluster::{Cluster, ClusterBuilder};
+use e2e::mqtt::{
+    Client, DisconnectReasonCode as Reason, Options, Packet, Publish, QoS, ack, ack2, message,
+    retained, v5, will,
+};
+use e2e::wait::{DEFAULT_TIMEOUT, until_equal};
+use futures_util::future::select_all;
+use serde_json::json;
+
+use super::{
+    HOUR, assert_accepted, connect, consume, is_accepted, publish, retain, retained_under,
+    subscriber, text,
+};
+
+fn start() -> Cluster {
+    ClusterBuilder::new().listeners(&["mqtt"]).set("mqtt.durable_queue_type", "quorum").start()
+}
+
+fn on(cluster: &Cluster, node: usize, client_id: &str) -> Options {
+    Options::new(cluster.listener(node, "mqtt"), client_id)
+}
+
+/// Repeats a refused attempt to connect, as a real client does.
+async fn reconnect(options: &Options) -> Client {
+    let started = Instant::now();
+    loop {
+        match options.connect().await {
+            Ok(client) => return client,
+            Err(error) => assert!(started.elapsed() < DEFAULT_TIMEOUT, "{error}"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+/// Repeats a publish that is refused while a queue has no leader.
+async fn publish_until_accepted(client: &mut Client, message: Publish) {
+    let started = Instant::now();
+    while !is_accepted(client.publish(message.clone()).await.unwrap()) {
+        assert!(started.elapsed() < DEFAULT_TIMEOUT, "{} is still refused", message.topic);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn await_leader_n0(cluster: &Cluster, queue: &str) {
+    until_equal("n0 leads the queue", &json!("leveret@n0"), || {
+        cluster.queue_info(0, queue)["leader"].take()
+    });
+    cluster.await_replicated(0, queue);
+}
+
+#[tokio::test]
+async fn a_takeover_from_another_node_continues_qos_2_exchanges() {
+    let cluster = start();
+    let exactly_once = |topic, payload| message(topic, payload, QoS::ExactlyOnce);
+    let mut peer = subscriber(&on(&cluster, 2, "peer"), "up").await;
+    let mut old = connect(&on(&cluster, 0, "device").session(HOUR)).await;
+    old.subscribe("down", QoS::ExactlyOnce).await.unwrap();
+
+    // The client's message is not released.
+    let id = old.send_publish(exactly_once("up", "once")).await.unwrap().unwrap();
+    assert_accepted(old.await_ack(id).await.unwrap());
+    // Of the broker's messages, one lacks PUBCOMP and one lacks PUBREC.
+    for payload in ["released", "sent"] {
+        assert_accepted(peer.publish(exactly_once("down", payload)).await.unwrap());
+    }
+    let released = old.next_message().await.unwrap().packet_id.unwrap();
+    let sent = old.next_message().await.unwrap();
+    old.send(Packet::PublishReceived(ack(released))).await.unwrap();
+    assert_eq!(old.receive().await.unwrap(), Packet::PublishRelease(ack2(released)));
+
+    let mut new = connect(&on(&cluster, 1, "device").session(HOUR)).await;
+    assert!(new.session_present);
+    assert_eq!(old.closed().await.unwrap(), Some(Reason::SessionTakenOver));
+
+    assert_eq!(new.receive().await.unwrap(), Packet::PublishRelease(ack2(released)));
+    new.send(Packet::PublishComplete(ack2(released))).await.unwrap();
+    assert_eq!(new.consume().await.unwrap(), Publish { dup: true, ..sent });
+    publish(&mut peer, "down", "end").await;
+    assert_eq!(consume(&mut new, 1).await, ["end"]);
+
+    let resent = Publish { dup: true, packet_id: Some(id), ..exactly_once("up", "once") };
+    new.send_publish(resent).await.unwrap();
+    assert_accepted(new.await_ack(id).await.unwrap());
+    assert_eq!(new.release(id).await.unwrap(), v5::PublishAck2Reason::Success);
+    publish(&mut new, "up", "end").await;
+    assert_eq!(consume(&mut peer, 2).await, ["once", "end"]);
+}
+
+#[tokio::test]
+async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
+    let mut cluster = start();
+    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
+    let old = |id| on(&cluster, 0, id).will(will("wills/late", id));
+    let old_clean = subscriber(&old("clean"), "news").await;
+    let _abandoned = subscriber(&on(&cluster, 0, "abandoned"), "wills/#").await;
+    let mut old_stored = subscriber(&old("stored").session(HOUR), "jobs").await;
+    // More than the broker sends without an acknowledgement.
+    let jobs: Vec<String> = (0..15).map(|number| number.to_string()).collect();
+    for job in &jobs {
+        publish(&mut watcher, "jobs", job).await;
+    }
+    let unacknowledged = old_stored.next_message().await.unwrap();
+    await_leader_n0(&cluster, "mqtt-subscription-storedqos1");
+
+    cluster.pause(0);
+    let paused_at = Instant::now();
+    let (clean, stored) = (on(&cluster, 1, "clean"), on(&cluster, 2, "stored").session(HOUR));
+    let (mut clean, mut stored) = tokio::join!(reconnect(&clean), reconnect(&stored));
+    let elapsed = paused_at.elapsed();
+    assert!(elapsed < Duration::from_secs(10), "reconnecting took {elapsed:?}");
+    assert_eq!((clean.session_present, stored.session_present), (false, true));
+    assert_eq!(stored.consume().await.unwrap(), Publish { dup: true, ..unacknowledged });
+    assert_eq!(consume(&mut stored, jobs.len() - 1).await, jobs[1..]);
+    clean.subscribe("news", QoS::AtLeastOnce).await.unwrap();
+    publish(&mut stored, "news", "while frozen").await;
+    assert_eq!(consume(&mut clean, 1).await, ["while frozen"]);
+    // A clean session on the frozen node does not keep publishes from being acknowledged.
+    let probe = message("wills/probe", "", QoS::AtLeastOnce);
+    watcher.disconnect().await.unwrap();
+    publish_until_accepted(&mut clean, probe).await;
+    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
+    // The frozen node reads this after the session has moved.
+    let unsubscribe = v5::Unsubscribe {
+        packet_id: NonZeroU16::MAX,
+        user_properties: Vec::new(),
+        topic_filters: vec!["jobs".into()],
+    };
+    old_stored.send(Packet::Unsubscribe(unsubscribe)).await.unwrap();
+
+    cluster.resume(0);
+    old_clean.closed().await.unwrap();
+    old_stored.closed().await.unwrap();
+    until_equal("n0 has dropped both wills", &2, || {
+        cluster.nodes[0].log().matches("failed to publish an MQTT will").count()
+    });
+    // The old connections have taken nothing from the new ones.
+    let mut publisher = reconnect(&on(&cluster, 0, "publisher")).await;
+    for (client, topic) in
+        [(&mut watcher, "wills/end"), (&mut clean, "news"), (&mut stored, "jobs")]
+    {
+        publish_until_accepted(&mut publisher, message(topic, "end", QoS::AtLeastOnce)).await;
+        assert_eq!(consume(client, 1).await, ["end"], "{topic}");
+    }
+}
+
+#[tokio::test]
+async fn a_clean_start_does_not_need_the_node_of_the_previous_session() {
+    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+    drop(subscriber(&on(&cluster, 0, "device").session(HOUR), "jobs").await);
+
+    cluster.pause(0);
+
+    assert!(!reconnect(&on(&cluster, 1, "device")).await.session_present);
+}
+
+/// Acknowledges the next message of any member. Returns the index of the member and the payload.
+async fn consume_any(members: &mut [Client]) -> (usize, String) {
+    let waiting = members.iter_mut().map(|member| Box::pin(member.next_message()));
+    let (message, member, others) = select_all(waiting).await;
+    drop(others);
+    let message = message.unwrap();
+    members[member].acknowledge(&message).await.unwrap();
+    (member, text(&message))
+}
+
+#[tokio::test]
+async fn retained_messages_and_shared_subscriptions_survive_the_loss_of_their_leader() {
+    let mut cluster = start();
+    let (mut members, mut publishers) = (Vec::new(), Vec::new());
+    for node in 0..3 {
+        let member = on(&cluster, node, &format!("member{node}"));
+        members.push(subscriber(&member, "$share/g/jobs").await);
+        let mut publisher = connect(&on(&cluster, node, &format!("publisher{node}"))).await;
+        retain(&mut publisher, &format!("s/{node}"), "old").await;
+        publishers.push(publisher);
+    }
+    for node in 0..3 {
+        let stored = retained_under(&on(&cluster, node, "reader"), "s").await;
+        assert_eq!(stored, ["s/0=old", "s/1=old", "s/2=old"], "through n{node}");
+    }
+    let mut served = BTreeSet::new();
+    for job in 0..9 {
+        publish(&mut publishers[job % 3], "jobs", &format!("before {job}")).await;
+        let (member, payload) = consume_any(&mut members).await;
+        assert_eq!(payload, format!("before {job}"));
+        served.insert(member);
+    }
+    assert_eq!(served.len(), 3);
+    await_leader_n0(&cluster, "amq.mqtt.retained");
+    await_leader_n0(&cluster, "mqtt-shared-g/jobs");
+    // Some of these are unacknowledged on the node that is killed.
+    let mut missing: BTreeSet<String> = (0..6).map(|job| format!("pending {job}")).collect();
+    for job in &missing {
+        publish(&mut publishers[1], "jobs", job).await;
+    }
+    retain(&mut publishers[0], "s/0", "last").await;
+
+    cluster.kill(0);
+
+    publish_until_accepted(&mut publishers[1], retained("s/1", "new")).await;
+    publish_until_accepted(&mut publishers[2], retained("s/2", "")).await;
+    publish_until_accepted(&mut publishers[2], message("jobs", "after", QoS::AtLeastOnce)).await;
+    missing.insert("after".into());
+    while !missing.is_empty() {
+        missing.remove(&consume_any(&mut members[1..]).await.1);
+    }
+    for node in 1..3 {
+        let stored = retained_under(&on(&cluster, node, "reader"), "s").await;
+        assert_eq!(stored, ["s/0=last", "s/1=new"], "through n{node}");
+    }
+}

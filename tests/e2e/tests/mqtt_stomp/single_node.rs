@@ -1,0 +1,342 @@
+//! Durability, wills, sessions, permissions and retained messages on one node.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use e2e::broker::Broker;
+use e2e::mqtt::{
+    Client, DisconnectReasonCode as Reason, LastWill, Options, Packet, QoS, message, retained, v5,
+    will,
+};
+use e2e::node::NodeBuilder;
+use e2e::stomp;
+use e2e::wait::{until, until_equal};
+use serde_json::json;
+
+use super::{
+    HOUR, assert_accepted, connect, consume, publish, retain, retained_under, subscriber, text,
+};
+
+const LISTENERS: [&str; 4] = ["mqtt", "stomp", "web_mqtt", "web_stomp"];
+
+/// Returns the broker and its MQTT address.
+fn start() -> Option<(Broker, SocketAddr)> {
+    let mut broker = Broker::start_local(NodeBuilder::new().listeners(&LISTENERS))?;
+    let address = broker.node().listener("mqtt");
+    Some((broker, address))
+}
+
+fn set_topic_permission(broker: &Broker, user: &str, write: &str, read: &str) {
+    let rule = json!({ "exchange": "amq.topic", "write": write, "read": read });
+    let response = broker.api.put(&format!("topic-permissions/%2F/{user}"), &rule);
+    assert!(response.status < 300, "{}", response.text());
+}
+
+#[track_caller]
+fn assert_not_authorized<T: std::fmt::Debug>(result: std::io::Result<T>) {
+    let error = result.unwrap_err();
+    assert!(error.to_string().contains("NotAuthorized"), "{error}");
+}
+
+#[tokio::test]
+async fn acknowledged_messages_survive_a_kill() {
+    let Some((mut broker, address)) = start() else { return };
+    let sessions =
+        [Options::new(address, "v5").session(HOUR), Options::new(address, "v3").session(HOUR).v3()];
+    for session in &sessions {
+        subscriber(session, "events/#").await.disconnect().await.unwrap();
+    }
+    let options = Options::new(address, "publisher");
+    let mut publisher = connect(&options).await;
+    for (topic, payload) in [("s/a", "old"), ("s/b", "old"), ("s/a", "new"), ("s/b", "")] {
+        retain(&mut publisher, topic, payload).await;
+    }
+    publish(&mut publisher, "events/1", "first").await;
+    assert_accepted(
+        publisher.publish(message("events/2", "second", QoS::ExactlyOnce)).await.unwrap(),
+    );
+    let stomp_address = broker.node().listener("stomp");
+    let mut sender = stomp::Client::connect(stomp_address).unwrap();
+    sender.call("SEND", &[("destination", "/queue/q"), ("persistent", "true")], "job").unwrap();
+
+    broker.node().kill_and_restart();
+
+    for session in &sessions {
+        let mut client = connect(session).await;
+        assert!(client.session_present);
+        assert_eq!(consume(&mut client, 2).await, ["first", "second"]);
+    }
+    assert_eq!(retained_under(&options, "s").await, ["s/a=new"]);
+    let mut receiver = stomp::Client::connect(stomp_address).unwrap();
+    receiver.send("SUBSCRIBE", &[("destination", "/queue/q"), ("id", "1")], "").unwrap();
+    assert_eq!(receiver.receive("MESSAGE").unwrap().body, "job");
+}
+
+#[tokio::test]
+async fn wills_are_published_unless_the_client_disconnects_normally() {
+    let Some((_broker, address)) = start() else { return };
+    let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
+    let device = |payload: &str| Options::new(address, "device").will(will("wills/d", payload));
+
+    connect(&device("discarded")).await.disconnect().await.unwrap();
+    drop(connect(&device("lost").v3()).await);
+    assert_eq!(consume(&mut watcher, 1).await, ["lost"]);
+
+    let replaced = connect(&device("taken over")).await;
+    let mut client = connect(&device("requested")).await;
+    assert_eq!(replaced.closed().await.unwrap(), Some(Reason::SessionTakenOver));
+    let disconnect = v5::Disconnect::new(Reason::DisconnectWithWillMessage);
+    client.send(Packet::Disconnect(disconnect)).await.unwrap();
+    assert_eq!(consume(&mut watcher, 2).await, ["taken over", "requested"]);
+
+    let stored = LastWill { retain: true, ..will("wills/d", "stored") };
+    let mut silent = Options::new(address, "device").will(stored);
+    silent.connect.keep_alive = 1;
+    assert_eq!(connect(&silent).await.closed().await.unwrap(), Some(Reason::KeepAliveTimeout));
+    assert_eq!(consume(&mut watcher, 1).await, ["stored"]);
+    // The next connection waits until the will is confirmed.
+    assert_eq!(retained_under(&Options::new(address, "device"), "wills").await, ["wills/d=stored"]);
+}
+
+#[tokio::test]
+async fn a_delayed_will_waits_for_its_delay_or_the_end_of_the_session() {
+    let Some((_broker, address)) = start() else { return };
+    let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
+    let clean = Options::new(address, "device");
+    let device = |payload: &str, delay, expiry| {
+        let will = LastWill { will_delay_interval_sec: Some(delay), ..will("wills/d", payload) };
+        clean.clone().session(expiry).will(will)
+    };
+    for (payload, delay, expiry) in [("delayed", 1, HOUR), ("expired", HOUR, 1)] {
+        let client = connect(&device(payload, delay, expiry)).await;
+        let lost_at = Instant::now();
+        drop(client);
+        assert_eq!(consume(&mut watcher, 1).await, [payload]);
+        assert!(lost_at.elapsed() >= Duration::from_secs(1), "{payload}");
+    }
+    // Resuming the session cancels a will. A clean start ends the session, which publishes it.
+    drop(connect(&device("cancelled", HOUR, HOUR)).await);
+    drop(connect(&device("ended", HOUR, HOUR)).await);
+    publish(&mut connect(&clean).await, "wills/d", "end").await;
+    assert_eq!(consume(&mut watcher, 2).await, ["ended", "end"]);
+}
+
+#[tokio::test]
+async fn a_session_expires_after_the_interval_that_was_set_last() {
+    async fn disconnect(mut client: Client, expiry: u32) -> Option<Reason> {
+        let packet =
+            v5::Disconnect { session_expiry_interval_secs: Some(expiry), ..Default::default() };
+        client.send(Packet::Disconnect(packet)).await.unwrap();
+        client.closed().await.unwrap()
+    }
+    let Some((broker, address)) = start() else { return };
+    let session = |id: &str, expiry| Options::new(address, id).session(expiry);
+    // These two are created first, so they would have expired before the others.
+    disconnect(subscriber(&session("extended", 2), "t").await, HOUR).await;
+    let mut connected = subscriber(&session("connected", 2), "t").await;
+    drop(subscriber(&session("unchanged", 2), "t").await);
+    disconnect(subscriber(&session("shortened", HOUR), "t").await, 2).await;
+    disconnect(subscriber(&session("ended", HOUR), "t").await, 0).await;
+    drop(subscriber(&session("reconnected", HOUR), "t").await);
+    let reconnected = connect(&session("reconnected", 2)).await;
+    assert!(reconnected.session_present);
+    drop(reconnected);
+
+    for id in ["unchanged", "shortened", "ended", "reconnected"] {
+        let path = broker.queue_path(&format!("mqtt-subscription-{id}qos1"));
+        until(&format!("session {id} has expired"), || broker.api.get(&path).status == 404);
+        assert!(!connect(&session(id, 0)).await.session_present, "{id}");
+    }
+    publish(&mut connected, "t", "kept").await;
+    assert_eq!(consume(&mut connected, 1).await, ["kept"]);
+    assert_eq!(consume(&mut connect(&session("extended", HOUR)).await, 1).await, ["kept"]);
+    let transient = connect(&session("transient", 0)).await;
+    assert_eq!(disconnect(transient, HOUR).await, Some(Reason::ProtocolError));
+}
+
+#[tokio::test]
+async fn subscriptions_are_authorised_again_on_resumption_and_revocation() {
+    let Some((broker, address)) = start() else { return };
+    for user in ["alice", "bob"] {
+        broker.add_user(user, ".*", ".*", ".*");
+    }
+    set_topic_permission(&broker, "bob", ".*", "^public");
+    let session = |user| Options::new(address, "device").login(user, "secret").session(HOUR);
+    let mut publisher = connect(&Options::new(address, "publisher")).await;
+    let mut client = subscriber(&session("alice"), "private/#").await;
+
+    assert_not_authorized(session("bob").connect().await);
+    client.ping().await.expect("a refused client does not disconnect the owner");
+
+    set_topic_permission(&broker, "alice", ".*", "^public");
+    assert_eq!(client.closed().await.unwrap(), Some(Reason::NotAuthorized));
+    publish(&mut publisher, "private/a", "kept").await;
+    assert_not_authorized(session("alice").connect().await);
+
+    set_topic_permission(&broker, "alice", ".*", ".*");
+    assert_eq!(consume(&mut connect(&session("alice")).await, 1).await, ["kept"]);
+}
+
+#[tokio::test]
+async fn topic_permissions_expand_the_client_id() {
+    let Some((broker, address)) = start() else { return };
+    broker.add_user("fleet", ".*", ".*", ".*");
+    let pattern = r"^devices\.{client_id}\.";
+    set_topic_permission(&broker, "fleet", pattern, pattern);
+    let device = |id| Options::new(address, id).login("fleet", "secret");
+
+    let mut client = subscriber(&device("one"), "devices/one/#").await;
+    publish(&mut client, "devices/one/state", "on").await;
+    assert_eq!(consume(&mut client, 1).await, ["on"]);
+
+    // The last ID would match as a regular expression.
+    for id in ["two", "[a-z]*"] {
+        let mut other = connect(&device(id)).await;
+        assert_not_authorized(other.subscribe("devices/one/#", QoS::AtLeastOnce).await);
+        let mut other = connect(&device(id)).await;
+        assert_not_authorized(other.publish(retained("devices/one/state", "off")).await);
+        assert_not_authorized(device(id).will(will("devices/one/state", "off")).connect().await);
+    }
+}
+
+#[tokio::test]
+async fn dots_in_a_topic_do_not_separate_levels() {
+    let Some((_broker, address)) = start() else { return };
+    let mut client = subscriber(&Options::new(address, "one level"), "a/+/c").await;
+    let mut other = subscriber(&Options::new(address, "two levels"), "a/+/+/c").await;
+    for topic in ["a/1.5/c", "a/1/5/c", "a/2.5/c"] {
+        publish(&mut client, topic, "m").await;
+    }
+    assert_eq!(client.consume().await.unwrap().topic, "a/1.5/c");
+    assert_eq!(client.consume().await.unwrap().topic, "a/2.5/c");
+    assert_eq!(other.consume().await.unwrap().topic, "a/1/5/c");
+}
+
+#[tokio::test]
+async fn a_wildcard_receives_thousands_of_retained_messages() {
+    let Some((_broker, address)) = start() else { return };
+    // Together they fill several pages, and one alone exceeds a page.
+    let stored: Vec<_> = (0..3000)
+        .map(|number| {
+            let length = if number == 1500 { 1 << 20 } else { 500 };
+            retained(&format!("r/{number:04}/state"), vec![number as u8; length])
+        })
+        .collect();
+    let mut publisher = connect(&Options::new(address, "publisher")).await;
+    retain(&mut publisher, "r/1000/other", "does not match").await;
+    for batch in stored.chunks(500) {
+        let mut ids = Vec::new();
+        for message in batch {
+            ids.extend(publisher.send_publish(message.clone()).await.unwrap());
+        }
+        for id in ids {
+            assert_accepted(publisher.await_ack(id).await.unwrap());
+        }
+    }
+    for qos in [QoS::AtMostOnce, QoS::AtLeastOnce] {
+        let mut client = connect(&Options::new(address, "subscriber")).await;
+        client.subscribe("r/+/state", qos).await.unwrap();
+        publish(&mut publisher, "r/live/state", "live").await;
+        for expected in &stored {
+            let message = client.consume().await.unwrap();
+            assert_eq!((&message.topic, message.retain, message.qos), (&expected.topic, true, qos));
+            assert!(message.payload == expected.payload, "wrong payload for {}", message.topic);
+        }
+        assert_eq!(text(&client.consume().await.unwrap()), "live");
+    }
+}
+
+#[tokio::test]
+async fn connections_are_listed_and_closed_for_maintenance() {
+    let Some((mut broker, address)) = start() else { return };
+    let addresses = LISTENERS.map(|name| broker.node().listener(name));
+    let v5_client = connect(&Options::new(address, "v5")).await;
+    let v3_client = connect(&Options::new(address, "v3").v3()).await;
+    let mut stomp_client = stomp::Client::connect(addresses[1]).unwrap();
+    let expected = json!([["MQTT 3-1-1", "v3"], ["MQTT 5-0", "v5"], ["STOMP 1.2", null]]);
+    until_equal("the connections are listed", &expected, || {
+        let listed = broker.api.get_json("connections");
+        let rows = listed.as_array().unwrap().iter();
+        let mut rows: Vec<_> = rows
+            .map(|row| json!([row["protocol"], row["client_properties"]["client_id"]]))
+            .collect();
+        rows.sort_by_key(ToString::to_string);
+        json!(rows)
+    });
+
+    let name = broker.api.get_json("overview")["node"].take();
+    let post = |action| {
+        let path = format!("nodes/{}/{action}", name.as_str().unwrap());
+        let response = broker.api.post(&path, &json!({}));
+        assert!(response.status < 300, "{}", response.text());
+    };
+    post("drain");
+    assert_eq!(v5_client.closed().await.unwrap(), Some(Reason::AdministrativeAction));
+    assert_eq!(v3_client.closed().await.unwrap(), None);
+    stomp_client.receive("ERROR").unwrap();
+    let listening = || addresses.map(|address| TcpStream::connect(address).is_ok());
+    until_equal("the listeners are closed", &[false; 4], listening);
+
+    post("revive");
+    until_equal("the listeners are open", &[true; 4], listening);
+    connect(&Options::new(address, "v5")).await;
+    stomp::Client::connect(addresses[1]).unwrap();
+}
+
+#[test]
+fn a_stomp_subscription_ends_with_its_topic_permission() {
+    let Some((mut broker, _)) = start() else { return };
+    let mut client = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
+    client.call("SUBSCRIBE", &[("destination", "/topic/private.#"), ("id", "1")], "").unwrap();
+
+    set_topic_permission(&broker, "guest", ".*", "^public");
+
+    client.receive("ERROR").unwrap();
+}
+
+#[test]
+fn one_connection_cannot_use_up_the_consumers_of_a_node() {
+    let setup = NodeBuilder::new().listeners(&["stomp"]).set("memory.limit", "128MiB");
+    let Some(mut broker) = Broker::start_local(setup) else { return };
+    let address = broker.node().listener("stomp");
+    let subscribe = |client: &mut stomp::Client, id: u32| {
+        client.call("SUBSCRIBE", &[("destination", "/queue/q"), ("id", &id.to_string())], "")
+    };
+    let mut greedy = stomp::Client::connect(address).unwrap();
+
+    let error = (0..10_000).try_for_each(|id| subscribe(&mut greedy, id)).unwrap_err();
+
+    assert!(error.to_string().contains("as many consumers"), "{error}");
+    subscribe(&mut stomp::Client::connect(address).unwrap(), 0).unwrap();
+}
+
+#[tokio::test]
+async fn only_a_policymaker_deletes_all_retained_messages() {
+    let Some((broker, address)) = start() else { return };
+    let options = Options::new(address, "client");
+    retain(&mut connect(&options).await, "s/a", "kept").await;
+    let path = broker.queue_path("amq.mqtt.retained");
+    broker.add_user("tenant", ".*", ".*", ".*");
+    broker.api.put("users/tenant", &json!({ "password": "secret", "tags": "management" }));
+
+    let refusal = broker.api.login("tenant", "secret").delete(&path).reason();
+    assert!(refusal.contains("only a policymaker"), "{refusal}");
+    assert_eq!(retained_under(&options, "s").await, ["s/a=kept"]);
+
+    assert_eq!(broker.api.delete(&path).status, 204);
+    assert_eq!(retained_under(&options, "s").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn an_ended_session_is_not_resumed_by_an_immediate_reconnect() {
+    let Some((_broker, address)) = start() else { return };
+    let options = Options::new(address, "device").session(HOUR);
+    for round in 0..20 {
+        let mut client = connect(&options).await;
+        assert!(!client.session_present, "round {round}");
+        client.subscribe("t", QoS::AtLeastOnce).await.unwrap();
+        let end = v5::Disconnect { session_expiry_interval_secs: Some(0), ..Default::default() };
+        client.send(Packet::Disconnect(end)).await.unwrap();
+        client.closed().await.unwrap();
+    }
+}
