@@ -282,7 +282,7 @@ impl Publish {
     }
 }
 
-/// What other protocols can request in addition to `basic.publish`.
+/// Options of other protocols that `basic.publish` lacks.
 #[derive(Debug, Clone, Default)]
 pub struct PublishOptions {
     /// Refuse with 404 if the routing key names no queue.

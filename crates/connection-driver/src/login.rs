@@ -2,7 +2,7 @@
 
 use client_api::request::SaslCredentials;
 
-/// What a client that sends no credentials logs in as.
+/// The identity of a client that sends no credentials.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ImplicitLogin {
     /// It is refused. The default.

@@ -1,4 +1,4 @@
-//! What a protocol implements, and the state that all protocols share.
+//! The trait that a protocol implements, and the state that all protocols share.
 
 use amqp_codec::properties::Properties;
 use bytes::BytesMut;

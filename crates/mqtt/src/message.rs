@@ -1,6 +1,6 @@
 //! Converts between `PUBLISH` packets and stored messages.
 //!
-//! What has an equivalent in AMQP 0.9.1 is stored as in RabbitMQ. The rest travels in `x-mqtt-`
+//! Properties with an AMQP 0.9.1 equivalent are stored as in RabbitMQ. The rest travels in `x-mqtt-`
 //! headers, each only if it is needed. Any publisher can set those, so they are validated on the way
 //! out.
 
@@ -160,7 +160,7 @@ pub(crate) struct Outgoing<'a> {
     pub(crate) qos: QoS,
 }
 
-/// What differs between the deliveries of one message.
+/// The fields that differ between the deliveries of one message.
 #[derive(Debug, Default)]
 pub(crate) struct Envelope {
     /// Absent for QoS 0.

@@ -41,7 +41,7 @@ pub struct Session {
     version: Version,
     client: Client,
     has_channel: bool,
-    /// What is left to do for the current packet. The first is in progress while a reply is pending.
+    /// The remaining steps for the current packet. The first is in progress while a reply is pending.
     actions: VecDeque<Action>,
     /// The reason codes for the filters of the current packet.
     reason_codes: Vec<u8>,
@@ -56,7 +56,7 @@ pub struct Session {
     counts: ChannelCounts,
 }
 
-/// What the client has asked for in `CONNECT`.
+/// The options that the client has sent in `CONNECT`.
 #[derive(Debug)]
 struct Client {
     id: String,
@@ -286,7 +286,7 @@ impl Session {
     }
 }
 
-/// What a connection leaves to the next one of its session.
+/// The state that a connection passes to the next one of its session.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Handover {
     /// The IDs of the client's publishes that await `PUBREL`.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// redelivered, and outnumber the largest `mqtt.prefetch`.
 const DERIVED_IDS: u16 = 49_152;
 
-/// What is known of a delivery with QoS 2.
+/// The progress of a delivery with QoS 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Stage {
     /// `PUBLISH` was sent.
@@ -108,7 +108,7 @@ impl Window {
             .map(|(_, it)| it)
     }
 
-    /// What the next connection must know.
+    /// The state to hand over to the next connection.
     pub(crate) fn unfinished(&self) -> BTreeMap<NonZeroU16, Inherited> {
         let current = self.in_flight.iter().filter(|(_, it)| it.qos == QoS::ExactlyOnce);
         let current = current.map(|(id, &InFlight { stage, fingerprint, .. })| {

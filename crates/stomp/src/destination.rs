@@ -46,7 +46,7 @@ pub(crate) const CONSUMER_ARGUMENTS: [(&str, ArgumentType); 4] = [
     ("x-stream-offset", ArgumentType::StreamOffset),
 ];
 
-/// What the `destination` header names.
+/// A parsed `destination` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Destination {
     /// `/queue/NAME` or a bare name: a queue that is declared if it does not exist.

@@ -40,7 +40,7 @@ pub struct Session {
     heartbeats: (u64, u64),
     has_channel: bool,
     decoder: Decoder,
-    /// What is left to do for the current frame.
+    /// A remaining step for the current frame.
     actions: VecDeque<Action>,
     /// The request that awaits its reply.
     pending: Pending,
@@ -70,7 +70,7 @@ enum Action {
     Receipt(String),
 }
 
-/// What to do with the reply to a request.
+/// The purpose of a request that awaits its reply.
 #[derive(Debug, Default)]
 enum Pending {
     #[default]

@@ -24,7 +24,7 @@ pub(crate) enum Protocol {
 
 use Protocol::{Amqp, Mqtt3, Mqtt5, Stomp};
 
-/// What a client has received.
+/// A frame or packet that a client has received.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Received {
     /// The login or the subscription has succeeded.

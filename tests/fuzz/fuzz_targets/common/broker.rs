@@ -61,7 +61,7 @@ pub struct Broker<'a> {
     unsettled: BTreeMap<u64, Message>,
     requeued: BTreeMap<u64, Message>,
     bindings: Vec<StoredSubscription>,
-    /// What the previous connection has left to the next.
+    /// The state that the previous connection passes to the next.
     state: Bytes,
 }
 
