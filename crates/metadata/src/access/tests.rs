@@ -126,30 +126,30 @@ fn topic_placeholders_are_escaped() {
     let mut state = state();
     state.add_exchange("t", "topic");
     state.add_queue("q");
-    state.add_user("a.+", ".*", ".*", ".*");
+    state.add_user("a.*", ".*", ".*", ".*");
     let expression = r"^{username}\.".to_owned();
     state
         .apply(Command::PutTopicPermission(TopicPermission {
             vhost: "/".into(),
-            user: "a.+".into(),
+            user: "a.*".into(),
             exchange: "t".into(),
             write: expression.clone(),
             read: expression,
         }))
         .unwrap();
-    let access = state.access("a.+", "/").unwrap();
+    let access = state.access("a.*", "/").unwrap();
     assert!(access.has_topic_permissions());
-    assert_eq!(access.check_topic(Right::Write, "t", "a.+.x"), Ok(()));
+    assert_eq!(access.check_topic(Right::Write, "t", "a.*.x"), Ok(()));
     assert_eq!(access.check_topic(Right::Write, "other", "abc.x"), Ok(()));
     assert_eq!(
         refusal_text(access.check_topic(Right::Write, "t", "abc.x")),
         "ACCESS_REFUSED - write access to topic 'abc.x' in exchange 't' in vhost '/' refused for \
-         user 'a.+'"
+         user 'a.*'"
     );
     assert_eq!(
         refusal_text(state.check_bind(&to_queue("t", "abc.x", "q"), None, Some(&access))),
         "ACCESS_REFUSED - read access to topic 'abc.x' in exchange 't' in vhost '/' refused for \
-         user 'a.+'"
+         user 'a.*'"
     );
 }
 

@@ -23,13 +23,13 @@ impl CompiledTopicPermission {
 
     /// Without a client ID, `{client_id}` stays as it is.
     pub(crate) fn for_client(permission: Arc<TopicPermission>, client_id: Option<&str>) -> Self {
-        let matcher = |expression: &str| {
+        let matcher = |expression: &str, is_read: bool| {
             let mut expanded = expression.to_owned();
             let values = [Some(&*permission.user), Some(&*permission.vhost), client_id];
             for (name, value) in ["{username}", "{vhost}", CLIENT_ID].into_iter().zip(values) {
                 let Some(value) = value.filter(|_| expanded.contains(name)) else { continue };
                 // In a binding key, such a value would be a wildcard for those of all other clients.
-                if value.split('.').any(|word| matches!(word, "*" | "#")) {
+                if is_read && value.split('.').any(|word| matches!(word, "*" | "#")) {
                     return Matcher::NOTHING;
                 }
                 // A user named `a+` must not match the keys of a user named `aa`.
@@ -38,7 +38,7 @@ impl CompiledTopicPermission {
             // Expansion can make a valid pattern invalid. Deny all keys in that case.
             Matcher::permission(&expanded).unwrap_or(Matcher::NOTHING)
         };
-        let (write, read) = (matcher(&permission.write), matcher(&permission.read));
+        let (write, read) = (matcher(&permission.write, false), matcher(&permission.read, true));
         Self { permission, write, read }
     }
 
