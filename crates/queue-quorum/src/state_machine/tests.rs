@@ -532,6 +532,21 @@ fn delete_is_ordered_with_publishes() {
 }
 
 #[test]
+fn a_queue_with_pending_dead_letters_is_not_empty() {
+    let mut fixture = Fixture::with_settings(&Settings {
+        message_ttl: Some(Millis(0)),
+        dead_letter: true,
+        at_least_once: true,
+        ..Settings::new(Semantics::Quorum)
+    });
+    fixture.apply_next(A, &[publish()]);
+    assert_eq!(fixture.machine.queue().unwrap().dead_letter_count(), 1);
+    let delete = QueueCommand::Delete(DeleteConditions { empty: true, ..Default::default() });
+    fixture.apply_next(A, &[delete]);
+    assert!(!fixture.machine.is_deleted);
+}
+
+#[test]
 fn unknown_command_kinds_are_rejected_with_a_reply() {
     for kind in [0x80, u8::MAX] {
         for length in 1..=33 {
