@@ -533,13 +533,26 @@ impl Gateway {
         })
     }
 
-    /// Handles `tx.commit`: applies the publishes, then the settlements, and waits until every
-    /// publish is confirmed.
+    /// Handles `tx.commit`: applies the settlements once every publish is confirmed. A client that
+    /// acknowledges a message and publishes its result therefore cannot lose both.
     pub(super) async fn commit(
         &mut self,
         publishes: Vec<Publish>,
         settlements: Vec<(Vec<Unsettled>, Outcome)>,
     ) -> Result<(), Error> {
+        if let Err(error) = self.commit_publishes(publishes).await {
+            // The error closes the channel, so these are requeued with its other messages.
+            self.detach_holders(settlements.into_iter().flat_map(|(unsettled, _)| unsettled));
+            return Err(error);
+        }
+        for (unsettled, outcome) in settlements {
+            self.settle(unsettled, outcome);
+        }
+        self.flush_all().await;
+        Ok(())
+    }
+
+    async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
         let mut mode = ConfirmMode::Transaction(Vec::new());
         for publish in publishes {
             if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
@@ -556,20 +569,13 @@ impl Gateway {
                 self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)
             });
             if let Err(error) = result {
-                // Roll back; nothing has been flushed yet. The error closes the channel, so the
-                // messages settled in this transaction are requeued with its other unsettled
-                // messages.
+                // Roll back; nothing has been flushed yet.
                 self.staged.fill_with(StagedCommands::default);
                 self.staged_bytes = 0;
                 self.paced = PacedCommands::default();
                 self.events.clear();
-                let settled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
-                self.detach_holders(settled);
                 return Err(error);
             }
-        }
-        for (unsettled, outcome) in settlements {
-            self.settle(unsettled, outcome);
         }
         self.flush_all().await;
         if wait_all_accepted(mode).await {

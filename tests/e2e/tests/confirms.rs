@@ -204,6 +204,24 @@ fn transactions_defer_publishes_and_acks_until_commit() {
 }
 
 #[test]
+fn a_failed_commit_does_not_acknowledge() {
+    let Some(broker) = Broker::start_local(e2e::node::NodeBuilder::new()) else { return };
+    let mut client = broker.channel();
+    let full = table! { "x-max-length" => 0, "x-overflow" => "reject-publish" };
+    client.declare_queue(1, "results", DURABLE, &full).unwrap();
+    client.declare_queue(1, "jobs", DURABLE, &table! {}).unwrap();
+    client.publish_to_queue(1, "jobs", "job").unwrap();
+    let job = client.await_get_unacked(1, "jobs");
+    client.tx_select(1).unwrap();
+    client.publish_to_queue(1, "results", "result").unwrap();
+    client.ack(1, job.tag, false).unwrap();
+
+    assert_channel_error(client.tx_commit(1), 406, "PRECONDITION_FAILED - partial tx completion");
+
+    assert_eq!(broker.channel().drain_queue(1, "jobs").unwrap().len(), 1);
+}
+
+#[test]
 fn immediate_flag_is_540() {
     let broker = Broker::start();
     let mut client = broker.channel();
