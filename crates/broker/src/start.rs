@@ -379,6 +379,7 @@ impl OpenedStorage {
                 pairs: Arc::clone(&self.pairs),
                 totals: Arc::clone(&self.totals),
                 exchange_counts: Arc::clone(&self.exchange_counts),
+                changed: parking_lot::Mutex::default(),
             }),
             local_node: LocalNode {
                 local: self.local,
@@ -722,6 +723,12 @@ struct RestoredQueues {
     orphaned_keyspaces: Vec<KeyspaceId>,
 }
 
+/// Clients of other nodes can still acknowledge messages that a restart has lost, so each boot has
+/// its own range of sequence numbers. The ranges of journal pairs begin at even multiples of 2^32.
+fn first_seq_of_boot(boot: u64) -> Seq {
+    Seq((2 * boot + 1) << 32)
+}
+
 /// Restores the durable queues from their keyspaces.
 fn restore_queues(
     metadata_store: &MetadataStore,
@@ -780,6 +787,10 @@ fn restore_queues(
     drop(recovery);
     if !ops.is_empty() {
         journal.submit(ops);
+    }
+    if state.nodes().nth(1).is_some() {
+        let first = first_seq_of_boot(metadata_store.local_node.local.boot);
+        queues.values_mut().for_each(|queue| queue.advance_seq_past(first));
     }
     let mut by_shard: Vec<Vec<ClassicQueue>> = (0..shards.len()).map(|_| Vec::new()).collect();
     let messages: u64 = queues.values().map(ClassicQueue::ready).sum();

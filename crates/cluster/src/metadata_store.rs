@@ -514,6 +514,7 @@ impl MetadataStore {
         if changes.is_change {
             self.read_lease.update(|table, now| table.on_change(index, now));
         }
+        self.observer.on_batch_applied();
         self.published.store(Arc::new(applied.state.clone()));
         self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.observer.after_publish();

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -16,6 +17,8 @@ use queue_shard::rpc::command::QueueCommand;
 use tokio::sync::mpsc;
 
 use crate::context::GatewayContext;
+
+const LEASE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest request received while a deletion of the same queue is in progress.
 type QueuedRequest = Option<DeleteConditions>;
@@ -33,6 +36,13 @@ impl GatewayContext {
     pub(crate) async fn delete_unused(&self, queue: QueueId, conditions: DeleteConditions) {
         let (vhost, name) = self.router.state().queue_label(queue);
         tracing::debug!(queue = %name, %vhost, ?conditions, "deleting unused queue");
+        // A node that is cut off may have missed the removal of an `expires` policy.
+        while conditions.expired
+            && !self.metadata_store.read_lease.is_valid()
+            && !self.cluster.is_only_voter()
+        {
+            tokio::time::sleep(LEASE_RETRY_INTERVAL).await;
+        }
         // The shard checks the conditions again: a client may have used the queue since the
         // request.
         let reply_rx = self.shards.request(queue, QueueCommand::Delete(conditions));

@@ -23,7 +23,7 @@ use crate::dir::FsJournalDir;
 use crate::listener::JournalListener;
 use crate::loss_log;
 
-/// Copied records are numbered above this: after the numbers that the node's journal used, which
+/// Copied records are numbered above this: apart from the numbers that the node's journal used, which
 /// clients on other nodes can still acknowledge, and before those of term 1.
 const BASE_SEQ: Seq = Seq(1 << (TERM_BITS - 1));
 /// Bytes that are submitted between two waits for the sync.

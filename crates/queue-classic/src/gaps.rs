@@ -1,5 +1,5 @@
-//! Tracks ranges of sequence numbers that were never assigned, so that scans can skip them. A
-//! paired queue jumps to a new range each time a node activates its journal.
+//! Tracks ranges of sequence numbers that were never assigned, so that scans can skip them. In a
+//! cluster, a queue jumps to a new range each time a node starts it.
 
 use model::id::Seq;
 

@@ -240,3 +240,22 @@ fn an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok() {
         consumer.close_channel(2).unwrap();
     }
 }
+
+#[test]
+fn a_late_acknowledgement_settles_no_message_of_a_later_boot() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let mut client = cluster.channel(1);
+    client.publish_with(1, "", "q", 0, &Properties::default(), b"transient").unwrap();
+    let lost = client.await_get_unacked(1, "q");
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.await_available(1, "q");
+    client.publish_to_queue(1, "q", "kept").unwrap();
+    client.await_get_unacked(1, "q");
+
+    client.ack(1, lost.tag, false).unwrap();
+
+    client.close_channel(1).unwrap();
+    cluster.await_depth(1, "q", 1);
+}

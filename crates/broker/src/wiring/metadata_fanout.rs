@@ -1,5 +1,6 @@
 //! Propagates metadata changes to the shards, journal pairs and counters.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster::metadata_store::LocalNode;
@@ -11,6 +12,7 @@ use metadata::outcome::Outcome;
 use metadata::state::State;
 use model::id::QueueId;
 use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
 use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
@@ -24,6 +26,9 @@ pub(crate) struct MetadataFanout {
     pub(crate) pairs: Arc<PairRegistry>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
+    /// The last settings of each queue in the current batch. A node that catches up must not enforce
+    /// a policy that was removed long ago.
+    pub(crate) changed: Mutex<BTreeMap<QueueId, QueueSpec>>,
 }
 
 impl MetadataFanout {
@@ -37,6 +42,10 @@ impl MetadataObserver for MetadataFanout {
         // Every node applies the change, but the sum over nodes must count it once.
         let is_leader = node.proposer.leader() == Some(node.local.node);
         let mut counters = Counters::default();
+        let mut changed = self.changed.lock();
+        for queue in outcome.queues_created.iter().chain(&outcome.queues_deleted) {
+            changed.remove(&queue.id);
+        }
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
             let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
@@ -77,11 +86,7 @@ impl MetadataObserver for MetadataFanout {
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {
-                let spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
-                if let Some(owner) = spec.placement.journal() {
-                    self.pairs.post(owner.journal, || Command::configure(spec.clone()));
-                }
-                self.post(*id, Command::configure(spec));
+                changed.insert(*id, QueueSpec::new(state, queue, node.consumer_timeout));
             }
         }
         self.totals.add(&mut counters);
@@ -100,6 +105,16 @@ impl MetadataObserver for MetadataFanout {
         }
         for exchange in &outcome.exchanges_deleted {
             self.exchange_counts.remove(&exchange.vhost, &exchange.name);
+        }
+    }
+
+    fn on_batch_applied(&self) {
+        for (id, spec) in std::mem::take(&mut *self.changed.lock()) {
+            let spec = Box::new(spec);
+            if let Some(owner) = spec.placement.journal() {
+                self.pairs.post(owner.journal, || Command::configure(spec.clone()));
+            }
+            self.post(id, Command::configure(spec));
         }
     }
 
