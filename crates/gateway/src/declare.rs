@@ -309,13 +309,17 @@ impl Gateway {
             |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
         let reply = match self.try_call_shard(id, delete).await? {
             ShardReply::Received(reply) => reply,
-            // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-            ShardReply::TimedOut(..) if !is_conditional && queue.has_raft_group() => {
-                QueueReply::NoQueue
-            }
             ShardReply::TimedOut(reply_rx, error) => {
-                runtime::task::spawn(Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx));
-                return Err(error);
+                // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
+                let is_forced = !is_conditional && queue.has_raft_group();
+                let checked = if is_forced { self.cx.check_stopped(&queue) } else { Err(error) };
+                if let Err(error) = checked {
+                    runtime::task::spawn(
+                        Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx),
+                    );
+                    return Err(error);
+                }
+                QueueReply::NoQueue
             }
         };
         let refuse = |reason: &str| {
@@ -338,16 +342,7 @@ impl Gateway {
                      delete it without conditions",
                 ));
             }
-            None => match self.cx.silent_home(&queue) {
-                Some(home) => {
-                    return Err(refuse(&format!(
-                        "may still be confirming messages on node '{home}', which does not \
-                         respond; try again when the node is back, or remove the node with \
-                         `leveretctl forget_cluster_node`"
-                    )));
-                }
-                None => delete_command(&queue, None),
-            },
+            None => self.cx.check_stopped(&queue).map(|()| delete_command(&queue, None))?,
         };
         self.change_metadata(command).await?;
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use metadata::command::Command;
 use metadata::objects::queue::{Location, Queue};
-use model::id::QueueId;
+use metadata::refusal::Refusal;
+use model::id::{NodeId, QueueId};
 use queue_shard::command::{DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
@@ -30,13 +31,31 @@ impl GatewayContext {
         !queue.has_raft_group() && !queue.is_local_to(self.cluster.local.node)
     }
 
-    /// The name of the home node of a durable queue, if that node may be running but would not
-    /// learn of a deletion.
-    pub(crate) fn silent_home(&self, queue: &Queue) -> Option<Arc<str>> {
-        let Location::Node(home) = queue.location() else { return None };
+    /// Refuses to remove a durable queue that nodes which do not respond can serve by themselves.
+    /// They would not learn of the deletion, and keep confirming messages.
+    pub(crate) fn check_stopped(&self, queue: &Queue) -> Result<(), Refusal> {
         let state = self.router.state();
-        let node = state.node(home).filter(|node| !node.lost)?;
-        (queue.durable && self.cluster.is_silent(home)).then(|| Arc::clone(&node.name))
+        let nodes: Vec<NodeId> = match queue.location() {
+            Location::Node(home) => vec![home],
+            // The active node of a pair stops when it loses its lock.
+            Location::Pair(name) => {
+                state.journal(name).filter(|it| !it.paired).map(|it| it.node).into_iter().collect()
+            }
+            Location::RaftGroup => queue.members.iter().map(|member| member.node).collect(),
+        };
+        let silent = nodes.iter().filter(|node| queue.durable && self.cluster.is_silent(**node));
+        let silent: Vec<_> =
+            silent.filter_map(|id| state.node(*id)).filter(|it| !it.lost).collect();
+        // Half can be a majority, because a new member does not vote yet.
+        let Some(node) = silent.first().filter(|_| 2 * silent.len() >= nodes.len()) else {
+            return Ok(());
+        };
+        Err(Refusal::in_use(format!(
+            "queue '{}' in vhost '{}' may still be confirming messages on node '{}', which does not \
+             respond; try again when the node is back, or remove the node with `leveretctl \
+             forget_cluster_node`",
+            queue.name, queue.vhost, node.name
+        )))
     }
 
     /// The command that follows a queue's reply to [`QueueCommand::Delete`], or `None` if the queue

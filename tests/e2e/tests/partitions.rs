@@ -316,20 +316,62 @@ fn failed_deletion_does_not_run_after_the_partition() {
 }
 
 #[test]
-fn classic_queue_of_a_silent_node_is_not_deleted() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
+fn queues_of_a_silent_node_are_not_deleted() {
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
     let mut publisher = cluster.channel(0);
-    publisher.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let single = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
+    publisher.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
+    publisher.declare_queue(1, "quorum", DURABLE, &single).unwrap();
+    publisher.confirm_select(1).unwrap();
     cluster.isolate(0);
     cluster.await_down(1, 0);
-    until("the deletion is refused", || {
-        let Ok(mut client) = channel(cluster.amqp(1)) else { return false };
-        let error = client.delete_queue(1, "q").unwrap_err();
-        format!("{error:?}").contains("may still be confirming messages on node 'n0'")
-    });
-    publisher.confirm_select(1).unwrap();
-    publisher.publish_to_queue(1, "q", "kept").unwrap();
-    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    for (number, queue) in (1..).zip(["classic", "quorum"]) {
+        until("the deletion is refused", || {
+            let Ok(mut client) = channel(cluster.amqp(1)) else { return false };
+            let error = client.delete_queue(1, queue).unwrap_err();
+            format!("{error:?}").contains("may still be confirming messages on node 'n0'")
+        });
+        publisher.publish_to_queue(1, queue, "kept").unwrap();
+        assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [number]);
+    }
     cluster.rejoin(0);
-    cluster.await_depth(1, "q", 1);
+    cluster.await_depth(1, "classic", 1);
+    cluster.await_depth(1, "quorum", 1);
+}
+
+#[test]
+fn a_node_that_catches_up_does_not_enforce_removed_policies() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let set_policy = |cluster: &Cluster, name: &str, definition| {
+        let policy = json!({ "pattern": name, "definition": definition });
+        assert!(cluster.api(1).put(&format!("policies/%2F/{name}"), &policy).status < 300);
+    };
+    let mut publisher = cluster.channel(0);
+    publisher.confirm_select(1).unwrap();
+    for queue in ["limited", "expiring"] {
+        publisher.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+    }
+    publisher.publish_to_queue(1, "expiring", "kept").unwrap();
+    set_policy(&cluster, "expiring", json!({ "expires": 4000 }));
+    cluster.isolate(0);
+    let expired_at = Instant::now() + Duration::from_millis(4500);
+    cluster.await_down(1, 0);
+    until("the majority accepts changes", || {
+        cluster.api(1).delete("policies/%2F/expiring").status < 500
+    });
+    set_policy(&cluster, "limited", json!({ "max-length": 1 }));
+    assert_eq!(cluster.api(1).delete("policies/%2F/limited").status, 204);
+    for _ in 0..3 {
+        publisher.publish_to_queue(1, "limited", "kept").unwrap();
+    }
+    assert_eq!(publisher.collect_confirms(1, 4).unwrap().acked().len(), 4);
+    until("the queue has expired on n0", || Instant::now() >= expired_at);
+
+    cluster.rejoin(0);
+
+    cluster.await_formed();
+    declare(&cluster, 0, "barrier");
+    cluster.await_depth(1, "limited", 3);
+    cluster.await_depth(1, "expiring", 1);
 }
