@@ -132,6 +132,15 @@ impl Principal {
         self.token.as_ref().map(|token| token.expires_at_ms)
     }
 
+    /// Refuses work that outlasts the user's token, such as a move or a will.
+    pub fn check_not_expired(&self) -> Result<(), Refusal> {
+        if self.expires_at_ms().is_some_and(|at_ms| at_ms <= runtime::clock::system_time_ms()) {
+            let text = format!("the token of user '{}' has expired", self.user.name);
+            return Err(Refusal::access_refused(text));
+        }
+        Ok(())
+    }
+
     /// The principal with its current tags; `None` if its internal user has been deleted.
     pub fn refreshed(&self, state: &State) -> Option<Self> {
         let mut refreshed = self.clone();

@@ -392,7 +392,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Performs socket I/O until there is work for the next batch.
     async fn wait(&mut self, mut timer: Pin<&mut Sleep>) -> io::Result<WakeReason> {
         if self.broker.has_capacity() {
-            if self.backpressured || self.read_total - self.read_total_at_yield >= YIELD_BYTES {
+            let limit = if self.permit.is_some() { MIN_READ_BYTES as u64 } else { YIELD_BYTES };
+            if self.backpressured || self.read_total - self.read_total_at_yield >= limit {
                 self.read_total_at_yield = self.read_total;
                 tokio::task::yield_now().await;
             }
@@ -493,7 +494,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         self.decode_websocket();
         tracing::trace!(target: "message_path", "read");
         self.read_total += read as u64;
-        if read == spare_capacity {
+        // Before the login, small reads keep a flood of empty frames from delaying other clients.
+        if read == spare_capacity && self.permit.is_none() {
             self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);
         } else if read < self.read_size / 8 {
             self.read_size = (self.read_size / 2).max(MIN_READ_BYTES);

@@ -18,7 +18,7 @@ use runtime::memory::Pool;
 
 use crate::{Gateway, VhostSession, reply_to, stream};
 
-/// Estimated memory of a consumer in its connection and its queue.
+/// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
 
 /// How many consumers one connection may have. The absolute limit bounds the time for which removing
@@ -177,7 +177,10 @@ impl Gateway {
         let queue = self.check_readable(&consume.queue).await?;
         let id = queue.id;
         let session = self.session()?;
-        metadata::limits::check_session_table("the argument table", &consume.arguments)?;
+        let argument_bytes =
+            metadata::limits::check_session_table("the argument table", &consume.arguments)?;
+        // The session and the queue each keep the arguments and the tag.
+        let bytes = CONSUMER_BYTES + 2 * (argument_bytes + consume.tag.len()) as u64;
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
         let holds_messages = queue.kind.capabilities().destructive_reads;
@@ -225,7 +228,7 @@ impl Gateway {
             && queue.has_raft_group();
         let mut credit =
             BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
-        let memory = self.cx.memory.consumers.share(&vhost).try_reserve(CONSUMER_BYTES);
+        let memory = self.cx.memory.consumers.share(&vhost).try_reserve(bytes);
         let slots = self.consumer_slots.try_reserve(1).zip(memory).ok_or_else(|| {
             Error::limit_reached(format!(
                 "cannot consume from queue '{name}' in vhost '{vhost}': this connection or node has \

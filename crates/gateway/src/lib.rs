@@ -286,6 +286,7 @@ impl Gateway {
     ) -> Result<Self, Refusal> {
         let record = Arc::new(cx.connections.internal());
         let state = cx.router.state();
+        user.check_not_expired()?;
         let access = user.access(&state, vhost).await?;
         let mut gateway = Self::new(cx, record);
         gateway.meter.open(&gateway.cx.totals.traffic, vhost);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value};
 
 use crate::access::topic::CompiledTopicPermission;
+pub use crate::access::topic::has_wildcard;
 use crate::objects::Name;
 use crate::objects::exchange::ExchangeKind;
 use crate::objects::user::User;

@@ -245,12 +245,15 @@ impl Footprint for Parameter {
     }
 }
 
-/// Checks a per-connection table: client properties or consumer arguments.
+/// Checks a per-connection table: client properties or consumer arguments. Returns its estimated
+/// memory in bytes.
 ///
 /// # Errors
 /// 406 if the table is too large or nested too deeply. The error text begins with `label`.
-pub fn check_session_table(label: &str, table: &FieldTable) -> Result {
-    table_size(table).check(label, MAX_SESSION_TABLE_BYTES).map_err(Refusal::precondition)
+pub fn check_session_table(label: &str, table: &FieldTable) -> Result<usize> {
+    let size = table_size(table);
+    size.check(label, MAX_SESSION_TABLE_BYTES).map_err(Refusal::precondition)?;
+    Ok(size.bytes)
 }
 
 fn check_arguments(arguments: &FieldTable, exempt_bytes: usize) -> Result {

@@ -98,10 +98,7 @@ impl Plan {
     }
 
     async fn check_access(&mut self, state: &State) -> Result<(), Refusal> {
-        if self.user.expires_at_ms().is_some_and(|at_ms| at_ms <= runtime::clock::system_time_ms())
-        {
-            return Err(Refusal::access_refused("the user's token has expired"));
-        }
+        self.user.check_not_expired()?;
         self.access.refresh(state);
         let check = |access: &Access| check_permissions(access, &self.source.name);
         let interval = self.user.recheck_interval();

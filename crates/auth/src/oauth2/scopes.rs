@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use metadata::access::{ExternalPermissions, Resource, Right};
+use metadata::access::{ExternalPermissions, Resource, Right, has_wildcard};
 use percent_encoding::percent_decode_str;
 
 /// The tags and permissions of a token.
@@ -81,6 +81,11 @@ impl Scopes {
         rest.ends_with(&*last)
     }
 
+    fn expands_to_wildcard(&self, pattern: &Pattern) -> bool {
+        let mut names = self.variables.iter().filter(|(_, value)| has_wildcard(value));
+        names.any(|(name, _)| pattern.0.iter().any(|part| part.contains(&format!("{{{name}}}"))))
+    }
+
     /// Replaces `{vhost}` and `{CLAIM}`. The values are literal: a `*` in them is not a wildcard.
     fn expand<'a>(&self, part: &'a str, vhost: &str) -> Cow<'a, str> {
         let Some((before, rest)) = part.split_once('{') else { return Cow::Borrowed(part) };
@@ -104,6 +109,9 @@ impl ExternalPermissions for Scopes {
         };
         self.permissions.iter().any(|permission| {
             permission.right == right
+                && !(right == Right::Read
+                    && routing_key.is_some()
+                    && self.expands_to_wildcard(&permission.routing_key))
                 && self.matches(&permission.vhost, vhost, vhost)
                 && self.matches(&permission.name, name, vhost)
                 && routing_key.is_none_or(|key| self.matches(&permission.routing_key, key, vhost))

@@ -209,3 +209,13 @@ fn routing_key_patterns_apply_to_topics_only() {
     assert!(!scopes.allows("/", Right::Write, topic("us.orders")));
     assert!(parse_scope("write:*/x").allows("/", Right::Write, topic("us.orders")));
 }
+
+#[test]
+fn a_claim_does_not_become_a_wildcard_in_a_binding_key() {
+    for (subject, expected) in [("a", true), ("*", false), ("#", false)] {
+        let variables = [("sub".to_owned(), subject.to_owned())].into();
+        let scopes = Scopes::parse(["read:*/x/d.{sub}.*"].into_iter(), variables);
+        let topic = Resource::Topic { exchange: "x", routing_key: &format!("d.{subject}.#") };
+        assert_eq!(scopes.allows("/", Right::Read, topic), expected, "{subject}");
+    }
+}

@@ -28,8 +28,7 @@ impl CompiledTopicPermission {
             let values = [Some(&*permission.user), Some(&*permission.vhost), client_id];
             for (name, value) in ["{username}", "{vhost}", CLIENT_ID].into_iter().zip(values) {
                 let Some(value) = value.filter(|_| expanded.contains(name)) else { continue };
-                // In a binding key, such a value would be a wildcard for those of all other clients.
-                if is_read && value.split('.').any(|word| matches!(word, "*" | "#")) {
+                if is_read && has_wildcard(value) {
                     return Matcher::NOTHING;
                 }
                 // A user named `a+` must not match the keys of a user named `aa`.
@@ -57,4 +56,9 @@ impl CompiledTopicPermission {
             Right::Configure => true,
         }
     }
+}
+
+/// Whether the value of a placeholder would match the values of other clients in a binding key.
+pub fn has_wildcard(value: &str) -> bool {
+    value.split('.').any(|word| matches!(word, "*" | "#"))
 }
