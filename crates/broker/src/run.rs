@@ -30,7 +30,9 @@ const SHUTDOWN_RESPONSE_DELAY: Duration = Duration::from_millis(250);
 /// Returns exit code 0 after a clean shutdown, and 1 if startup, the journal or a critical task
 /// failed.
 pub fn run(config: Config, reloader: Reloader) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    // Idle threads take periodic work in turn, so with the default of 10 s none would ever end.
+    let runtime = match builder.enable_all().thread_keep_alive(Duration::from_secs(1)).build() {
         Ok(runtime) => runtime,
         Err(error) => {
             tracing::error!(%error, "failed to start the async runtime");

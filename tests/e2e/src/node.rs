@@ -416,6 +416,11 @@ impl Node {
         self.status_bytes("VmHWM:")
     }
 
+    /// Returns the resident memory without mapped files, such as the executable.
+    pub fn anonymous_bytes(&self) -> u64 {
+        self.status_bytes("RssAnon:")
+    }
+
     fn status_bytes(&self, field: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap_or_default();
         let line = status.lines().find(|line| line.starts_with(field)).unwrap_or_default();
@@ -434,6 +439,10 @@ impl Node {
 
     pub fn open_fds(&self) -> usize {
         fs::read_dir(format!("/proc/{}/fd", self.pid())).map(Iterator::count).unwrap_or_default()
+    }
+
+    pub fn threads(&self) -> usize {
+        fs::read_dir(format!("/proc/{}/task", self.pid())).map(Iterator::count).unwrap_or_default()
     }
 
     /// Returns the user and system CPU time of the process.

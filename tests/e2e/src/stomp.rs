@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Error, ErrorKind, Result, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
 
 use crate::wait::DEFAULT_TIMEOUT;
 
@@ -26,9 +27,14 @@ pub struct Client(BufReader<TcpStream>);
 impl Client {
     /// Connects as `guest`.
     pub fn connect(address: SocketAddr) -> Result<Self> {
+        Self::connect_with_timeout(address, DEFAULT_TIMEOUT)
+    }
+
+    /// Connects as `guest`, waiting up to `timeout` for each frame.
+    pub fn connect_with_timeout(address: SocketAddr, timeout: Duration) -> Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(DEFAULT_TIMEOUT))?;
+        stream.set_read_timeout(Some(timeout))?;
         let mut client = Self(BufReader::new(stream));
         let headers = [("accept-version", "1.2"), ("login", "guest"), ("passcode", "guest")];
         client.send("CONNECT", &headers, "")?;

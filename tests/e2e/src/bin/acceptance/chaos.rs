@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
+use e2e::ctl::leveretctl;
 use e2e::load::Rng;
+use e2e::wait::until;
 use e2e::workload::{Workload, WorkloadSpec};
 
 use crate::Measurement;
@@ -21,10 +23,11 @@ const MAX_RECOVERY_TIME: Duration = Duration::from_secs(5);
 const STUCK_TIMEOUT: Duration = Duration::from_mins(1);
 
 #[derive(Debug, Clone, Copy)]
-enum Fault {
+pub(crate) enum Fault {
     Kill,
     Pause,
     Partition,
+    Drain,
 }
 
 pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
@@ -120,7 +123,7 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
     }
 }
 
-fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
+pub(crate) fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
     match (fault, inject) {
         (Fault::Kill, true) => cluster.kill(victim),
         (Fault::Kill, false) => cluster.spawn(victim),
@@ -128,6 +131,11 @@ fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
         (Fault::Pause, false) => cluster.resume(victim),
         (Fault::Partition, true) => cluster.isolate(victim),
         (Fault::Partition, false) => cluster.rejoin(victim),
+        (Fault::Drain, _) => {
+            let name = format!("leveret@{}", node_name(victim));
+            let command = [if inject { "drain" } else { "revive" }, &name];
+            until("the command succeeds", || leveretctl(&cluster.api(victim), &command).code == 0);
+        }
     }
 }
 

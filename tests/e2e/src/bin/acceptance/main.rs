@@ -22,6 +22,7 @@ mod quorum_disk_reclaim;
 mod restarts;
 mod rolling_restart;
 mod slow_consumer;
+mod soak;
 mod stream;
 mod upgrade;
 
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
         "forget-node" => membership::measure_forget_node(argument.unwrap_or(1000)),
         "idle-reconciliation" => idle_reconciliation::measure(argument.unwrap_or(10_000)),
         "restarts" => vec![restarts::measure(argument.unwrap_or(300))],
+        "soak" => vec![soak::measure(argument.unwrap_or(60), seed)],
         "stream" => stream::measure(argument.unwrap_or(10 * 1024)),
         "upgrade" => vec![upgrade::measure(argument.unwrap_or(5000))],
         _ => {
@@ -81,8 +83,8 @@ fn main() -> ExitCode {
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade \
-                 (see tests/e2e/README.md)"
+                 restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade, \
+                 soak (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }
