@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
-.PHONY: book deb deb-test chart-test
+.PHONY: book deb deb-test chart-test e2e-full release-check
 
 scripts := crates/xtask/scripts
 console := crates/management/console
@@ -71,7 +71,9 @@ test: deps console $(console_test_packages) ## run all tests, or some: make test
 console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
-test-full: deps build proptest broker console-test ## run the property tests with a fresh seed, all browser tests, and the end-to-end tests at full scale
+test-full: proptest console-test e2e-full ## run the property tests with a fresh seed, all browser tests, and the end-to-end tests at full scale
+
+e2e-full: deps build broker $(console_test_packages) ## run the end-to-end tests at full scale against the release build
 	CASES=full LEVERET_BIN=$(target)/release/leveret OTHER_BIN=$(target)/debug/leveret \
 		cargo nextest run --locked --cargo-profile dev -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
 
@@ -131,11 +133,14 @@ binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
 deb: $(if $(LEVERET_BIN_DIR),,build) ## build the Debian package in target/debian
 	$(scripts)/deb.sh $(binaries) $(target)/debian
 
-deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it in a minimal root (needs root)
+deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it under systemd (needs root)
 	$(scripts)/package-test.sh deb $(binaries)
 
 chart-test: $(if $(LEVERET_BIN_DIR),,build) ## validate the Helm chart and run its pods without Kubernetes (needs root)
 	$(scripts)/package-test.sh chart $(binaries)
+
+release-check: ## run every check of a release, or resume, and print a table: make release-check ONLY=fuzz
+	@$(scripts)/release-check.py $(target)/release-check $(ARGS)
 
 clean: ## remove build output and ./data; the cached RocksDB library is kept
 	cargo clean

@@ -1,16 +1,18 @@
-"""Builds and lints the Debian package, then installs, runs, upgrades and purges it in a minimal root.
+"""Builds and lints the Debian package, then installs, runs, upgrades and purges it under systemd.
 
-systemd does not run there: the test starts the unit's commands with its user and environment.
+systemd-nspawn boots a minimal root in the network namespace of the test.
 """
 
-import shlex
-import socket
+import contextlib
+import os
 import subprocess
 from pathlib import Path
 
 from common import REPOSITORY, TIMEOUT, run, wait_until
-from sandbox import BINARIES, Container, can_log_in, debian_root, expect_message, http_user, publish, workspace
+from sandbox import BINARIES, PATH, can_log_in, debian_root, expect_message, http_user, publish, workspace
 
+# The address of the bridge, so that the node sees a remote client.
+ADDRESS = "192.0.2.1"
 ADMIN = ("shop", "only-for-this-test")
 FILES = """
     usr/share/man/man1/leveret.1.gz usr/share/man/man1/leveretctl.1.gz usr/share/doc/leveret/leveret.toml
@@ -19,89 +21,117 @@ FILES = """
 """.split()
 
 
-def dpkg(*arguments):
-    container = Container(root, ["dpkg", *arguments], mounts={"/mnt": package.parent})
-    assert container.process.wait(TIMEOUT) == 0, "dpkg failed"
-    return container.log()
+def create_cgroups():
+    """Creates a child of the test's cgroup in each hierarchy that systemd-nspawn reorganises."""
+    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    mounts = {"": "", "unified": "", "systemd": "name=systemd"}
+    parents = [Path("/sys/fs/cgroup", mount, own[key].lstrip("/")) for mount, key in mounts.items() if key in own]
+    groups = [parent / f"leveret-test-{os.getpid()}" for parent in parents if (parent / "cgroup.procs").exists()]
+    for group in groups:
+        group.mkdir()
+    return groups
 
 
-def launch():
-    env = dict([unit["Environment"].split("=", 1)], NOTIFY_SOCKET="/run/notify")
-    user, cwd = f"{unit['User']}:{unit['Group']}", unit["WorkingDirectory"]
-    # Like ProtectSystem=strict, this leaves only the state directory writable.
-    state = f"var/lib/{unit['StateDirectory']}"
-    return Container(root, shlex.split(unit["ExecStart"]), env, {state: root / state}, user, cwd, read_only=True)
+@contextlib.contextmanager
+def boot(root):
+    """Yields a function that runs a command in the booted root. Prints the journal on failure."""
+
+    def shell(*command, check=True):
+        return run("nsenter", "--all", "--target", init(), "env", "-i", f"PATH={PATH}", *command, check=check)
+
+    def init():
+        assert nspawn.poll() is None, f"systemd-nspawn exited:\n{console.read_text()}"
+        return run("pgrep", "-x", "-P", nspawn.pid, "systemd", check=False).stdout.strip()
+
+    def join_cgroups():
+        for group in groups:
+            (group / "cgroup.procs").write_text("0")
+
+    def has_booted():
+        return shell("systemctl", "is-active", "multi-user.target", check=False).returncode == 0
+
+    groups, console = create_cgroups(), root.with_name("console.log")
+    options = "--boot --register=no --keep-unit --console=read-only --link-journal=no --resolv-conf=off".split()
+    with console.open("w") as log:
+        command = ["systemd-nspawn", "--directory", root, *options]
+        nspawn = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=join_cgroups)
+    try:
+        wait_until("systemd has booted", lambda: init() and has_booted())
+        yield shell
+    except Exception:
+        if nspawn.poll() is None:
+            print(shell("journalctl", "--lines=60", check=False).stdout)
+        raise
+    finally:
+        nspawn.terminate()
+        nspawn.wait(TIMEOUT)
+        run("find", *groups, "-type", "d", "-delete", check=False)
 
 
-def start():
-    path = root / "run/notify"
-    path.unlink(missing_ok=True)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notifications:
-        notifications.bind(str(path))
-        path.chmod(0o666)
-        notifications.settimeout(TIMEOUT)
-        node = launch()
-        while b"READY=1" not in notifications.recv(4096):
-            pass
-    node.exec("leveretctl", "check_running", user="0:0")
-    return node
+def unit(name):
+    return shell("systemctl", "show", "--value", f"--property={name}", "leveret").stdout.strip()
 
 
-def reload(node):
-    return node.exec(*shlex.split(unit["ExecReload"]), env={"MAINPID": "1"}, check=False).returncode
+def install():
+    shell("dpkg", "--install", f"/mnt/{package.name}")
+    # The unit is active only once the node has reported that it is ready.
+    assert unit("ActiveState") == "active"
+    shell("leveretctl", "check_running")
 
 
-with workspace() as work:
+with workspace() as work, boot(root := debian_root(work)) as shell:
     print("build and lintian")
-    built = run(REPOSITORY / "crates/xtask/scripts/deb.sh", BINARIES, work / "deb", stderr=subprocess.PIPE)
+    built = run(REPOSITORY / "crates/xtask/scripts/deb.sh", BINARIES, root / "mnt", stderr=subprocess.PIPE)
     package = Path(built.stdout.strip())
     run("lintian", "--allow-root", "--fail-on", "error,warning", package)
 
-    print("install")
-    root = debian_root(work)
-    dpkg("--install", f"/mnt/{package.name}")
+    print("installation starts the node with its restrictions")
+    install()
     for file in FILES:
         assert (root / file).is_symlink() or (root / file).stat().st_size > 0, file
     assert (root / "etc/leveret").stat().st_mode & 0o007 == 0
-
-    print("systemd-analyze")
-    unit_file = root / "lib/systemd/system/leveret.service"
-    unit = dict(line.split("=", 1) for line in unit_file.read_text().splitlines() if "=" in line and line[0] != "#")
-    # The minimal root lacks the standard targets.
-    run("sh", "-c", f"cp -an /lib/systemd/system/*.target {unit_file.parent}")
-    findings = run("systemd-analyze", "verify", "--man=no", f"--root={root}", unit_file).stdout
+    findings = shell("systemd-analyze", "verify", "--man=no", "leveret.service").stdout
     assert not findings, findings
-    run("systemd-analyze", "security", "--offline=yes", "--threshold=20", unit_file)
+    shell("systemd-analyze", "security", "--offline=yes", "--threshold=20", "leveret.service")
+    status = shell("cat", f"/proc/{unit('MainPID')}/status").stdout
+    assert "NoNewPrivs:\t1" in status and f"CapBnd:\t{0:016}" in status and "Uid:\t0\t" not in status, status
 
     print("serve and reload")
-    node = start()
-    node.exec("leveretctl", "add_user", *ADMIN)
-    node.exec("leveretctl", "set_permissions", ADMIN[0], ".*", ".*", ".*")
-    assert not can_log_in(node.address, ("guest", "guest"))
-    node.exec("leveretctl", "set_user_tags", ADMIN[0], "management")
-    assert http_user(node.address, ADMIN) == ADMIN[0]
-    publish(node.address, ADMIN)
+    shell("leveretctl", "add_user", *ADMIN)
+    shell("leveretctl", "set_permissions", ADMIN[0], ".*", ".*", ".*")
+    assert not can_log_in(ADDRESS, ("guest", "guest"))
+    shell("leveretctl", "set_user_tags", ADMIN[0], "management")
+    assert http_user(ADDRESS, ADMIN) == ADMIN[0]
+    publish(ADDRESS, ADMIN)
     config = root / "etc/leveret/leveret.toml"
     edited = config.read_text() + "heartbeat = 17\n"
     config.write_text(edited)
-    offset = len(node.log())
-    assert reload(node) == 0
-    wait_until("the node reports the changed key", lambda: "heartbeat" in node.log()[offset:])
+    journal = ["journalctl", "--unit=leveret", "--cursor-file=/run/cursor"]
+    shell(*journal)
+    shell("systemctl", "reload", "leveret")
+    wait_until("the node reports the changed key", lambda: "heartbeat" in shell(*journal).stdout)
 
-    print("invalid configuration")
+    print("a killed node is restarted")
+    shell("systemctl", "kill", "--signal=KILL", "leveret")
+    wait_until("the node has restarted", lambda: unit("NRestarts") == "1" and unit("ActiveState") == "active")
+
+    print("invalid configuration fails a reload, and causes no restart loop")
     config.write_text(edited + "no_such_key = 1\n")
-    assert reload(node) != 0
-    node.stop()
-    assert launch().process.wait(TIMEOUT) == int(unit["RestartPreventExitStatus"])
+    assert shell("systemctl", "reload", "leveret", check=False).returncode != 0
+    shell("leveretctl", "check_running")
+    shell("systemctl", "stop", "leveret")
+    assert unit("Result") == "success"
+    assert shell("systemctl", "start", "leveret", check=False).returncode != 0
+    wait_until("the unit has failed", lambda: unit("ActiveState") == "failed")
+    assert (unit("ExecMainStatus"), unit("NRestarts")) == ("78", "0")
     config.write_text(edited)
+    shell("systemctl", "start", "leveret")
 
     print("upgrade keeps the configuration, and purge keeps the messages")
-    dpkg("--install", f"/mnt/{package.name}")
+    install()
     assert config.read_text() == edited
-    assert "Keeping /var/lib/leveret" in dpkg("--purge", "leveret")
-    assert not config.parent.exists()
-    dpkg("--install", f"/mnt/{package.name}")
-    node = start()
-    expect_message(node.address, ADMIN)
-    node.stop()
-print("passed; the unit was analysed, but its commands ran without systemd")
+    assert "Keeping /var/lib/leveret" in shell("dpkg", "--purge", "leveret").stdout
+    assert not config.parent.exists() and unit("ActiveState") == "inactive"
+    install()
+    expect_message(ADDRESS, ADMIN)
+print("passed")

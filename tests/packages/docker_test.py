@@ -1,7 +1,7 @@
 """Tests leveret:latest and both Compose files with a container engine. Run it with `make docker-test`.
 
 Clients run in containers too, so only the engine's socket must be reachable. The engine must be
-able to mount this machine's temporary directory, and to publish the ports of the Compose files.
+able to mount this machine's file system, and to publish the ports of the Compose files.
 """
 
 import json
@@ -327,6 +327,19 @@ def entry_script_prepares_a_detached_node(_work):
     docker("run", "--rm", "--label", NAME, "--user=rabbitmq", IMAGE, "sh", "-ec", script)
 
 
+def testcontainers_starts_the_image(work):
+    run("npm", "install", "--prefix", work, "--ignore-scripts", "@testcontainers/rabbitmq@10.28.0", "amqplib@0.10.9")
+    engine = docker("context", "inspect", "--format", "{{.Endpoints.docker.Host}}")
+    env = [f"DOCKER_HOST={os.environ.get('DOCKER_HOST', engine)}", f"NODE_PATH={work}/node_modules", f"TMPDIR={work}"]
+    # The reaper is an image from a registry, and `run_test` removes the containers anyway.
+    env += ["TESTCONTAINERS_RYUK_DISABLED=true", "TESTCONTAINERS_HOST_OVERRIDE=127.0.0.1"]
+    # This machine's Node.js runs in the engine's network, where the ports are published.
+    mounts = ["--volume=/:/host:ro", f"--volume={work}:/host{work}"]
+    chroot = [*mounts, "--entrypoint=chroot", IMAGE, "/host", "/usr/bin/env", *env]
+    script = [shutil.which("node"), REPOSITORY / "tests/packages/testcontainers.cjs", IMAGE, NAME]
+    assert "received the message" in run_client(*chroot, *script).stdout
+
+
 def run_test(test):
     def containers():
         return docker("ps", "--all", "--quiet", "--filter", f"label={NAME}").split()
@@ -364,6 +377,7 @@ for test in (
     remote_guest_is_allowed_with_a_warning,
     data_created_elsewhere_is_used_and_guest_stays_local,
     entry_script_prepares_a_detached_node,
+    testcontainers_starts_the_image,
     startup_is_logged_once_in_each_format,
     health_check_fails_without_a_node,
     compose_node_keeps_messages,

@@ -1,8 +1,10 @@
 #!/bin/bash
 # Checks that the tests detect each bug in tests/mutations.
 #
-#   mutations.sh [NAME-FILTER]           apply each patch in turn and run its tests
-#   mutations.sh --check [NAME-FILTER]   only verify that the patches apply
+#   mutations.sh [NAME]...           apply each patch in turn and run its tests
+#   mutations.sh --check [NAME]...   only verify that the patches apply
+#
+# NAME selects the patch with that name or, if there is none, all whose names contain it.
 #
 # A patch starts with a description, a line `Test: <nextest arguments>` and optionally a line
 # `Env: NAME=value ...`. Its tests must pass without the patch. With the patch they must compile,
@@ -20,11 +22,16 @@ if [ "${1:-}" = --check ]; then
   check_only=true
   shift
 fi
-patches=("$root"/tests/mutations/*"${1:-}"*.patch)
-if [ ${#patches[@]} = 0 ]; then
-  echo "no patch in tests/mutations matches '${1:-}'" >&2
-  exit 1
-fi
+patches=()
+for name in "${@:-}"; do
+  matches=("$root/tests/mutations/$name.patch")
+  [ -f "${matches[0]}" ] || matches=("$root"/tests/mutations/*"$name"*.patch)
+  if [ ${#matches[@]} = 0 ]; then
+    echo "no patch in tests/mutations matches '$name'" >&2
+    exit 1
+  fi
+  patches+=("${matches[@]}")
+done
 
 failures=0
 fail() {

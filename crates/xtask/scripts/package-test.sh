@@ -9,14 +9,15 @@ cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret
 if [ "$(id -u)" != 0 ]; then echo "this test creates namespaces and requires root" >&2; exit 1; fi
 $scripts/apt-install.sh binutils ca-certificates debootstrap iproute2 openssl procps python3-venv
 
-DEBIAN_ROOT=$cache/debian-bookworm
+DEBIAN_ROOT=$cache/debian-bookworm include=adduser
+if [ "$1" = deb ]; then DEBIAN_ROOT+=-systemd include+=,systemd; fi
 mkdir -p "$cache"
 (
   flock 9
   if [ ! -d "$DEBIAN_ROOT" ]; then
     rm -rf "$DEBIAN_ROOT.partial"
     # The mount namespace keeps an interrupted run from leaving mounts behind.
-    nice unshare --mount debootstrap --variant=minbase --include=adduser bookworm "$DEBIAN_ROOT.partial" >&2
+    nice unshare --mount debootstrap --variant=minbase --include="$include" bookworm "$DEBIAN_ROOT.partial" >&2
     rm -rf "$DEBIAN_ROOT.partial"/var/cache/apt/archives/*.deb "$DEBIAN_ROOT.partial"/var/lib/apt/lists/*
     mv "$DEBIAN_ROOT.partial" "$DEBIAN_ROOT"
   fi
@@ -24,7 +25,7 @@ mkdir -p "$cache"
 
 python=$($scripts/python.sh)
 case $1 in
-  deb) $scripts/apt-install.sh build-essential debhelper lintian systemd ;;
+  deb) $scripts/apt-install.sh build-essential debhelper lintian systemd-container ;;
   chart)
     python=$($scripts/python.sh kubernetes-validate==1.37.0)
     PATH=$PATH:$cache/helm/bin
