@@ -250,7 +250,7 @@ fn a_late_acknowledgement_settles_no_message_of_a_later_boot() {
     let lost = client.await_get_unacked(1, "q");
     cluster.kill(0);
     cluster.start(0);
-    cluster.await_available(1, "q");
+    cluster.await_depth(1, "q", 0);
     client.publish_to_queue(1, "q", "kept").unwrap();
     client.await_get_unacked(1, "q");
 

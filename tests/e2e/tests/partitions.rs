@@ -352,7 +352,9 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
     for queue in ["limited", "expiring"] {
         publisher.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
-    publisher.publish_to_queue(1, "expiring", "kept").unwrap();
+    let mut other = cluster.channel(0);
+    other.publish_to_queue(1, "expiring", "kept").unwrap();
+    assert_eq!(other.inspect_queue(1, "expiring").unwrap().messages, 1);
     set_policy(&cluster, "expiring", json!({ "expires": 4000 }));
     cluster.isolate(0);
     let expired_at = Instant::now() + Duration::from_millis(4500);
@@ -365,7 +367,7 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
     for _ in 0..3 {
         publisher.publish_to_queue(1, "limited", "kept").unwrap();
     }
-    assert_eq!(publisher.collect_confirms(1, 4).unwrap().acked().len(), 4);
+    assert_eq!(publisher.collect_confirms(1, 3).unwrap().acked().len(), 3);
     until("the queue has expired on n0", || Instant::now() >= expired_at);
 
     cluster.rejoin(0);
