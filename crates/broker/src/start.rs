@@ -790,7 +790,10 @@ fn restore_queues(
     }
     if state.nodes().nth(1).is_some() {
         let first = first_seq_of_boot(metadata_store.local_node.local.boot);
-        queues.values_mut().for_each(|queue| queue.advance_seq_past(first));
+        #[expect(clippy::iter_over_hash_type, reason = "the queues are independent")]
+        for queue in queues.values_mut() {
+            queue.advance_seq_past(first);
+        }
     }
     let mut by_shard: Vec<Vec<ClassicQueue>> = (0..shards.len()).map(|_| Vec::new()).collect();
     let messages: u64 = queues.values().map(ClassicQueue::ready).sum();

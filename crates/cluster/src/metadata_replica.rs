@@ -114,7 +114,7 @@ impl StateMachine for MetadataReplica {
             Role::Leader { term } => (term, Some(self.local_id)),
             Role::Follower { term, leader } => (term, leader),
         };
-        self.metadata.read_lease.update(|table, now| table.on_leader_changed(term, leader, now));
+        self.metadata.update_lease(|table, now| table.on_leader_changed(term, leader, now));
         self.proposer.on_leader_changed(term, leader);
         self.changed.notify_one();
     }
@@ -178,7 +178,7 @@ impl StateMachine for MetadataReplica {
 
     fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
         let members = [&voters[..], &learners].concat();
-        self.metadata.read_lease.update(|table, now| table.on_members_changed(members, now));
+        self.metadata.update_lease(|table, now| table.on_members_changed(members, now));
         self.proposer.on_members_changed(voters, learners);
         self.changed.notify_one();
     }

@@ -45,7 +45,7 @@ use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
-use crate::read_lease::ReadLease;
+use crate::read_lease::{ReadLease, Table};
 use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
@@ -508,13 +508,25 @@ impl MetadataStore {
         Ok(outcome)
     }
 
+    /// Changes the table of leases, and tells the observer if this node is then current.
+    pub(crate) fn update_lease<T>(&self, change: impl FnOnce(&mut Table, Millis) -> T) -> T {
+        self.read_lease.update(|table, now| {
+            let result = change(table, now);
+            if now < table.valid_until {
+                self.observer.on_current();
+            }
+            result
+        })
+    }
+
     /// Makes the applied state visible to connections.
     fn publish(&self, applied: &AppliedMetadata, changes: Changes) {
         let index = applied.last.index;
-        if changes.is_change {
-            self.read_lease.update(|table, now| table.on_change(index, now));
-        }
-        self.observer.on_batch_applied();
+        self.update_lease(|table, now| {
+            if changes.is_change {
+                table.on_change(index, now);
+            }
+        });
         self.published.store(Arc::new(applied.state.clone()));
         self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.observer.after_publish();

@@ -18,8 +18,9 @@ pub trait MetadataObserver: Send + Sync {
     /// Not called for Raft entries and snapshots that are applied during startup.
     fn before_publish(&self, node: &LocalNode, state: &State, outcome: &Outcome, is_live: bool);
 
-    /// Called after the last change of a batch, before the batch becomes visible.
-    fn on_batch_applied(&self) {}
+    /// Called before the node first counts as current after a change, and possibly at other times
+    /// while it is current. A node that is catching up passes through outdated states.
+    fn on_current(&self) {}
 
     /// Called once a batch of changes is visible.
     fn after_publish(&self);

@@ -28,7 +28,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::table::Change;
-use self::table::{Grant, LEASE, Renewal, Table};
+pub(crate) use self::table::Table;
+use self::table::{Grant, LEASE, Renewal};
 use crate::proposal::Proposal;
 use crate::{Cluster, METADATA_GROUP, channel};
 
@@ -195,7 +196,8 @@ impl Cluster {
             };
             lease.wait_for(|table| table.applied >= read_index).await;
             let was_valid = lease.is_valid();
-            if lease.update(|table, now| table.on_caught_up(renewal, sent_at, now)) {
+            let metadata = &self.metadata_group.replica.metadata;
+            if metadata.update_lease(|table, now| table.on_caught_up(renewal, sent_at, now)) {
                 if !was_valid {
                     self.metadata_group.changed.notify_one();
                 }

@@ -363,6 +363,12 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
         cluster.api(1).delete("policies/%2F/expiring").status < 500
     });
     set_policy(&cluster, "limited", json!({ "max-length": 1 }));
+    // The node receives this many changes in several batches.
+    let mut client = cluster.channel(1);
+    for number in 0..100 {
+        let arguments = table! { "padding" => "x".repeat(15_000).as_str() };
+        client.declare_queue(1, format!("other{number}"), DURABLE, &arguments).unwrap();
+    }
     assert_eq!(cluster.api(1).delete("policies/%2F/limited").status, 204);
     for _ in 0..3 {
         publisher.publish_to_queue(1, "limited", "kept").unwrap();

@@ -26,8 +26,8 @@ pub(crate) struct MetadataFanout {
     pub(crate) pairs: Arc<PairRegistry>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
-    /// The last settings of each queue in the current batch. A node that catches up must not enforce
-    /// a policy that was removed long ago.
+    /// New settings of queues. They wait until the metadata is current, because a node that catches
+    /// up must not enforce a policy that was removed long ago.
     pub(crate) changed: Mutex<BTreeMap<QueueId, QueueSpec>>,
 }
 
@@ -108,7 +108,7 @@ impl MetadataObserver for MetadataFanout {
         }
     }
 
-    fn on_batch_applied(&self) {
+    fn on_current(&self) {
         for (id, spec) in std::mem::take(&mut *self.changed.lock()) {
             let spec = Box::new(spec);
             if let Some(owner) = spec.placement.journal() {

@@ -45,7 +45,7 @@ pub(crate) struct Table {
     leader: Option<(u64, NodeId)>,
     pub(super) applied: u64,
     pub(super) last_change: Change,
-    pub(super) valid_until: Millis,
+    pub(crate) valid_until: Millis,
     /// Whether the last grant was applied in time. Changes wait for the holders of leases, so a
     /// node that lags does not ask for one.
     keeps_up: bool,
