@@ -25,6 +25,11 @@ use crate::view::ShardView;
 /// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
 const MAX_BATCH_COMMANDS: usize = 8192;
 
+/// How long restored queues wait for current metadata. The other queues of their shard wait too,
+/// and may have a majority even if the metadata has none.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
+const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// The index in `Shard::types` of the type whose queues write to the shard's journal.
 const LOCAL_TYPE: usize = 0;
 
@@ -36,6 +41,7 @@ pub struct Shard {
     /// The index in `types` of each queue that is not of the local type.
     type_indexes: HashMap<QueueId, usize>,
     confirms: ConfirmQueue,
+    has_stored_settings: bool,
     stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
 
@@ -48,6 +54,7 @@ impl Shard {
             types: vec![Box::new(local_type)],
             type_indexes: HashMap::new(),
             confirms: ConfirmQueue::default(),
+            has_stored_settings: false,
             stop_reply: None,
         }
     }
@@ -57,6 +64,12 @@ impl Shard {
     pub fn with_type(mut self, queue_type: impl QueueType + 'static) -> Self {
         self.types.push(Box::new(queue_type));
         self
+    }
+
+    /// Marks the settings of the restored queues as possibly outdated, because the node was down.
+    #[must_use]
+    pub fn with_stored_settings(self) -> Self {
+        Self { has_stored_settings: true, ..self }
     }
 
     /// Processes batches until [`Command::Stop`] arrives.
@@ -70,7 +83,7 @@ impl Shard {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
         let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
-        self.wait_for_clock(&mut batches).await;
+        self.wait_until_current(&mut batches).await;
         loop {
             if self.stop_reply.is_none() {
                 inbox.drain_into(&mut batches);
@@ -116,11 +129,20 @@ impl Shard {
         }
     }
 
-    /// Waits until the cluster time is known, so that nothing expires by an unchecked clock, or until
-    /// the shard is stopped. Meanwhile it serves statistics, and collects other commands in `held`.
-    async fn wait_for_clock(&mut self, held: &mut VecDeque<Batch>) {
+    /// Waits until the cluster time and the settings of the restored queues are known, so that no
+    /// message is discarded by an unchecked clock or a removed policy, or until the shard is stopped.
+    /// Meanwhile it serves statistics, and collects other commands in `held`.
+    async fn wait_until_current(&mut self, held: &mut VecDeque<Batch>) {
         let (inbox, mut batches) = (Arc::clone(&self.cx.inbox), VecDeque::new());
-        while !clock::is_set() {
+        let mut restored = self.types[LOCAL_TYPE].queue_ids();
+        restored.sort_unstable();
+        let needs_metadata = self.has_stored_settings && !restored.is_empty();
+        let mut deadline = None;
+        while !clock::is_set()
+            || (needs_metadata
+                && !self.cx.cluster.has_current_metadata()
+                && Instant::now() < *deadline.get_or_insert(Instant::now() + METADATA_TIMEOUT))
+        {
             inbox.set_paused(true);
             inbox.drain_into(&mut batches);
             for batch in batches.drain(..) {
@@ -134,15 +156,20 @@ impl Shard {
             }
             tokio::select! {
                 biased;
-                () = clock::wait_until_set() => {}
+                () = clock::wait_until_set(), if deadline.is_none() => {}
+                () = tokio::time::sleep(METADATA_POLL_INTERVAL), if deadline.is_some() => {}
                 () = inbox.notified() => {}
             }
         }
         inbox.set_paused(false);
         // The queues were restored with an estimate of the time, from which `x-expires` would count.
         self.cx.now = self.cx.journal.now();
-        let mut restored = self.types[LOCAL_TYPE].queue_ids();
-        restored.sort_unstable();
+        inbox.drain_into(held);
+        // The new settings must also apply to the commands that arrived before them.
+        held.make_contiguous().sort_by_key(|batch| {
+            !matches!(batch.commands[..], [Command::Queue(id, QueueOp::Configure(_))]
+                if needs_metadata && restored.binary_search(&id).is_ok())
+        });
         for id in restored {
             self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
         }

@@ -8,6 +8,7 @@ use e2e::cluster::{Cluster, ClusterBuilder, channel};
 use e2e::content::Properties;
 use e2e::table;
 use e2e::wait::{until, until_equal};
+use serde_json::json;
 
 const HOME_NODE_DOWN_ERROR: &str =
     "NOT_FOUND - home node 'n0' of durable queue 'q' in vhost '/' is down or inaccessible";
@@ -258,4 +259,23 @@ fn a_late_acknowledgement_settles_no_message_of_a_later_boot() {
 
     client.close_channel(1).unwrap();
     cluster.await_depth(1, "q", 1);
+}
+
+#[test]
+fn messages_that_expire_while_the_node_is_down_follow_the_current_policy() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(1).declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
+    let ttl = table! { "x-message-ttl" => 3000 };
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &ttl).unwrap();
+    fill(&cluster, 0, "q", 0..3);
+    let expired_at = Instant::now() + Duration::from_secs(3);
+    cluster.kill(0);
+    let definition = json!({ "dead-letter-exchange": "", "dead-letter-routing-key": "dead" });
+    let policy = json!({ "pattern": "^q$", "definition": definition });
+    until("the policy is set", || cluster.api(1).put("policies/%2F/p", &policy).status < 300);
+    until("the messages have expired", || Instant::now() >= expired_at);
+
+    cluster.start(0);
+
+    cluster.await_depth(1, "dead", 3);
 }
