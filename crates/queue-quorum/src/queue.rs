@@ -50,6 +50,8 @@ pub enum QuorumEvent {
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
     BodiesRead { keyspace: KeyspaceId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
+    /// The node's metadata was current when this was posted, so the queue has received all changes.
+    SettingsCurrent,
     /// The deduplication window must shrink to `keep` keys.
     KeyQuotaExceeded { keep: u32 },
     /// Some bodies of a browsed batch could not be read locally.
@@ -94,8 +96,8 @@ pub enum RaftEvent {
 /// Delay before an entry that the Raft host did not accept is proposed again.
 const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
-/// How often publishes that wait for disk space are retried.
-const FULL_DISK_RETRY_DELAY: Millis = Millis(100);
+/// How often the queue checks for the disk space or current metadata that it waits for.
+const POLL_INTERVAL: Millis = Millis(100);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
 /// On a full journal, forwarded messages may use this fraction of the send budget.
@@ -470,8 +472,10 @@ impl QuorumQueue {
         let client = self.proxy.next_deadline(cx);
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
         let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
-        let held = self.proxy.client.is_holding_publishes().then(|| cx.now + FULL_DISK_RETRY_DELAY);
-        let deadlines = [machine, replica_retry, proposal_retry, flush, client, held];
+        let is_waiting = self.proxy.client.is_holding_publishes()
+            || self.replica.as_ref().is_some_and(Replica::awaits_metadata);
+        let poll = is_waiting.then(|| cx.now + POLL_INTERVAL);
+        let deadlines = [machine, replica_retry, proposal_retry, flush, client, poll];
         deadlines.into_iter().flatten().chain(reconnect_deadlines).min()
     }
 
@@ -591,6 +595,7 @@ impl RpcQueue for QuorumQueue {
                     self.proxy.client.set_leader(cx.now, Some(leader));
                 }
             }
+            (QuorumEvent::SettingsCurrent, Some(replica)) => replica.sync_settings(spec),
             (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
                 key_quota::shrink_window(cx, &mut self.proxy, keep);
             }
@@ -611,7 +616,7 @@ impl RpcQueue for QuorumQueue {
             }
             // Do not report requested bodies as missing: a replica may still start.
             (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None)
-            | (QuorumEvent::Stream(_), _) => {}
+            | (QuorumEvent::SettingsCurrent | QuorumEvent::Stream(_), _) => {}
         }
     }
 
@@ -629,6 +634,11 @@ impl RpcQueue for QuorumQueue {
         }
         let local = self.proxy.client.local_boot();
         if let Some(replica) = &mut self.replica {
+            if replica.awaits_metadata() && cx.cluster.has_current_metadata() {
+                replica.hold_for_settings();
+                let event = Command::internal(self.proxy.spec.id, QuorumEvent::SettingsCurrent);
+                cx.inbox.post(Batch::single(event));
+            }
             replica.poll(cx, &*self.host, &self.proxy.spec);
         }
         loop {

@@ -88,6 +88,18 @@ impl Outgoing {
     }
 }
 
+/// Whether a new leader has resolved a difference between its node's settings and those in the log.
+/// Either can be outdated, and an outdated limit would discard confirmed messages.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum SettingsSync {
+    #[default]
+    Done,
+    /// The settings in the log apply until the node's metadata is current.
+    AwaitingMetadata,
+    /// Proposals wait until the shard has processed the changes that are in its inbox.
+    AwaitingInbox,
+}
+
 /// Volatile state of the leader for one term.
 #[derive(Debug, Default)]
 struct LeaderState {
@@ -109,6 +121,7 @@ struct LeaderState {
     internal_commands: Vec<QueueCommand>,
     /// The settings of an unused queue, deferred until the first command.
     initial_configure: Option<QueueCommand>,
+    settings_sync: SettingsSync,
     /// A version upgrade, deferred until the next command.
     pending_version: Option<u8>,
     /// Responses to send at the next flush.
@@ -271,8 +284,10 @@ impl Replica {
         let configure = QueueCommand::configure(&spec.settings);
         if self.machine.is_new() && !spec.settings.can_expire() {
             leader.initial_configure = Some(configure);
-        } else if self.machine.settings() != Some(&spec.settings) {
+        } else if self.machine.is_new() {
             leader.internal_commands.push(configure);
+        } else if self.machine.settings() != Some(&spec.settings) {
+            leader.settings_sync = SettingsSync::AwaitingMetadata;
         }
         if spec.settings.can_expire() {
             // Restart the expiry timer: clients could not use the queue during the election.
@@ -285,6 +300,28 @@ impl Replica {
         }
         self.last_leader_term = Some(term);
         self.leader = Some(leader);
+    }
+
+    /// Whether the leader's settings differ from the log's and may be outdated.
+    pub(crate) fn awaits_metadata(&self) -> bool {
+        self.leader.as_ref().is_some_and(|it| it.settings_sync == SettingsSync::AwaitingMetadata)
+    }
+
+    /// Holds all proposals until [`Self::sync_settings`] is called.
+    pub(crate) fn hold_for_settings(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.settings_sync = SettingsSync::AwaitingInbox;
+        }
+    }
+
+    /// Proposes the settings, which are now current, ahead of the commands that were held.
+    pub(crate) fn sync_settings(&mut self, spec: &QueueSpec) {
+        if let Some(leader) = &mut self.leader
+            && leader.settings_sync == SettingsSync::AwaitingInbox
+        {
+            leader.settings_sync = SettingsSync::Done;
+            leader.internal_commands.insert(0, QueueCommand::configure(&spec.settings));
+        }
     }
 
     /// Drops the leader state. Clients resend their pending commands to the next leader.
@@ -399,7 +436,10 @@ impl Replica {
     /// Builds the next entry, if commands are due and the in-flight limit allows it.
     pub(crate) fn next_proposal(&mut self, now: Timestamp) -> Option<Bytes> {
         let leader = self.leader.as_mut()?;
-        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES || self.stop_reason.is_some() {
+        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES
+            || leader.settings_sync == SettingsSync::AwaitingInbox
+            || self.stop_reason.is_some()
+        {
             return None;
         }
         if let Some(rejected_entry) = leader.rejected_entry.take() {

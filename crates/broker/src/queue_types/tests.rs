@@ -97,6 +97,20 @@ async fn window_beyond_the_quota_forgets_its_oldest_keys() {
     assert!(is_enqueued(0).await && !is_enqueued(100).await);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_applies_settings_that_changed_during_the_election() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await;
+    publish(leader, 0..1).await;
+    cluster.kill(leader.local.node).await;
+    let limited = Settings { max_length: Some(2), ..Settings::new(Semantics::Quorum) };
+    cluster.configure(QUEUE, &limited.into());
+    let survivor = cluster.nodes().iter().find(|node| node.local != leader.local).unwrap();
+    publish(survivor, 1..5).await;
+    assert_eq!(survivor.client().purge(QUEUE).await, Some(2));
+}
+
 fn unsettled(events: &[Event]) -> Vec<Unsettled> {
     let held = events.iter().filter_map(|event| match event {
         Event::Deliver(delivery) => {

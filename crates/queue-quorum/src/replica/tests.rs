@@ -302,9 +302,9 @@ fn leader_of_unused_queue_proposes_nothing() {
 }
 
 /// A policy can change while the queue has no leader, or the leader can fail before committing the
-/// change.
+/// change. But the new leader's node can also be the one that has missed a change.
 #[test]
-fn new_leader_proposes_missed_settings() {
+fn new_leader_proposes_other_settings_only_when_they_are_current() {
     let with_max_length = |max_length| QueueSpec {
         settings: Settings { max_length: Some(max_length), ..Settings::new(Semantics::Quorum) }
             .into(),
@@ -314,6 +314,7 @@ fn new_leader_proposes_missed_settings() {
     let apply = |replica: &mut Replica| {
         if let Some(entry) = replica.next_proposal(Timestamp(1)) {
             replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+            replica.leader.as_mut().expect("only a leader proposes").in_flight.clear();
         }
         replica.machine.queue().unwrap().settings().max_length
     };
@@ -323,7 +324,14 @@ fn new_leader_proposes_missed_settings() {
     replica.step_down();
     replica.configure(&with_max_length(5));
     assert_eq!(apply(&mut replica), Some(7), "there is no leader");
-    replica.become_leader(2, &with_max_length(5));
+    replica.become_leader(2, &with_max_length(1));
+    replica.tick();
+    assert!(replica.awaits_metadata());
+    assert_eq!(apply(&mut replica), Some(7), "the node may have missed a change");
+    replica.hold_for_settings();
+    replica.submit_internal(QueueCommand::Tick);
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a change may be in the inbox");
+    replica.sync_settings(&with_max_length(5));
     assert_eq!(apply(&mut replica), Some(5));
     replica.configure(&with_max_length(3));
     assert!(
@@ -331,9 +339,11 @@ fn new_leader_proposes_missed_settings() {
         "the change is proposed but never committed"
     );
     replica.become_leader(4, &with_max_length(3));
+    replica.hold_for_settings();
+    replica.sync_settings(&with_max_length(3));
     assert_eq!(apply(&mut replica), Some(3));
     replica.become_leader(5, &with_max_length(3));
-    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
+    assert!(!replica.awaits_metadata(), "the settings are up to date");
 }
 
 #[test]
