@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -41,6 +42,9 @@ impl GatewayContext {
             && !self.metadata_store.read_lease.is_valid()
             && !self.cluster.is_only_voter()
         {
+            if self.stopping.load(Ordering::Acquire) {
+                return;
+            }
             tokio::time::sleep(LEASE_RETRY_INTERVAL).await;
         }
         // The shard checks the conditions again: a client may have used the queue since the

@@ -279,3 +279,20 @@ fn messages_that_expire_while_the_node_is_down_follow_the_current_policy() {
 
     cluster.await_depth(1, "dead", 3);
 }
+
+#[test]
+fn expiry_that_waits_for_a_majority_does_not_delay_a_shutdown() {
+    let mut cluster = ClusterBuilder::new().size(2).set("log.level", "info,gateway=debug").start();
+    let expires = table! { "x-expires" => 500 };
+    let mut consumer = cluster.channel(0);
+    consumer.declare_queue(1, "q", DURABLE, &expires).unwrap();
+    consumer.consume_with(1, "q", "c", 0, &table! {}).unwrap();
+    cluster.kill(1);
+    cluster.node(0).await_log("cannot confirm that the metadata is current");
+    drop(consumer);
+    cluster.node(0).await_log("deleting unused queue");
+
+    cluster.node(0).stop();
+
+    assert!(!cluster.node(0).log().contains("stopped while"));
+}
