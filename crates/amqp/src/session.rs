@@ -26,8 +26,9 @@ use connection_driver::protocol::{self, CloseResponder, Core, InputUsage, Protoc
 use model::id::ConsumerId;
 use model::refusal::code;
 
-use crate::channel::{ChannelSlot, Channels};
+use crate::channel::{Channel, ChannelSlot, Channels};
 use crate::config::SessionConfig;
+use crate::transaction::Transaction;
 
 /// The AMQP 0.9.1 protocol state of one connection and its channels.
 #[derive(Debug)]
@@ -242,6 +243,14 @@ impl Protocol for Session {
 
     fn input_usage(&self) -> InputUsage {
         self.channels.input_usage
+    }
+
+    fn unsettled_count(&self) -> usize {
+        let count = |channel: &Channel| {
+            let transaction = channel.transaction.as_deref();
+            channel.unsettled.len() + transaction.map_or(0, Transaction::settlement_count)
+        };
+        self.channels.iter().map(|(_, channel)| count(channel)).sum()
     }
 
     fn handle_reply(&mut self, reply: Reply) {

@@ -31,6 +31,10 @@ impl Transaction {
         self.publishes.len()
     }
 
+    pub(crate) fn settlement_count(&self) -> usize {
+        self.settlements.iter().map(|(tagged, _)| tagged.len()).sum()
+    }
+
     pub(crate) fn take_publishes(&mut self) -> Vec<Publish> {
         self.bytes = 0;
         std::mem::take(&mut self.publishes)

@@ -5,6 +5,7 @@
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
 //! memory of a full pool without making progress is closed. Meanwhile, a small spare pool, the
 //! *overflow pool*, serves the newest requests. No virtual host can use all of it.
+//! Unacknowledged deliveries are charged to a third pool.
 //!
 //! In this file, a grant is reserved credit, not prefetch slots, and a get is any request whose
 //! reply contains messages.
@@ -34,6 +35,11 @@ const CREDIT_TIMEOUT_MS: u64 = 10_000;
 /// Interval of checks while a connection holds or awaits memory.
 const CHECK_INTERVAL_MS: u64 = 200;
 
+/// Estimated memory of an unacknowledged delivery in its session and its queue.
+const UNSETTLED_BYTES: u64 = 128;
+/// The output frames after which the unacknowledged deliveries are counted again.
+const FRAMES_PER_COUNT: u64 = UNRESERVED_BYTES / UNSETTLED_BYTES;
+
 /// Socket byte counters and broker backpressure, as seen by the driver.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IoState {
@@ -55,6 +61,7 @@ enum PendingGet {
 pub(crate) struct ConnectionMemory {
     input: MemoryAccount,
     output: MemoryAccount,
+    unsettled: UnsettledAccount,
     /// The part of `InputUsage::released` that has been returned to the pool.
     input_released: u64,
     /// The pending request of each consumer; `order` holds their arrival order.
@@ -77,6 +84,7 @@ impl ConnectionMemory {
         Self {
             input: MemoryAccount::new(&budget.incoming, &budget.overflow),
             output: MemoryAccount::new(&budget.deliveries, &budget.overflow),
+            unsettled: UnsettledAccount::new(&budget.unacknowledged, &budget.unacknowledged),
             input_released: 0,
             waiting: BTreeMap::new(),
             order: VecDeque::new(),
@@ -90,9 +98,11 @@ impl ConnectionMemory {
         }
     }
 
-    /// Confines the connection to its virtual host's share of the overflow pool. Call it once,
+    /// Confines the connection to its virtual host's shares of the pools. Call it once,
     /// before anything is reserved.
     pub(crate) fn on_open(&mut self, vhost: &str) {
+        let pool = &self.unsettled.pool;
+        self.unsettled = UnsettledAccount::new(pool, &pool.share(vhost));
         for account in [&mut self.input, &mut self.output] {
             let share = account.overflow_pool.share(vhost);
             let max_overflow_request = account.overflow_pool.capacity() - share.capacity();
@@ -110,7 +120,11 @@ impl ConnectionMemory {
             (self.input.progress, self.output.progress) = (None, None);
         }
         self.now = now;
-        if self.check_at.take_if(|at| *at <= now).is_some() {
+        let is_check_due = self.check_at.take_if(|at| *at <= now).is_some();
+        if is_check_due || session.core().outbox.frames_total() >= self.unsettled.count_at {
+            self.unsettled.update(session);
+        }
+        if is_check_due {
             session.core_mut().outbox.compact_if_stalled();
             let mut has_consumer = |request: &CreditRequest| {
                 session.describe_consumer(request.channel, request.consumer).is_some()
@@ -123,7 +137,7 @@ impl ConnectionMemory {
         let is_active = session.core().outbox.retained_bytes() + session.withheld_bytes()
             > amqp_codec::output::MAX_COPY_LEN as u64
             || session.input_usage().held > UNRESERVED_BYTES
-            || self.input.reserved() + self.granted_bytes > 0
+            || self.input.reserved() + self.granted_bytes + self.unsettled.charge.bytes() > 0
             || !self.waiting.is_empty()
             || self.pending_get.is_some();
         if is_active {
@@ -298,6 +312,43 @@ impl ConnectionMemory {
                 return Some(*request);
             }
             self.order.pop_front();
+        }
+    }
+}
+
+/// The charge for unacknowledged deliveries. An alarm does not limit them, and each consumer of a
+/// stream can hold all of its messages.
+#[derive(Debug)]
+struct UnsettledAccount {
+    pool: Pool,
+    /// The virtual host's share of `pool`.
+    share: Pool,
+    charge: Reservation,
+    /// The total of output frames at which to count again.
+    count_at: u64,
+}
+
+impl UnsettledAccount {
+    fn new(pool: &Pool, share: &Pool) -> Self {
+        let (pool, share, charge) = (pool.clone(), share.clone(), share.charge(0));
+        Self { pool, share, charge, count_at: FRAMES_PER_COUNT }
+    }
+
+    /// Counts the deliveries, and closes the connection if they have grown beyond the pool.
+    fn update(&mut self, session: &mut dyn Session) {
+        self.count_at = session.core().outbox.frames_total() + FRAMES_PER_COUNT;
+        let count = session.unsettled_count();
+        let bytes = (count as u64 * UNSETTLED_BYTES).saturating_sub(UNRESERVED_BYTES);
+        let has_grown = bytes > self.charge.bytes();
+        self.charge.resize(bytes);
+        // Small holders are closed last, and those within their virtual host's share never.
+        let capacity = self.pool.capacity();
+        let limit = if bytes >= capacity / 16 { capacity } else { 2 * capacity };
+        if has_grown && self.share.available() == 0 && self.pool.used() > limit {
+            session.evict(&format!(
+                "the node's memory for unacknowledged messages is exhausted and this connection \
+                 holds {count}; acknowledge sooner, lower the prefetch count or raise memory.limit"
+            ));
         }
     }
 }

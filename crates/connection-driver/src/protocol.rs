@@ -90,6 +90,9 @@ pub trait Protocol: Send {
         0
     }
 
+    /// The number of deliveries that the broker still waits to have settled.
+    fn unsettled_count(&self) -> usize;
+
     /// Writes a frame that the client ignores.
     fn write_heartbeat(&mut self);
 

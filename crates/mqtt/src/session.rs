@@ -342,6 +342,10 @@ impl Protocol for Session {
         self.usage
     }
 
+    fn unsettled_count(&self) -> usize {
+        self.window.in_flight.len()
+    }
+
     fn handle_reply(&mut self, reply: Reply) {
         if self.phase == Phase::Closed {
             return;

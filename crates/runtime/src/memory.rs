@@ -29,6 +29,9 @@ pub struct MemoryBudget {
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
     pub deliveries: Pool,
+    /// What sessions and queues keep for each unacknowledged delivery: 1/4. A virtual host may exceed
+    /// its [share](Pool::share) until the pool is full.
+    pub unacknowledged: Pool,
     /// The state of consumers: 1/4. Each virtual host has a [share](Pool::share).
     pub consumers: Pool,
     /// Base credit of consumers, which is promised rather than allocated: 1/16.
@@ -64,6 +67,7 @@ impl MemoryBudget {
             http_tenants: share(8),
             incoming: share(4),
             deliveries: share(4),
+            unacknowledged: share(4),
             consumers: share(4),
             consumer_credit: share(16),
             overflow: at_least(MIN_OVERFLOW_BYTES),
@@ -86,13 +90,14 @@ impl MemoryBudget {
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 13] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 14] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
             ("http_tenants", &self.http_tenants),
             ("incoming", &self.incoming),
             ("deliveries", &self.deliveries),
+            ("unacknowledged", &self.unacknowledged),
             ("consumers", &self.consumers),
             ("consumer_credit", &self.consumer_credit),
             ("overflow", &self.overflow),

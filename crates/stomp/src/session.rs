@@ -406,6 +406,10 @@ impl Protocol for Session {
         self.usage
     }
 
+    fn unsettled_count(&self) -> usize {
+        self.subscriptions.unsettled_count()
+    }
+
     fn handle_reply(&mut self, reply: Reply) {
         match (std::mem::take(&mut self.pending), reply) {
             (Pending::Cancel(consumer), reply) => {

@@ -44,8 +44,7 @@ fn channel_status((number, channel): (ChannelId, &Channel)) -> ChannelStatus {
         confirm: channel.confirms.is_some(),
         transactional: transaction.is_some(),
         uncommitted: transaction.map_or(0, Transaction::publish_count),
-        uncommitted_settlements: transaction
-            .map_or(0, |tx| tx.settlements.iter().map(|(tagged, _)| tagged.len()).sum()),
+        uncommitted_settlements: transaction.map_or(0, Transaction::settlement_count),
         counts: channel.counts,
         consumers: consumers.collect(),
     }

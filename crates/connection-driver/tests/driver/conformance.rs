@@ -8,7 +8,7 @@ use client_api::request::{Delivery, Error, Event};
 use client_api::status::ConnectionStatus;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
-use runtime::memory::MemoryBudget;
+use runtime::memory::{MemoryBudget, Pool};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::driver::ServerHandle;
@@ -90,6 +90,28 @@ async fn a_stalled_consumer_is_evicted_only_when_the_pool_is_full() {
         drop((peer, exhausted));
         assert!(server.closed_within(1).await.contains("memory for deliveries"));
         assert_eq!(memory.deliveries.used(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unacknowledged_deliveries_beyond_the_pool_close_their_connection() {
+    // An MQTT session sends only a window of its deliveries.
+    for variant in variants().filter(|it| matches!(it.protocol, Protocol::Amqp | Protocol::Stomp)) {
+        let pool = Pool::new(MIB as u64);
+        let memory = MemoryBudget { unacknowledged: pool.clone(), ..MemoryBudget::default() };
+        let _neighbour = pool.share("other").charge(MIB as u64);
+        let (mut peer, server) = variant.connect_with(&memory).await;
+        peer.call(&variant.protocol.subscribe()).await;
+        // The first 1,024 are free, and the share of the virtual host has room for 2,048.
+        for seq in 1..3000 {
+            server.deliver("q", seq, 0);
+            assert_eq!(peer.next().await, Received::Delivery(0));
+        }
+        (3000..5000).for_each(|seq| server.deliver("q", seq, 0));
+        server.wait_for("channel closed").await;
+        drop(peer);
+        assert!(server.closed_within(1).await.contains("memory for unacknowledged messages"));
+        assert_eq!(pool.used(), MIB as u64);
     }
 }
 

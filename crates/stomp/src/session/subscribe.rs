@@ -141,6 +141,10 @@ impl Subscriptions {
         (settled.len() - before) as u64
     }
 
+    pub(super) fn unsettled_count(&self) -> usize {
+        self.unsettled.len()
+    }
+
     pub(super) fn status(&self) -> ChannelStatus {
         let consumers = self.by_consumer.values().map(|it| it.consumer.clone()).collect();
         ChannelStatus { unsettled: self.unsettled.len(), consumers, ..ChannelStatus::default() }
