@@ -176,7 +176,6 @@ impl Gateway {
         }
         let queue = self.check_readable(&consume.queue).await?;
         let id = queue.id;
-        let session = self.session()?;
         let argument_bytes =
             metadata::limits::check_session_table("the argument table", &consume.arguments)?;
         // The session and the queue each keep the arguments and the tag.
@@ -187,9 +186,12 @@ impl Gateway {
         if holds_messages {
             stream::refuse_offset(&queue, &consume)?;
         } else {
-            stream::check_consume(&queue, &consume)?;
+            if stream::check_consume(&queue, &consume)?.is_tracked {
+                self.check_trackable(&queue, &consume.tag).await?;
+            }
             stream::convert_start_time(&mut consume.arguments);
         }
+        let session = self.session()?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
             Some(value) => arguments::as_integer(value).ok_or_else(|| {

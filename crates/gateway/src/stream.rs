@@ -3,8 +3,13 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{Consume, Error, Flow};
 use metadata::objects::queue::Queue;
+use model::stream::{OffsetCommand, OffsetReply};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply as QueueReply;
 use stream_core::log::MAX_TRACKED_OFFSETS;
 use stream_core::options::{ConsumerOptions, OFFSET, TRACKING};
+
+use crate::Gateway;
 
 fn describe(queue: &Queue) -> String {
     format!("queue '{}' in vhost '{}'", queue.name, queue.vhost)
@@ -31,18 +36,17 @@ pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Erro
 
 /// Validates `basic.consume` on a stream: 540 without acknowledgements, and 406 for an invalid
 /// argument or without a prefetch count.
-pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Error> {
+pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<ConsumerOptions, Error> {
     let object = describe(queue);
     if consume.arguments.contains_key("x-priority") {
         return Err(Error::precondition(format!(
             "invalid arg 'x-priority' for {object} of queue type rabbit_stream_queue"
         )));
     }
-    if let Err(invalid) = ConsumerOptions::parse(&consume.arguments) {
+    let options = ConsumerOptions::parse(&consume.arguments).map_err(|invalid| {
         let (name, reason) = (invalid.name, invalid.reason);
-        let text = format!("invalid arg '{name}' for {object}: {reason}");
-        return Err(Error::precondition(text));
-    }
+        Error::precondition(format!("invalid arg '{name}' for {object}: {reason}"))
+    })?;
     if consume.no_ack {
         let text = format!("automatic acknowledgement not supported by stream {object}");
         return Err(Error::not_implemented(text));
@@ -51,7 +55,26 @@ pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Erro
         let text = format!("consumer prefetch count is not set for stream {object}");
         return Err(Error::precondition(text));
     }
-    Ok(())
+    Ok(options)
+}
+
+impl Gateway {
+    /// Refuses to track a new tag during an alarm, with 406. Like messages, tracked offsets outlast
+    /// their connection, so only the alarms bound their total size.
+    pub(crate) async fn check_trackable(&mut self, queue: &Queue, tag: &str) -> Result<(), Error> {
+        if !self.cx.connections.has_alarm() {
+            return Ok(());
+        }
+        let find = QueueCommand::Offsets(OffsetCommand::Find { name: tag.to_owned() });
+        match self.call_shard(queue.id, find).await? {
+            QueueReply::Offsets(OffsetReply::NotFound) => Err(Error::limit_reached(format!(
+                "cannot track the new consumer tag '{tag}' of {} during a resource alarm; try \
+                 again when it has cleared",
+                describe(queue)
+            ))),
+            _ => Ok(()),
+        }
+    }
 }
 
 /// Converts a timestamp at which a consumer starts to the cluster time, which streams store.

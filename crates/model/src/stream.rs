@@ -44,6 +44,10 @@ pub enum OffsetCommand {
     SkipTo {
         next_offset: u64,
     },
+    /// Lists only this name, or reports that it is not tracked.
+    Find {
+        name: String,
+    },
 }
 
 /// The result of an [`OffsetCommand`].
@@ -53,7 +57,7 @@ pub enum OffsetReply {
     Listed(Vec<TrackedOffset>),
     /// The name was set or deleted, or the offsets were skipped.
     Changed,
-    /// The name to delete is not tracked.
+    /// The name to find or delete is not tracked.
     NotFound,
     /// The stream already tracks the maximum number of names.
     LimitReached,

@@ -22,6 +22,13 @@ pub(super) async fn offsets(
     if queue.kind != QueueKind::Stream {
         return Err(Refusal::invalid(format!("{object} is not a stream, so it has no offsets")));
     }
+    let call = async |command| match browse::call(node, id, QueueCommand::Offsets(command)).await {
+        Some(Reply::Offsets(reply)) => Ok(reply),
+        Some(_) => Err(deleted()),
+        None => Err(Refusal::unavailable(format!(
+            "{object}: no majority of its members responded in time; try again"
+        ))),
+    };
     match &command {
         // A consumer tag is a short string, and an offset is delivered as a signed integer.
         OffsetCommand::Set { name, .. } if !(1..=255).contains(&name.len()) => {
@@ -30,14 +37,18 @@ pub(super) async fn offsets(
         OffsetCommand::Set { offset, .. } if i64::try_from(*offset).is_err() => {
             return Err(Refusal::invalid(format!("an offset must not exceed {}", i64::MAX)));
         }
+        OffsetCommand::Set { name, .. }
+            if node.resource_alarms.is_blocked()
+                && call(OffsetCommand::Find { name: name.clone() }).await?
+                    == OffsetReply::NotFound =>
+        {
+            return Err(Refusal::unavailable(format!(
+                "{object}: cannot track the new consumer '{name}' during a resource alarm; try \
+                 again when it has cleared"
+            )));
+        }
         OffsetCommand::Delete { name } if name.len() > 255 => return Ok(OffsetReply::NotFound),
         _ => {}
     }
-    match browse::call(node, id, QueueCommand::Offsets(command)).await {
-        Some(Reply::Offsets(reply)) => Ok(reply),
-        Some(_) => Err(deleted()),
-        None => Err(Refusal::unavailable(format!(
-            "{object}: no majority of its members responded in time; try again"
-        ))),
-    }
+    call(command).await
 }

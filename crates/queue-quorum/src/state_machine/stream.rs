@@ -88,15 +88,19 @@ impl StreamStore {
 
     fn apply_offset_command(&mut self, command: &OffsetCommand) -> Reply {
         let stream = &mut self.log;
+        let describe = |(name, &offset): (&String, &u64)| TrackedOffset {
+            name: name.clone(),
+            offset,
+            lag: stream.count_from(offset),
+        };
         Reply::Offsets(match command {
             OffsetCommand::List => {
-                let describe = |(name, &offset): (&String, &u64)| TrackedOffset {
-                    name: name.clone(),
-                    offset,
-                    lag: stream.count_from(offset),
-                };
                 OffsetReply::Listed(stream.tracked().iter().map(describe).collect())
             }
+            OffsetCommand::Find { name } => match stream.tracked().get_key_value(name) {
+                Some(tracked) => OffsetReply::Listed(vec![describe(tracked)]),
+                None => OffsetReply::NotFound,
+            },
             OffsetCommand::Set { name, offset } => {
                 let is_set = stream.set_tracked(name, *offset);
                 if is_set { OffsetReply::Changed } else { OffsetReply::LimitReached }

@@ -13,7 +13,7 @@ use super::{STREAM, STREAM_PATH, publish, retained, start_single, starting_at, s
 
 /// Asserts that the channel was closed with 406 and a text that contains `reason`.
 #[track_caller]
-fn assert_refused<T: Debug>(result: ClientResult<T>, reason: &str) {
+pub(super) fn assert_refused<T: Debug>(result: ClientResult<T>, reason: &str) {
     match result {
         Err(ClientError::Channel { code: 406, text, .. }) if text.contains(reason) => {}
         other => panic!("expected channel error 406 with {reason:?}, got {other:?}"),

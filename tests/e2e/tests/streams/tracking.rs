@@ -6,8 +6,9 @@ use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::table;
 use serde_json::json;
 
+use super::refusals::assert_refused;
 use super::{
-    STREAM_PATH, assert_reads, assert_replays, await_tracked, publish, set_offset, start,
+    STREAM, STREAM_PATH, assert_reads, assert_replays, await_tracked, publish, set_offset, start,
     start_single, starting_at, subscribe,
 };
 
@@ -38,6 +39,25 @@ fn consumer_resumes_at_its_lowest_unacknowledged_offset() {
     assert_reads(&mut client, [10]);
     client.cancel(1, "reader").unwrap();
     await_tracked(&cluster, 0, 11, 1);
+}
+
+#[test]
+fn only_known_tags_are_tracked_during_an_alarm() {
+    let mut cluster = start_single(table! {});
+    publish(&cluster, 0, 0..2);
+    set_offset(&cluster, 0, "reader", 0);
+    cluster.kill(0);
+    cluster.node(0).set("memory.limit", "0");
+    cluster.start(0);
+
+    set_offset(&cluster, 0, "reader", 1);
+    let mut client = resume(&cluster, 0, "first");
+    assert_reads(&mut client, [1]);
+    let tracking = table! { "x-stream-automatic-offset-tracking" => true };
+    assert_refused(client.consume_with(1, STREAM, "new", 0, &tracking), "resource alarm");
+    let path = format!("{STREAM_PATH}/offsets/new");
+    assert_eq!(cluster.api(0).put(&path, &json!({ "offset": 0 })).status, 503);
+    await_tracked(&cluster, 0, 2, 0);
 }
 
 #[test]

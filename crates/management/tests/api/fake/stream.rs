@@ -45,6 +45,7 @@ impl FakeNode {
             }
             OffsetCommand::NextOffset => OffsetReply::NextOffset(next_offset),
             OffsetCommand::SkipTo { .. } => OffsetReply::Changed,
+            OffsetCommand::Find { .. } => unreachable!("only the node looks up single names"),
         })
     }
 }

@@ -265,6 +265,7 @@ fn commands_match_golden() {
         C::Offsets(OffsetCommand::SkipTo { next_offset: 2 }),
         C::ForgetKeys { keep: 2 },
         C::Evict { connection: ConnectionId(2) },
+        C::Offsets(OffsetCommand::Find { name: name() }),
     ]);
     // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
