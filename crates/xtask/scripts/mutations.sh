@@ -8,7 +8,8 @@
 #
 # A patch starts with a description, a line `Test: <nextest arguments>` and optionally a line
 # `Env: NAME=value ...`. Its tests must pass without the patch. With the patch they must compile,
-# and at least one must fail.
+# and at least one must fail. `-p features` reuses the dependencies that `make test` has built, but
+# rebuilds the whole broker, so the patches of crates with few dependencies omit it.
 #
 # The patches are applied to the work tree, so that its build cache is used. Do not edit or build it
 # meanwhile. If this script is killed with a patch applied, `make check` names that patch.
@@ -61,7 +62,7 @@ run_tests() {
   read -ra variables <<<"$(header "$1" Env) ${2:-}"
   read -ra arguments <<<"$(header "$1" Test)"
   env "${variables[@]}" cargo nextest run --locked --profile full --no-tests=fail --fail-fast \
-    -p features "${arguments[@]}" >"$log" 2>&1
+    "${arguments[@]}" >"$log" 2>&1
 }
 
 # For each detected patch, the variables that repeat only the simulation seed that failed, if any.
