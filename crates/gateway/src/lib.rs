@@ -207,8 +207,8 @@ pub struct Gateway {
     client_name: Option<String>,
     /// Counts this connection against the connection limits.
     connection_permits: Vec<Permit>,
-    /// The permits of the node and of the user, for each open channel.
-    channel_permits: Vec<(Permit, Option<Permit>)>,
+    /// The permits of the node and of the user, and the memory, for each open channel.
+    channel_permits: Vec<(Permit, Option<Permit>, Option<runtime::memory::Reservation>)>,
 }
 
 /// The outcome of a request to a shard.

@@ -143,7 +143,21 @@ impl Gateway {
     }
 
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
+        /// Estimated memory of an idle channel.
+        const CHANNEL_BYTES: u64 = 1024;
+        /// The channels of a connection that are never refused for lack of memory.
+        const UNRESERVED_CHANNELS: usize = 16;
         let principal = self.principal()?;
+        let mut memory = None;
+        if self.channel_permits.len() >= UNRESERVED_CHANNELS {
+            let share = self.cx.memory.consumers.share(&self.session()?.vhost);
+            memory = Some(share.try_reserve(CHANNEL_BYTES).ok_or_else(|| {
+                limit_reached(Error::not_allowed(
+                    "this virtual host or node has as many channels and consumers as its memory \
+                     allows; close some or raise memory.limit",
+                ))
+            })?);
+        }
         let slots = &self.cx.connection_limits;
         let node_permit =
             slots.reserve(Counter::NodeChannels, self.cx.node_limits().channels).await;
@@ -156,7 +170,7 @@ impl Gateway {
         let user_permit = user_permit.map_err(|limit| {
             limit_reached(access::user_channel_limit_error(&principal.name, limit))
         })?;
-        self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit)));
+        self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit), memory));
         self.pending_counters.channels_opened += 1;
         Ok(())
     }

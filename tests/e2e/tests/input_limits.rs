@@ -87,6 +87,17 @@ fn only_unauthenticated_connections_are_evicted() {
 }
 
 #[test]
+fn channels_are_bounded_by_memory() {
+    // A virtual host has room for 4,096.
+    let node = node::NodeBuilder::new().set("memory.limit", "64MiB").start();
+    let mut clients = [(); 3].map(|()| channel(node.amqp).unwrap());
+    let results =
+        clients.each_mut().map(|client| (2..=2000).try_for_each(|it| client.open_channel(it)));
+    assert_eq!(results.map(|it| it.err().map(|it| it.reply().unwrap().0)), [None, None, Some(530)]);
+    channel(node.amqp).unwrap();
+}
+
+#[test]
 fn oversized_client_properties_are_rejected() {
     let node = node::NodeBuilder::new().start();
     let options = ConnectOptions {
