@@ -384,6 +384,7 @@ pub fn plan_import(
             }
         }
     }
+    sort_policies(&mut plan.commands);
     plan.commands.sort_by_key(|command| match command {
         // Shovels start at once, and declare the queues that they do not find.
         Command::PutParameter(_) => 1,
@@ -395,6 +396,26 @@ pub fn plan_import(
         _ => 0,
     });
     Ok(plan)
+}
+
+/// Orders the policies of each kind by precedence. A policy takes effect at once, so the limits of a
+/// general one would otherwise discard the messages of queues that a later one exempts.
+fn sort_policies(commands: &mut [Command]) {
+    let (mut policies, mut operator_policies) = (Vec::new(), Vec::new());
+    for command in commands {
+        match command {
+            Command::PutPolicy(policy) => policies.push(policy),
+            Command::PutOperatorPolicy(policy) => operator_policies.push(policy),
+            _ => {}
+        }
+    }
+    for slots in [policies, operator_policies] {
+        let mut sorted: Vec<_> = slots.iter().map(|policy| (**policy).clone()).collect();
+        sorted.sort_by(|a, b| b.priority.cmp(&a.priority).then(a.name.cmp(&b.name)));
+        for (slot, policy) in slots.into_iter().zip(sorted) {
+            *slot = policy;
+        }
+    }
 }
 
 /// Names an entry, which may be malformed.

@@ -149,7 +149,7 @@ async fn dry_run_predicts_changes_and_refusals() {
     let definitions = json!({
         "policies": [
             {"name": "p", "pattern": "^q", "definition": {"max-length": 10}},
-            {"name": "bad", "pattern": "(", "definition": {"max-length": 10}},
+            {"name": "wrong", "pattern": "(", "definition": {"max-length": 10}},
         ],
         "queues": [{"name": "amq.gen-1"}, {"name": "q", "durable": true}],
     });
@@ -159,14 +159,16 @@ async fn dry_run_predicts_changes_and_refusals() {
     let expected = json!([
         ["queue 'amq.gen-1'", "skipped"],
         ["policy 'p'", "changed"],
-        ["policy 'bad'", "refused"],
+        ["policy 'wrong'", "refused"],
         ["queue 'q'", "skipped"],
     ]);
     assert_eq!(results, expected);
     assert_eq!(report["objects"][1]["changed_fields"], json!(["pattern"]));
     assert_eq!(report["would_succeed"], false);
-    let reason =
-        format!("policy 'bad' in vhost '/': {}", report["objects"][2]["reason"].as_str().unwrap());
+    let reason = format!(
+        "policy 'wrong' in vhost '/': {}",
+        report["objects"][2]["reason"].as_str().unwrap()
+    );
     assert_eq!(api.post("definitions/%2F", definitions).await.refusal(), (400, reason.as_str()));
     assert_eq!(api.post("dry-run/definitions", json!({"queues": 5})).await.status, 400);
 }
@@ -296,4 +298,14 @@ async fn import_raises_a_limit_before_it_declares_queues() {
     let limits = json!({"component": "vhost-limits", "name": "limits", "value": {"max-queues": 1}});
     let definitions = json!({"parameters": [limits], "queues": [{"name": "q"}]});
     assert_eq!(api.post("definitions/%2F", definitions).await.status, 204);
+}
+
+#[tokio::test]
+async fn import_applies_an_exemption_before_the_general_policy() {
+    let api = test_api();
+    let policy = |name, priority| json!({"name": name, "pattern": "", "priority": priority, "definition": {"max-length": 1}});
+    api.node.fail_submit_after(1);
+    let definitions = json!({"policies": [policy("general", 0), policy("exemption", 1)]});
+    assert_eq!(api.post("definitions/%2F", definitions).await.status, 503);
+    assert_eq!(api.get("policies").await.json[0]["name"], "exemption");
 }
