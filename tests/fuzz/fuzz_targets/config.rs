@@ -15,6 +15,7 @@ libfuzzer_sys::fuzz_target!(|data: &[u8]| check(&String::from_utf8_lossy(data)))
 fn check(text: &str) {
     let (entries, errors) = sources::parse_file(PathBuf::from("f"), text);
     let last = text.lines().count() + 1;
+    let keys: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
     let result = Config::from_entries(entries, Vec::new());
     let all = errors.iter().chain(result.as_ref().err().into_iter().flatten());
     for error in all {
@@ -28,8 +29,10 @@ fn check(text: &str) {
     let Ok((config, effective)) = result else { return };
     // The redaction placeholder is too short to be a valid cluster secret.
     let printed = effective.to_string().replace("\"********\"", "\"****************\"");
-    let (reparsed, errors) = sources::parse_file(PathBuf::from("g"), &printed);
+    let (mut reparsed, errors) = sources::parse_file(PathBuf::from("g"), &printed);
     assert!(errors.is_empty(), "{errors:?}\n{effective}");
+    // Setting a key to its default is not always the same as leaving it unset.
+    reparsed.retain(|entry| keys.contains(&entry.name));
     let (mut round_tripped, _) =
         Config::from_entries(reparsed, Vec::new()).expect("effective values are valid");
     round_tripped.first_boot.password.clone_from(&config.first_boot.password);
