@@ -14,6 +14,7 @@
 use std::collections::VecDeque;
 
 use client_api::request::Unsettled;
+use model::capacity::shrink_if_sparse;
 use model::id::ConsumerId;
 
 /// A message and its delivery tag.
@@ -63,6 +64,7 @@ impl UnsettledMap {
             self.drop_settled_front();
         } else if self.entries.len() > 64 && self.entries.len() > 2 * self.len {
             self.entries.retain(|entry| entry.message.is_some());
+            shrink_if_sparse(&mut self.entries);
         }
         Ok(message)
     }
@@ -100,6 +102,7 @@ impl UnsettledMap {
                 callback(TaggedMessage { tag, message });
             }
         }
+        shrink_if_sparse(&mut self.entries);
     }
 
     /// Reinserts removed messages, for `tx.rollback`.
@@ -144,6 +147,7 @@ impl UnsettledMap {
         while self.entries.front().is_some_and(|entry| entry.message.is_none()) {
             self.entries.pop_front();
         }
+        shrink_if_sparse(&mut self.entries);
     }
 }
 
@@ -158,6 +162,14 @@ mod tests {
 
     fn message(tag: u64) -> Unsettled {
         Unsettled { queue: QueueId(1), seq: Seq(tag), consumer: None }
+    }
+
+    #[test]
+    fn memory_of_a_burst_is_returned() {
+        let mut unsettled = UnsettledMap::default();
+        (1..=10_000).for_each(|tag| unsettled.push(tag, message(tag)));
+        unsettled.take_up_to(9999, |_| {}).unwrap();
+        assert!(unsettled.entries.capacity() <= 64);
     }
 
     #[test]

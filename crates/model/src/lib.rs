@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod cancel;
+pub mod capacity;
 pub mod codec;
 pub mod counters;
 pub mod cursor;

@@ -454,17 +454,6 @@ impl Consumers {
         }
     }
 
-    pub(crate) fn shrink(&mut self) {
-        for consumer in self.slots.iter_mut().flatten() {
-            consumer.unsettled.shrink();
-            consumer.credit.shrink();
-        }
-        if self.by_id.is_empty() {
-            self.slots = Vec::new();
-            self.free_slots = Vec::new();
-        }
-    }
-
     /// Whether the consumer may become the single active consumer.
     fn is_eligible(&self, slot: ConsumerSlot) -> bool {
         let consumer = self.at(slot);

@@ -84,10 +84,6 @@ impl Credit {
         self.progress_at = now;
     }
 
-    pub(crate) fn shrink(&mut self) {
-        self.waiting.shrink();
-    }
-
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let (last, bytes) = self.request.unwrap_or((Seq(0), 0));
         for number in [last.0, bytes, self.unsent_count, self.unsent_properties, self.progress_at.0]

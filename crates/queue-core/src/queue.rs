@@ -440,15 +440,6 @@ impl Queue {
         &self.settings
     }
 
-    /// Frees spare capacity. Intended for queues that have been idle for a while.
-    pub fn shrink(&mut self) {
-        self.ready.shrink();
-        self.consumers.shrink();
-        self.unsettled_gets.shrink();
-        self.acquired.shrink();
-        self.requeue_buffer = Vec::new();
-    }
-
     fn enqueue(&mut self, now: Timestamp, new: &NewMessage, effects: &mut Vec<Effect>) -> Reply {
         if !self.is_new_seq(new.seq) {
             return Reply::Duplicate;

@@ -286,15 +286,6 @@ impl ReadyMessages {
         *self = Self { resident: self.resident, ..Self::new(self.semantics) };
     }
 
-    pub(crate) fn shrink(&mut self) {
-        self.requeued.shrink();
-        self.levels.retain(|level| !level.is_empty());
-        self.levels.shrink_to_fit();
-        for level in &mut self.levels {
-            level.backlog.shrink();
-        }
-    }
-
     fn track(&mut self, message: &Message) {
         self.len += 1;
         self.bytes += u64::from(message.bytes);

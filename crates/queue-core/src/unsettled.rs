@@ -11,6 +11,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use model::capacity::shrink_if_sparse;
 use model::id::Seq;
 use model::time::Timestamp;
 
@@ -105,6 +106,7 @@ impl Unsettled {
             messages.sort_unstable_by_key(|message| message.seq);
             messages.iter().for_each(on_removed);
         }
+        shrink_if_sparse(&mut self.in_order);
     }
 
     /// The lowest sequence number.
@@ -175,10 +177,6 @@ impl Unsettled {
         let index = self.in_order.binary_search_by_key(&seq, |delivery| delivery.message.seq).ok();
         let found = index.map(|index| &self.in_order[index]).filter(|delivery| !delivery.is_hole());
         found.or_else(|| self.out_of_order.get(&seq).map(|entry| &entry.delivery))
-    }
-
-    pub(crate) fn shrink(&mut self) {
-        self.in_order.shrink_to_fit();
     }
 
     /// Encodes the messages in delivery order.

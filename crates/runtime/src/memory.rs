@@ -32,7 +32,7 @@ pub struct MemoryBudget {
     /// What sessions and queues keep for each unacknowledged delivery: 1/4. A virtual host may exceed
     /// its [share](Pool::share) until the pool is full.
     pub unacknowledged: Pool,
-    /// The state of consumers: 1/4. Each virtual host has a [share](Pool::share).
+    /// The state of consumers and channels: 1/4. Each virtual host has a [share](Pool::share).
     pub consumers: Pool,
     /// Base credit of consumers, which is promised rather than allocated: 1/16.
     pub consumer_credit: Pool,

@@ -9,6 +9,7 @@ mod tests;
 
 use std::collections::VecDeque;
 
+use model::capacity::shrink_if_sparse;
 use model::message::Message;
 use queue_core::command::Subscription;
 
@@ -200,12 +201,14 @@ impl Cursor {
     /// Records that the oldest `count` deliveries have reached the socket.
     pub fn on_sent(&mut self, count: usize) {
         self.unsent_bytes -= self.unsent.drain(..count.min(self.unsent.len())).sum::<u64>();
+        shrink_if_sparse(&mut self.unsent);
     }
 
     /// Frees the slot of a delivery. Does nothing if it is not unsettled.
     pub fn on_settled(&mut self, offset: u64, is_requeued: bool) {
         let Ok(index) = self.unsettled.binary_search(&offset) else { return };
         self.unsettled.remove(index);
+        shrink_if_sparse(&mut self.unsettled);
         self.requeued = match self.requeued {
             None => is_requeued.then_some((offset, offset)),
             Some((first, last)) if is_requeued => Some((first.min(offset), last.max(offset))),

@@ -1,5 +1,6 @@
 //! Settlement, requeueing and consumer timeouts.
 
+use model::capacity::KEPT_CAPACITY;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
@@ -55,6 +56,7 @@ impl Queue {
                     self.requeue(now, message, failed, effects);
                 }
             }
+            requeued.shrink_to(KEPT_CAPACITY);
             self.requeue_buffer = requeued;
         }
         match slot {
@@ -184,6 +186,7 @@ impl Queue {
             self.untrack_unsettled(&message);
             self.requeue(now, message, failed, effects);
         }
+        requeued.shrink_to(KEPT_CAPACITY);
         self.requeue_buffer = requeued;
     }
 

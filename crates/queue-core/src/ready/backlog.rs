@@ -355,19 +355,6 @@ impl Backlog {
         let found = remaining.binary_search_by_key(&offset, |slot| slot.offset().into()).ok()?;
         Some((index, chunk.consumed + found))
     }
-
-    pub(crate) fn shrink(&mut self) {
-        self.chunks.retain(|chunk| chunk.len() > 0);
-        self.chunks.shrink_to_fit();
-        for chunk in &mut self.chunks {
-            if let Chunk::Loaded(chunk) = chunk
-                && let Some(Contents { slots, extras }) = Arc::get_mut(&mut chunk.contents)
-            {
-                slots.shrink_to_fit();
-                extras.shrink_to_fit();
-            }
-        }
-    }
 }
 
 impl Chunk {

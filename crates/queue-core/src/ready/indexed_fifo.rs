@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use model::capacity::shrink_if_sparse;
 use model::id::Seq;
 
 use crate::message::Message;
@@ -49,6 +50,7 @@ impl IndexedFifo {
             self.messages.pop_front();
             self.front_position += 1;
         }
+        shrink_if_sparse(&mut self.messages);
         message
     }
 
@@ -74,9 +76,5 @@ impl IndexedFifo {
     /// Sequence numbers in ascending order.
     pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
         self.positions.keys().copied()
-    }
-
-    pub(crate) fn shrink(&mut self) {
-        self.messages.shrink_to_fit();
     }
 }

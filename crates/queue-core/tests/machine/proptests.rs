@@ -41,7 +41,6 @@ enum Step {
     Tick,
     Advance(u64),
     Restart,
-    Shrink,
     Snapshot,
 }
 
@@ -161,7 +160,6 @@ fn step(semantics: Semantics) -> impl Strategy<Value = Step> {
         4 => Just(Step::Tick),
         10 => (0..25_u64).prop_map(Step::Advance),
         1 => Just(Step::Restart),
-        1 => Just(Step::Shrink),
         2 => Just(Step::Snapshot),
     ]
 }
@@ -276,7 +274,6 @@ impl Harness {
                 return;
             }
             Step::Restart => return self.restart(),
-            Step::Shrink => return self.queue.shrink(),
             Step::Snapshot => {
                 self.replica = Some(Queue::decode(&snapshot(&self.queue)).unwrap());
                 return self.check_replica();
