@@ -26,7 +26,9 @@ use queue_shard::context::ShardContext;
 use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
-use queue_shard::rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
+use queue_shard::rpc::command::{
+    self, CommandBatch, CommandRequest, ConsumerSpec, PublishedMessage, QueueCommand,
+};
 use queue_shard::rpc::reply_to::{RemoteClient, ReplyTo};
 use queue_shard::rpc::response::{QueueEvent, Reply};
 
@@ -138,10 +140,15 @@ impl ClassicQueues {
             // learns from the metadata that the queue was deleted.
             return;
         }
-        let batches = match command::split_term(batch) {
+        let must_wait = |request: &CommandRequest| {
+            let queue = self.queues.get(&queue);
+            queue.is_some_and(|queue| request.must_wait(&queue.spec.settings, &*cx.cluster))
+        };
+        let batches = match CommandRequest::decode(batch) {
             // Numbers are kept only for one term, and the addressed term may have applied these.
-            Ok((term, _)) if term != self.transport.local_boot().boot => return,
-            request => request.and_then(|(_, batches)| command::read_batches(batches)),
+            Ok(request) if request.term != self.transport.local_boot().boot => return,
+            Ok(request) if must_wait(&request) => return,
+            request => request.and_then(|request| command::read_batches(request.batches)),
         };
         let batches = match batches {
             Ok(batches) => batches,
@@ -336,7 +343,7 @@ mod tests {
         commands: &[QueueCommand],
     ) {
         let term = queues.transport.local_boot().boot;
-        let mut batch = bytes::BytesMut::from(&term.to_le_bytes()[..]);
+        let mut batch = bytes::BytesMut::from([term.to_le_bytes(), [0; 8]].as_flattened());
         command::write_batch(
             &mut batch,
             NodeBoot { node: NodeId(2), boot: 1 },

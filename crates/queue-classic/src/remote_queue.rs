@@ -148,7 +148,7 @@ impl RpcQueue for RemoteQueue {
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
         self.proxy.client.skip_finished_commands();
-        while let Some((leader, batch)) = self.proxy.client.next_batch() {
+        while let Some((leader, batch)) = self.proxy.next_request() {
             if leader.node == self.proxy.client.local_boot().node {
                 self.send_to_journal(batch);
             } else {

@@ -16,7 +16,7 @@ use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, Queu
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Admission;
 use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::{self, QueueCommand};
+use queue_shard::rpc::command::{CommandRequest, QueueCommand};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
@@ -219,11 +219,16 @@ impl QuorumQueue {
 
     /// Handles command batches addressed to this node as the leader. Their term does not matter,
     /// because the log deduplicates them across terms.
-    fn on_commands(&mut self, request: Bytes) {
-        if let Some(replica) = &mut self.replica
-            && let Err(error) =
-                command::split_term(request).and_then(|(_, batches)| replica.on_commands(batches))
-        {
+    fn on_commands(&mut self, cx: &ShardContext, request: Bytes, is_local: bool) {
+        let Some(replica) = &mut self.replica else { return };
+        let result = CommandRequest::decode(request).and_then(|request| {
+            let settings = replica.machine().settings().unwrap_or(&self.proxy.spec.settings);
+            if !is_local && request.must_wait(settings, &*cx.cluster) {
+                return Ok(());
+            }
+            replica.on_commands(request.batches)
+        });
+        if let Err(error) = result {
             tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
                 "dropping a malformed command batch");
         }
@@ -560,7 +565,7 @@ impl RpcQueue for QuorumQueue {
                 self.proxy.handle(cx, QueueOp::Consume(consume));
             }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
-            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(batch),
+            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(cx, batch, false),
             (QueueOp::Browse(request), Some(replica)) => {
                 // The client can learn of a new leader before the local replica steps down.
                 if self.proxy.client.leader().map(|leader| leader.term) == replica.leader_term() {
@@ -646,10 +651,10 @@ impl RpcQueue for QuorumQueue {
             if self.proxy.client.has_unsent_commands() {
                 self.update_send_window(cx);
             }
-            while let Some((leader, batch)) = self.proxy.client.next_batch() {
+            while let Some((leader, batch)) = self.proxy.next_request() {
                 progressed = true;
                 if leader.node == local.node {
-                    self.on_commands(batch);
+                    self.on_commands(cx, batch, true);
                 } else {
                     self.host.send_commands(leader.node, self.proxy.spec.id, batch);
                 }

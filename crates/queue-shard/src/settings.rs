@@ -117,6 +117,30 @@ impl TypeSettings {
         }
     }
 
+    /// A hash of the settings by which the queue discards what is published to it.
+    pub fn limits_digest(&self) -> u64 {
+        let limits = match self {
+            Self::Classic(queue) | Self::Quorum { queue, .. } => [
+                queue.max_length,
+                queue.max_length_bytes,
+                queue.message_ttl.map(|ttl| ttl.0),
+                Some(queue.overflow as u64 * 2 + u64::from(queue.dead_letter)),
+            ],
+            Self::Stream(StreamSettings { retention, .. }) => {
+                [retention.max_bytes, retention.max_age.map(|age| age.0), None, None]
+            }
+            Self::Delay(_) | Self::Retained(_) => return 0,
+        };
+        let deduplication = self.deduplication().into_iter().flat_map(|it| {
+            let size = it.window.map(|window| window.size.into());
+            let ttl = it.window.and_then(|window| Some(window.ttl?.0));
+            it.header.bytes().map(|byte| Some(byte.into())).chain([size, ttl])
+        });
+        limits.into_iter().chain(deduplication).fold(0, |digest: u64, limit| {
+            (digest ^ limit.unwrap_or(u64::MAX)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
+        })
+    }
+
     /// Whether the queue is deleted when it has been unused for some time (`x-expires`).
     pub fn can_expire(&self) -> bool {
         self.queue().is_some_and(|queue| queue.expires.is_some())

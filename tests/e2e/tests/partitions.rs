@@ -383,3 +383,33 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
     cluster.await_depth(1, "limited", 3);
     cluster.await_depth(1, "expiring", 1);
 }
+
+#[test]
+fn publishers_that_know_of_a_removed_limit_wait_for_the_node_of_the_queue() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
+    let queues = [("classic", table! {}), ("quorum", sole_member)];
+    for (queue, arguments) in &queues {
+        cluster.channel(0).declare_queue(1, queue, DURABLE, arguments).unwrap();
+    }
+    let policy = json!({ "pattern": "", "definition": { "max-length": 1 } });
+    assert!(cluster.api(1).put("policies/%2F/p", &policy).status < 300);
+    cluster.isolate(0);
+    cluster.await_down(1, 0);
+    until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/p").status < 500);
+    let mut publisher = cluster.channel(1);
+    publisher.confirm_select(1).unwrap();
+
+    cluster.rejoin(0);
+
+    // A classic queue refuses messages until its node is connected.
+    for (queue, _) in queues.iter().rev() {
+        let mut confirmed = 0;
+        until("three messages are confirmed", || {
+            publisher.publish_to_queue(1, queue, "kept").unwrap();
+            confirmed += publisher.collect_confirms(1, 1).unwrap().acked().len();
+            confirmed == 3
+        });
+        cluster.await_depth(1, queue, 3);
+    }
+}

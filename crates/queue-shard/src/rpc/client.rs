@@ -442,9 +442,9 @@ impl QueueClient {
         self.skip_to = Some(self.resend_buffer.first_number());
     }
 
-    /// Encodes the next batch, preceded by the leader's term. Returns `None` if there is nothing to
-    /// send or no leader.
-    pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
+    /// Encodes the next batch, as a [`command::CommandRequest`]. Returns `None` if there is nothing
+    /// to send or no leader.
+    pub(super) fn next_batch(&mut self, limits_digest: u64) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
         let max_commands = self.sendable_commands();
         let (first, pending) = self.resend_buffer.take_unsent_within(
@@ -459,8 +459,9 @@ impl QueueClient {
             self.first_unsent = end;
             self.window.on_sent(end, size);
         }
-        let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
+        let mut out = BytesMut::with_capacity(16 + 2 * command::BATCH_HEADER_LEN + size);
         out.put_u64_le(leader.term);
+        out.put_u64_le(limits_digest);
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }

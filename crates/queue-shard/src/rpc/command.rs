@@ -1,7 +1,7 @@
 //! Queue commands and their encoding, which is used both between nodes and in the Raft log.
 //!
 //! ```text
-//! request = term of the addressed leader u64 · batch*
+//! request = term of the addressed leader u64 · digest of the queue's limits u64 · batch*
 //! entry   = effective version u8 · timestamp u64 · batch*
 //! batch   = node u64 · boot u64 · first command number u64 · count u32 · command*
 //! command = length of the rest u32 · `QueueCommand` in the derived encoding
@@ -28,6 +28,7 @@ use model::{DecodeError, codec};
 use queue_core::command::{Detach, RestoredState};
 use serde::{Deserialize, Serialize};
 
+use crate::cluster_status::ClusterStatus;
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
 use crate::forwarder::ForwardProgress;
 use crate::rpc::stream::StreamProgress;
@@ -296,12 +297,31 @@ pub fn write_batch<'a>(
     }
 }
 
-/// Splits a request into the term that it is addressed to, and its batches.
-///
-/// # Errors
-/// Returns an error if the term is truncated.
-pub fn split_term(mut request: Bytes) -> Result<(u64, Bytes), DecodeError> {
-    Ok((request.try_get_u64_le()?, request))
+/// The commands that a node sends to a queue.
+#[derive(Debug)]
+pub struct CommandRequest {
+    /// The term that the request is addressed to.
+    pub term: u64,
+    /// The sender's [`TypeSettings::limits_digest`].
+    limits_digest: u64,
+    pub batches: Bytes,
+}
+
+impl CommandRequest {
+    /// Reads the header of a request.
+    ///
+    /// # Errors
+    /// Returns an error if it is truncated.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let (term, limits_digest) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+        Ok(Self { term, limits_digest, batches: bytes })
+    }
+
+    /// Whether the sender may know that a limit in `settings` has been removed. The queue then
+    /// ignores the request, which is sent again, rather than confirm messages and discard them.
+    pub fn must_wait(&self, settings: &TypeSettings, cluster: &dyn ClusterStatus) -> bool {
+        self.limits_digest != settings.limits_digest() && !cluster.has_current_metadata()
+    }
 }
 
 /// Validates a node's batches before they are proposed, because broken framing would invalidate the

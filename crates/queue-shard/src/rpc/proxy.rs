@@ -1,11 +1,12 @@
 //! Passes the commands of local connections to a queue's leader.
 
+use bytes::Bytes;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
 
 use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
-use crate::rpc::client::{QueueClient, Waiter};
+use crate::rpc::client::{Leader, QueueClient, Waiter};
 use crate::rpc::command::{self, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::spec::QueueSpec;
@@ -60,6 +61,12 @@ impl QueueProxy {
             deadline: None,
             warnings: RefusalWarnings::default(),
         }
+    }
+
+    /// Encodes the next request for the leader. Returns `None` if there is nothing to send or no
+    /// leader.
+    pub fn next_request(&mut self) -> Option<(Leader, Bytes)> {
+        self.client.next_batch(self.spec.settings.limits_digest())
     }
 
     /// Submits a request or handles a response from the leader. Other operations are dropped; the
