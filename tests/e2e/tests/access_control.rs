@@ -182,7 +182,7 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
             consumer.await_cancel(1).unwrap();
         }
     }
-    assert!(consumer.take_delivery(1).is_none());
+    assert_eq!(consumer.take_delivery(1).map(|delivery| delivery.routing_key), None);
     for (name, _) in &queues {
         cluster.await_depth(0, name, 1);
     }

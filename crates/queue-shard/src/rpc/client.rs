@@ -250,6 +250,13 @@ impl QueueClient {
                     state.add_grant(*count);
                 }
             }
+            // The user may have lost its permission, and a session cannot return a delivery that
+            // this node has acknowledged.
+            QueueCommand::Cancel { consumer } => {
+                if let Some(state) = self.consumers.get_mut(consumer) {
+                    state.refuses_deliveries = state.spec.acks == AckMode::Node;
+                }
+            }
             _ => {}
         }
         match waiter {
@@ -667,7 +674,7 @@ impl QueueClient {
         }
         match state {
             Some(state) if resent && state.holds(seq) => None,
-            Some(state) if !state.is_cancelled() => {
+            Some(state) if !state.is_cancelled() && !state.refuses_deliveries => {
                 state.on_delivered(seq);
                 if state.spec.acks == AckMode::Node {
                     command::push_seq(&mut self.auto_acks, Some(consumer), seq);

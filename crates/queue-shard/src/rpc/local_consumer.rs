@@ -22,6 +22,8 @@ pub(super) struct LocalConsumer {
     pub(super) granted: u32,
     /// The first offset of a stream consumer, once the leader has reported it.
     pub(super) start_offset: Option<u64>,
+    /// Whether deliveries are requeued although the consumer is not cancelled yet.
+    pub(super) refuses_deliveries: bool,
     _credit: BaseCredit,
 }
 
@@ -33,6 +35,7 @@ impl LocalConsumer {
             unsettled: RangeSet::default(),
             granted: 0,
             start_offset: None,
+            refuses_deliveries: false,
             _credit: credit,
         }
     }

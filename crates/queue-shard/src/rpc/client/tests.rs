@@ -366,6 +366,15 @@ fn consume_and_count_complete_after_lost_replies() {
 }
 
 #[tokio::test]
+async fn no_ack_deliveries_are_requeued_once_the_cancel_is_submitted() {
+    let mut fixture = Fixture::with_consumer(AckMode::Node);
+    let _cancelled = fixture.request(QueueCommand::Cancel { consumer: CONSUMER });
+    fixture.receive(response(0, vec![deliver(1, false)]));
+    assert_eq!(fixture.delivered().await, [0; 0]);
+    assert!(fixture.last_command().1.contains("Return"));
+}
+
+#[tokio::test]
 async fn deliveries_before_attach_are_skipped() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
     fixture.receive(response(0, vec![deliver(1, false), deliver(2, false)]));
