@@ -2,6 +2,7 @@
 //! stays unacknowledged.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use e2e::client::confirms::Confirms;
@@ -39,6 +40,8 @@ pub(crate) fn measure(gib: usize) -> Measurement {
             }
         });
         let address = node.amqp;
+        // Keeps a backlog from forming, which the limit would have to allow for.
+        let (published_tx, published_rx) = mpsc::sync_channel(WINDOW / 100);
         let consumer = scope.spawn(move || {
             let mut client = ConnectOptions::new(address).connect().expect("connect");
             client.open_channel(1).expect("open channel");
@@ -49,6 +52,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
                 if n % 100 == 0 || n == total {
                     client.ack(1, message.tag, true).expect("ack");
                     client.flush().expect("flush");
+                    _ = published_rx.recv();
                 }
             }
             client.round_trip(1).expect("wait until the last ack is processed");
@@ -60,11 +64,16 @@ pub(crate) fn measure(gib: usize) -> Measurement {
         let mut confirms = Confirms::default();
         for n in 1..=total {
             publisher.publish_to_queue(1, "q", &body).expect("publish");
+            if n.is_multiple_of(100) {
+                publisher.flush().expect("flush");
+                published_tx.send(()).expect("the consumer is running");
+            }
             if n > WINDOW && n.is_multiple_of(100) {
                 publisher.await_confirms(1, &mut confirms, n - WINDOW).expect("await confirms");
                 confirms.prune();
             }
         }
+        drop(published_tx);
         publisher.await_confirms(1, &mut confirms, total).expect("await confirms");
         consumer.join().expect("consumer thread panicked");
         stop.store(true, Ordering::Relaxed);

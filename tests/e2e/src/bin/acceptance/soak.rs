@@ -61,8 +61,8 @@ const RESOURCES: [Resource; 4] = [
     Resource {
         name: "threads",
         read: |node| node.threads() as u64,
-        idle_tolerance: 32,
-        load_tolerance: 32,
+        idle_tolerance: 8,
+        load_tolerance: 16,
     },
 ];
 
