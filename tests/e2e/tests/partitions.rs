@@ -388,28 +388,28 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
 fn publishers_that_know_of_a_removed_limit_wait_for_the_node_of_the_queue() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
-    let queues = [("classic", table! {}), ("quorum", sole_member)];
-    for (queue, arguments) in &queues {
-        cluster.channel(0).declare_queue(1, queue, DURABLE, arguments).unwrap();
-    }
-    let policy = json!({ "pattern": "", "definition": { "max-length": 1 } });
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &sole_member).unwrap();
+    cluster.await_available(1, "q");
+    let policy = json!({ "pattern": "^q$", "definition": { "max-length": 1 } });
     assert!(cluster.api(1).put("policies/%2F/p", &policy).status < 300);
     cluster.isolate(0);
     cluster.await_down(1, 0);
-    until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/p").status < 500);
+    until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/x").status < 500);
+    // These changes keep the node from catching up at once.
     let mut publisher = cluster.channel(1);
+    for number in 0..100 {
+        let arguments = table! { "padding" => "x".repeat(15_000).as_str() };
+        publisher.declare_queue(1, format!("other{number}"), DURABLE, &arguments).unwrap();
+    }
+    assert_eq!(cluster.api(1).delete("policies/%2F/p").status, 204);
     publisher.confirm_select(1).unwrap();
+    for _ in 0..3 {
+        publisher.publish_to_queue(1, "q", "kept").unwrap();
+    }
+    publisher.flush().unwrap();
 
     cluster.rejoin(0);
 
-    // A classic queue refuses messages until its node is connected.
-    for (queue, _) in queues.iter().rev() {
-        let mut confirmed = 0;
-        until("three messages are confirmed", || {
-            publisher.publish_to_queue(1, queue, "kept").unwrap();
-            confirmed += publisher.collect_confirms(1, 1).unwrap().acked().len();
-            confirmed == 3
-        });
-        cluster.await_depth(1, queue, 3);
-    }
+    assert_eq!(publisher.collect_confirms(1, 3).unwrap().acked().len(), 3);
+    cluster.await_depth(1, "q", 3);
 }
