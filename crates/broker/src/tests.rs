@@ -248,7 +248,10 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
     drop(client);
     // After the restart the bodies are only on disk, and cannot be read back within one batch.
     let fixture = fixture.restart().await;
-    let client = fixture.client().await;
+    let mut client = fixture.client().await;
+    // Unlike a subscription, this waits until the head of the queue is paged in. It reads no body.
+    let get = Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: 0 };
+    assert!(matches!(client.call(get).await, Reply::TooLarge(_)));
     let queue = fixture.queue_id("q").expect("the queue is durable");
     let (first, consume_first, _consuming) = client.consume_command(queue, true);
     let (second, consume_second, _consuming) = client.consume_command(queue, false);
