@@ -320,8 +320,7 @@ async fn dead_letters_survive_source_queue_deletion() {
     for _ in 0..COUNT {
         client.publish("q", true, b"x");
     }
-    let delete =
-        QueueCommand::Delete(DeleteConditions { unused: false, empty: true, expired: false });
+    let delete = QueueCommand::Delete(DeleteConditions::default());
     let deleted = fixture.running.node.shards.request(queue, delete);
     assert!(matches!(
         deleted.await,

@@ -290,9 +290,6 @@ impl Gateway {
             .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
             .await?;
         let Some(queue) = existing else { return Ok(Reply::Count(0)) };
-        // As in RabbitMQ, a stream is deleted unconditionally and reports no messages.
-        let is_stream = !queue.kind.capabilities().destructive_reads;
-        let (if_unused, if_empty) = (if_unused && !is_stream, if_empty && !is_stream);
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
         if !self.cx.metadata_store.wait_available().await {
             return Err(no_majority());
@@ -331,7 +328,7 @@ impl Gateway {
             QueueReply::Deleted(DeleteResult::NotEmpty) => return Err(refuse("not empty")),
             QueueReply::Deleted(
                 DeleteResult::Deleted(ready) | DeleteResult::Stopped { ready, .. },
-            ) if !is_stream => ready,
+            ) => ready,
             _ => 0,
         };
         let command = match self.cx.deletion_after(&queue, &reply) {

@@ -8,8 +8,8 @@ mod tracking;
 
 use std::ops::Range;
 
-use e2e::client::Client;
 use e2e::client::topology::DURABLE;
+use e2e::client::{Client, assert_channel_error};
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::{Table, Value};
 use e2e::content::{Delivery, Properties};
@@ -161,11 +161,16 @@ fn duplicates_take_no_offset_before_or_after_a_restart() {
 }
 
 #[test]
-fn deletion_ignores_conditions_and_cancels_consumers() {
+fn deletion_checks_conditions_and_cancels_consumers() {
     let cluster = start_single(table! {});
     publish(&cluster, 0, 0..3);
     let (mut consumer, mut client) = (subscribe(&cluster, 0, 10, &table! {}), cluster.channel(0));
-    assert_eq!(client.delete_queue_if(1, STREAM, true, true).unwrap(), 0);
+    for (if_empty, reason) in [(false, "in use"), (true, "not empty")] {
+        let refusal = cluster.channel(0).delete_queue_if(1, STREAM, !if_empty, if_empty);
+        let text = format!("PRECONDITION_FAILED - queue '{STREAM}' in vhost '/' {reason}");
+        assert_channel_error(refusal, 406, &text);
+    }
+    assert_eq!(client.delete_queue(1, STREAM).unwrap(), 0);
     assert_eq!(consumer.await_cancel(1).unwrap(), "reader");
     client.declare_queue(1, STREAM, DURABLE, &stream_arguments(table! {})).unwrap();
     publish(&cluster, 0, 0..1);

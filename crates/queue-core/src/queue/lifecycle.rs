@@ -55,7 +55,7 @@ impl Queue {
     ) -> Reply {
         let count = self.ready.len() + self.delayed.len();
         // No client has received an acquired message, and its move may still put it back.
-        if if_empty && (count > 0 || !self.acquired.is_empty()) {
+        if if_empty && (count > 0 || !self.acquired.is_empty() || !self.dead_letters.is_empty()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.consumers.live_count() > 0 {

@@ -795,7 +795,7 @@ impl Model {
 
     fn delete(&mut self, if_unused: bool, if_empty: bool) -> Reply {
         let count = (self.ready().count() + self.delayed().count()) as u64;
-        if if_empty && (count > 0 || self.has_acquired()) {
+        if if_empty && (count > 0 || self.has_acquired() || !self.dead_letters.is_empty()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.live_count() > 0 {

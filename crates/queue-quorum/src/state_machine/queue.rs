@@ -269,10 +269,6 @@ impl MessageStore for QueueStore {
         conditions: DeleteConditions,
         _: &[ConsumerId],
     ) -> DeleteResult {
-        // Unlike a classic queue, this one cannot forward its dead letters after it is deleted.
-        if conditions.empty && self.queue.dead_letter_count() > 0 {
-            return DeleteResult::NotEmpty;
-        }
         let delete = Command::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
         match self.run(cx, delete) {
             CoreReply::Count(count) => DeleteResult::Deleted(count),

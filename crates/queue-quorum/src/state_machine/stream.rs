@@ -150,13 +150,15 @@ impl MessageStore for StreamStore {
         }
     }
 
-    /// A stream counts as empty, because consuming does not remove its messages.
     fn delete(
         &mut self,
         cx: &mut Context<'_>,
         conditions: DeleteConditions,
         consumers: &[ConsumerId],
     ) -> DeleteResult {
+        if conditions.empty && self.message_count() > 0 {
+            return DeleteResult::NotEmpty;
+        }
         if conditions.unused && !consumers.is_empty() {
             return DeleteResult::InUse;
         }
