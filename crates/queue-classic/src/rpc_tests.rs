@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use queue_core::settings::{Semantics, Settings};
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
-    ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
+    Batch, Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
@@ -306,4 +306,16 @@ async fn a_publish_to_an_unknown_queue_is_confirmed_only_once_the_queue_is_remov
     assert!(fixture.take_confirmed().is_empty());
     fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Remove);
     assert_eq!(fixture.take_confirmed(), [1, 2]);
+}
+
+#[tokio::test]
+async fn a_publish_waits_for_new_settings_that_are_still_in_the_inbox() {
+    let mut fixture = Fixture::new(QUEUE);
+    let limited = Settings { max_length: Some(0), ..Settings::new(Semantics::Classic) };
+    let outdated = Box::new(QueueSpec { settings: limited.into(), ..spec(QUEUE) });
+    fixture.home.handle(&mut fixture.cx, QUEUE, QueueOp::Configure(outdated));
+    fixture.cx.inbox.post(Batch::single(Command::configure(Box::new(spec(QUEUE)))));
+    fixture.publish(1);
+    fixture.exchange();
+    assert_eq!(fixture.take_confirmed(), [0; 0]);
 }

@@ -223,7 +223,7 @@ impl QuorumQueue {
         let Some(replica) = &mut self.replica else { return };
         let result = CommandRequest::decode(request).and_then(|request| {
             let settings = replica.machine().settings().unwrap_or(&self.proxy.spec.settings);
-            if !is_local && request.must_wait(settings, &*cx.cluster) {
+            if !is_local && request.must_wait(settings, cx) {
                 return Ok(());
             }
             replica.on_commands(request.batches)

@@ -40,6 +40,15 @@ impl Batch {
     pub fn single(command: Command) -> Self {
         Self { connection: None, bytes: 0, commands: vec![command] }
     }
+
+    /// The queue whose settings the batch changes, if that is all it does.
+    pub(crate) fn configured_queue(&self) -> Option<QueueId> {
+        if let [Command::Queue(id, QueueOp::Configure(_))] = self.commands[..] {
+            Some(id)
+        } else {
+            None
+        }
+    }
 }
 
 /// A request or notification for a shard.

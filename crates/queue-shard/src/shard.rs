@@ -167,8 +167,8 @@ impl Shard {
         inbox.drain_into(held);
         // The new settings must also apply to the commands that arrived before them.
         held.make_contiguous().sort_by_key(|batch| {
-            !matches!(batch.commands[..], [Command::Queue(id, QueueOp::Configure(_))]
-                if needs_metadata && restored.binary_search(&id).is_ok())
+            let is_restored = |id| restored.binary_search(&id).is_ok();
+            !(needs_metadata && batch.configured_queue().is_some_and(is_restored))
         });
         for id in restored {
             self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
@@ -199,6 +199,9 @@ impl Shard {
 
     /// Applies the commands of one sender and collects their confirms.
     pub fn apply_commands(&mut self, batch: Batch) {
+        if batch.configured_queue().is_some() {
+            self.cx.inbox.on_settings_applied();
+        }
         let Batch { connection, bytes, commands } = batch;
         let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
         let mut needs_sync = false;

@@ -28,8 +28,8 @@ use model::{DecodeError, codec};
 use queue_core::command::{Detach, RestoredState};
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_status::ClusterStatus;
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
+use crate::context::ShardContext;
 use crate::forwarder::ForwardProgress;
 use crate::rpc::stream::StreamProgress;
 use crate::rpc::version::{self, FormatError};
@@ -319,8 +319,10 @@ impl CommandRequest {
 
     /// Whether the sender may know that a limit in `settings` has been removed. The queue then
     /// ignores the request, which is sent again, rather than confirm messages and discard them.
-    pub fn must_wait(&self, settings: &TypeSettings, cluster: &dyn ClusterStatus) -> bool {
-        self.limits_digest != settings.limits_digest() && !cluster.has_current_metadata()
+    pub fn must_wait(&self, settings: &TypeSettings, cx: &ShardContext) -> bool {
+        // New settings are posted before the metadata counts as current, so the order matters.
+        self.limits_digest != settings.limits_digest()
+            && (!cx.cluster.has_current_metadata() || cx.inbox.has_pending_settings())
     }
 }
 
