@@ -37,8 +37,9 @@ const CHECK_INTERVAL_MS: u64 = 200;
 
 /// Estimated memory of an unacknowledged delivery in its session and its queue.
 const UNSETTLED_BYTES: u64 = 128;
-/// The output frames after which the unacknowledged deliveries are counted again.
-const FRAMES_PER_COUNT: u64 = UNRESERVED_BYTES / UNSETTLED_BYTES;
+/// The unacknowledged deliveries that need no reservation. They take about as much memory as an idle
+/// connection, and are counted again after as many output frames.
+const UNRESERVED_DELIVERIES: u64 = 256;
 
 /// Socket byte counters and broker backpressure, as seen by the driver.
 #[derive(Debug, Clone, Copy)]
@@ -331,14 +332,14 @@ struct UnsettledAccount {
 impl UnsettledAccount {
     fn new(pool: &Pool, share: &Pool) -> Self {
         let (pool, share, charge) = (pool.clone(), share.clone(), share.charge(0));
-        Self { pool, share, charge, count_at: FRAMES_PER_COUNT }
+        Self { pool, share, charge, count_at: UNRESERVED_DELIVERIES }
     }
 
     /// Counts the deliveries, and closes the connection if they have grown beyond the pool.
     fn update(&mut self, session: &mut dyn Session) {
-        self.count_at = session.core().outbox.frames_total() + FRAMES_PER_COUNT;
+        self.count_at = session.core().outbox.frames_total() + UNRESERVED_DELIVERIES;
         let count = session.unsettled_count();
-        let bytes = (count as u64 * UNSETTLED_BYTES).saturating_sub(UNRESERVED_BYTES);
+        let bytes = (count as u64).saturating_sub(UNRESERVED_DELIVERIES) * UNSETTLED_BYTES;
         let has_grown = bytes > self.charge.bytes();
         self.charge.resize(bytes);
         // Small holders are closed last, and those within their virtual host's share never.
