@@ -10,9 +10,9 @@ use e2e::{table, wait};
 
 use crate::{Measurement, format_mib};
 
-pub(crate) fn measure(count: usize, size: usize, max_rss: u64) -> Measurement {
+pub(crate) fn measure(count: usize, size: usize, max_memory: u64) -> Measurement {
     let mut node = NodeBuilder::new().set("journal.segment_size", "32MiB").start();
-    let empty_rss = node.resident_bytes();
+    let empty_memory = node.anonymous_bytes();
     let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
     client.open_channel(1).expect("open channel");
     client.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
@@ -30,29 +30,29 @@ pub(crate) fn measure(count: usize, size: usize, max_rss: u64) -> Measurement {
     client.await_confirms(1, &mut confirms, count).expect("await confirms");
     let fill_time = started.elapsed();
     drop(confirms);
-    let resident = node.resident_bytes();
+    let filled = node.anonymous_bytes();
     drop(client);
     let clean_restart = time_restart(&mut node, false);
-    let after_stop = await_stable_rss(&node);
+    let after_stop = await_stable_memory(&node);
     let crash_restart = time_restart(&mut node, true);
-    let after_kill = await_stable_rss(&node);
+    let after_kill = await_stable_memory(&node);
     let mut client = ConnectOptions::new(node.amqp).connect().expect("connect");
     client.open_channel(1).expect("open channel");
     let remaining = client.inspect_queue(1, "q").expect("inspect queue").messages as usize;
-    let peak_rss = resident.max(after_stop).max(after_kill);
+    let peak_memory = filled.max(after_stop).max(after_kill);
     Measurement {
         summary: format!(
-            "backlog of {count} messages of {size} B, published in {fill_time:?}: RSS {} ({} \
+            "backlog of {count} messages of {size} B, published in {fill_time:?}: memory {} ({} \
              when empty), {} after a stop, {} after a kill (limit {}); restart took \
              {clean_restart:?} after a stop, {crash_restart:?} after a kill; {remaining} messages \
              recovered",
-            format_mib(resident),
-            format_mib(empty_rss),
+            format_mib(filled),
+            format_mib(empty_memory),
             format_mib(after_stop),
             format_mib(after_kill),
-            format_mib(max_rss),
+            format_mib(max_memory),
         ),
-        passed: peak_rss <= max_rss
+        passed: peak_memory <= max_memory
             && remaining == count
             && (count > 1_000_000
                 || (clean_restart < Duration::from_millis(500)
@@ -77,12 +77,12 @@ fn time_restart(node: &mut e2e::node::Node, kill: bool) -> Duration {
     started.elapsed()
 }
 
-/// Returns the resident memory, in bytes, once it stops falling.
-fn await_stable_rss(node: &e2e::node::Node) -> u64 {
-    let mut last = node.resident_bytes();
+/// Returns the memory without the pages of the executable, in bytes, once it stops falling.
+fn await_stable_memory(node: &e2e::node::Node) -> u64 {
+    let mut last = node.anonymous_bytes();
     let started = Instant::now();
     wait::until("memory usage is stable", || {
-        let current = node.resident_bytes();
+        let current = node.anonymous_bytes();
         let done = current >= last && started.elapsed() > Duration::from_secs(1);
         last = current;
         done

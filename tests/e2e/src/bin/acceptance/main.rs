@@ -51,7 +51,7 @@ fn main() -> ExitCode {
         "backlog" => {
             let count = argument.unwrap_or(1_000_000);
             vec![
-                backlog::measure(count, 1024, 96 << 20),
+                backlog::measure(count, 1024, 80 << 20),
                 backlog::measure(count * 10, 100, 512 << 20),
             ]
         }
