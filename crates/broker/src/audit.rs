@@ -16,14 +16,22 @@ use crate::config::keys;
 /// disconnects and its request is cancelled.
 #[derive(Debug)]
 pub(crate) struct Entry<'a> {
-    change: Option<String>,
+    changes: Vec<String>,
     by: &'a str,
     outcome: &'static str,
 }
 
 impl<'a> Entry<'a> {
     pub(crate) fn begin(state: &State, command: &Command, by: &'a str) -> Self {
-        Self { change: describe(state, command), by, outcome: "unknown" }
+        let changes = if let Command::PutPolicies { policies, operator_policies } = command {
+            let parts = policies.iter().cloned().map(Command::PutPolicy);
+            let parts =
+                parts.chain(operator_policies.iter().cloned().map(Command::PutOperatorPolicy));
+            parts.filter_map(|part| describe(state, &part)).collect()
+        } else {
+            describe(state, command).into_iter().collect()
+        };
+        Self { changes, by, outcome: "unknown" }
     }
 
     /// Also logs the request at once, for a change that may silence the log or end the process.
@@ -42,7 +50,7 @@ impl<'a> Entry<'a> {
         };
         let change = format!("{action} node {node:?}");
         tracing::info!(target: "audit", by, outcome = "requested", "{change:.4096}");
-        Self { change: Some(change), by, outcome: "unknown" }
+        Self { changes: vec![change], by, outcome: "unknown" }
     }
 
     pub(crate) fn finish(mut self, refusal: Option<&Refusal>) {
@@ -57,7 +65,7 @@ impl<'a> Entry<'a> {
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        if let Some(change) = &self.change {
+        for change in &self.changes {
             tracing::info!(target: "audit", by = self.by, outcome = self.outcome, "{change:.4096}");
         }
     }

@@ -69,6 +69,6 @@ pub struct StoredSubscription {
 pub struct CloseSession {
     pub publish_will: bool,
     pub expiry: SessionExpiry,
-    /// Opaque to the broker, which keeps it in memory for the next connection of the session.
+    /// Opaque to the broker, which stores it for the next connection of the session.
     pub state: Bytes,
 }

@@ -59,6 +59,9 @@ impl DeclarationAllowance {
             // The gateway submits no binding that exists.
             Command::Bind(_) => growth(command, None),
             Command::PutPolicy(new) => growth(new, state.policy(&new.vhost, &new.name)),
+            Command::PutPolicies { policies, .. } => {
+                policies.iter().map(|new| growth(new, state.policy(&new.vhost, &new.name))).sum()
+            }
             Command::PutParameter(new) => {
                 growth(new, state.parameter(&new.component, &new.vhost, &new.name).map(Arc::as_ref))
             }

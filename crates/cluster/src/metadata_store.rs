@@ -302,6 +302,10 @@ impl MetadataStore {
         // Another connection may have declared the affected object in the meantime.
         let is_durable = was_durable
             || needs_sync(&self.state(), &command)
+            // After a power failure, the state that this or the previous claim has taken from an MQTT
+            // session would be outdated and look current.
+            || outcome.session_state.is_some()
+            || outcome.previous_owner.is_some()
             || outcome.queues_deleted.iter().any(|queue| queue.durable)
             || outcome.exchanges_deleted.iter().any(|exchange| exchange.durable);
         let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
@@ -625,7 +629,7 @@ impl MetadataStore {
 /// Returns whether the result of `command` waits until other nodes have applied it. Locks must be
 /// renewed promptly after a node has failed, and their users read them through the log.
 fn needs_propagation(command: &Command) -> bool {
-    !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId(_))
+    !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId { .. })
 }
 
 /// Returns whether `command` must be applied even after a timeout, because a queue's Raft group
@@ -698,7 +702,7 @@ fn needs_sync(state: &State, command: &Command) -> bool {
         }
         Command::DeleteExclusiveQueues { .. }
         | Command::ClaimClientId(_)
-        | Command::ReleaseClientId(_) => false,
+        | Command::ReleaseClientId { .. } => false,
         _ => true,
     }
 }

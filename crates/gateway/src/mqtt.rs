@@ -6,7 +6,8 @@
 //! ```
 //!
 //! The claim decides who owns a session, so a takeover needs nothing from a node that has failed.
-//! The handover only adds what that node kept in memory.
+//! The handover only adds the state of that connection. A connection that ends before the next one
+//! begins stores its state in the metadata instead.
 
 pub mod client_ids;
 mod closed_session;
@@ -137,10 +138,11 @@ impl Gateway {
             user: Arc::clone(&principal.name),
         };
         let held = HeldClientId::new(Arc::clone(&self.cx), claim.clone(), Arc::clone(&self.record));
-        let previous = self.change_metadata(Command::ClaimClientId(claim)).await?.previous_owner;
+        let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;
         held.on_claimed();
-        let (mut state, mut unresponsive) = (Bytes::new(), None);
-        if let Some(previous) = previous {
+        let mut state = outcome.session_state.map(Bytes::from_owner).unwrap_or_default();
+        let mut unresponsive = None;
+        if let Some(previous) = outcome.previous_owner {
             match self.cx.take_over(previous, clean_start).await {
                 Some((has_ended, left)) => {
                     (clean_start, state) = (clean_start || has_ended, left.into());
@@ -148,13 +150,7 @@ impl Gateway {
                 None => unresponsive = Some(previous),
             }
         }
-        let session = OpenedSession {
-            client_id: held,
-            will,
-            expiry,
-            state: state.clone(),
-            was_accepted: false,
-        };
+        let session = OpenedSession { client_id: held, will, expiry, state, was_accepted: false };
         self.mqtt = Some(Box::new(session));
         self.refresh_metadata();
         self.session()?
@@ -187,11 +183,15 @@ impl Gateway {
             arguments: binding.arguments.clone(),
         };
         let has_queues = queues.map(|queue| queue.is_some());
-        Ok(Reply::Session(Box::new(StoredSession {
-            has_queues,
-            subscriptions: bindings.into_iter().map(stored).collect(),
-            state: if has_queues.contains(&true) { state } else { Bytes::new() },
-        })))
+        let mut state = Bytes::new();
+        if let Some(session) = &mut self.mqtt {
+            if !has_queues.contains(&true) {
+                session.state.clear();
+            }
+            state.clone_from(&session.state);
+        }
+        let subscriptions = bindings.into_iter().map(stored).collect();
+        Ok(Reply::Session(Box::new(StoredSession { has_queues, subscriptions, state })))
     }
 
     /// The claim of an MQTT connection to its client ID.
@@ -236,12 +236,13 @@ impl Gateway {
             );
         }
         let has_ended = is_replaced && expiry == SessionExpiry::AT_CLOSE;
-        let OpenedSession { client_id, will, state, .. } = *session;
+        let OpenedSession { mut client_id, will, state, .. } = *session;
+        client_id.state = state;
         if let Ok(VhostSession { principal, .. }) = self.session()
-            && (will.is_some() || !state.is_empty() || has_ended)
+            && (will.is_some() || !client_id.state.is_empty() || has_ended)
         {
             let user = principal.clone();
-            let closed = ClosedSession { client_id, user, will, expiry, has_ended, state };
+            let closed = ClosedSession { client_id, user, will, expiry, has_ended };
             runtime::task::spawn(closed.run());
         }
     }

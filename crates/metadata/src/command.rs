@@ -109,10 +109,14 @@ pub enum Command {
         queue: QueueId,
         expires_ms: Option<u64>,
     },
-    /// Replaces any earlier claim to the client ID.
+    /// Replaces any earlier claim to the client ID, and takes the state that its session has stored.
     ClaimClientId(ClientClaim),
-    /// Removes the claim, unless it was replaced.
-    ReleaseClientId(ClientClaim),
+    /// Removes the claim, and stores `state` for the next one if the session has a queue. A no-op if
+    /// the claim was replaced.
+    ReleaseClientId {
+        claim: ClientClaim,
+        state: Vec<u8>,
+    },
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
     Bind(Binding),
     /// `queue.unbind` or `exchange.unbind`. A no-op if the binding does not exist.
@@ -126,6 +130,12 @@ pub enum Command {
     DeleteOperatorPolicy {
         vhost: Name,
         name: Name,
+    },
+    /// Sets several policies in one step, for an import. A mixture of old and new policies could
+    /// discard messages that both sets keep.
+    PutPolicies {
+        policies: Vec<Policy>,
+        operator_policies: Vec<Policy>,
     },
     PutVhostLimit {
         vhost: Name,

@@ -64,7 +64,9 @@ impl Command {
         // Bulk commands list objects that were already accepted individually.
         let is_bulk = matches!(
             self,
-            Self::MembersStarted(_) | Self::ChangeJournal(JournalChange::Adopt { .. })
+            Self::MembersStarted(_)
+                | Self::PutPolicies { .. }
+                | Self::ChangeJournal(JournalChange::Adopt { .. })
         );
         if bytes.len() > MAX_COMMAND_BYTES && !is_bulk {
             return Err(Refusal::invalid(format!(

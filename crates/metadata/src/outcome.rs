@@ -26,6 +26,8 @@ pub struct Outcome {
     pub queue: Option<Arc<Queue>>,
     /// The connection whose claim [`crate::command::Command::ClaimClientId`] has replaced.
     pub previous_owner: Option<ConnectionId>,
+    /// The state that the same command has taken from the session.
+    pub session_state: Option<Arc<[u8]>>,
     /// The result of a lock or register command.
     pub coordination: Option<CoordinationResult>,
     /// The driver must start these queues.

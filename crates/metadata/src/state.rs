@@ -72,6 +72,8 @@ pub(crate) struct VhostState {
     /// The bindings that have a [`Binding::member_queue`].
     pub(crate) by_member: OrdSet<(Name, ByDestination)>,
     pub(crate) client_claims: OrdMap<Name, Arc<ClientClaim>>,
+    /// What the last connection of an MQTT session has left, by the name of the session's queue.
+    pub(crate) session_states: OrdMap<Name, Arc<[u8]>>,
     pub(crate) permissions: OrdMap<Name, Arc<CompiledPermission>>,
     /// Keyed by user and exchange.
     pub(crate) topic_permissions: OrdMap<(Name, Name), Arc<CompiledTopicPermission>>,
@@ -408,6 +410,7 @@ impl VhostState {
             by_destination: OrdSet::new(),
             by_member: OrdSet::new(),
             client_claims: OrdMap::new(),
+            session_states: OrdMap::new(),
             permissions: OrdMap::new(),
             topic_permissions: OrdMap::new(),
             policies: OrdMap::new(),

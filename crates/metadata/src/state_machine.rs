@@ -66,7 +66,7 @@ impl State {
                 return self.check_claim(&claim).and_then(|()| self.apply(*command));
             }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
-            Command::ReleaseClientId(claim) => self.release_client_id(&claim, out),
+            Command::ReleaseClientId { claim, state } => self.release_client_id(&claim, state, out),
             Command::Bind(binding) => self.bind(binding, out)?,
             Command::Unbind(binding) => self.unbind(binding, out),
             Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,
@@ -76,6 +76,9 @@ impl State {
             Command::PutOperatorPolicy(policy) => self.put_policy(policy, true, out)?,
             Command::DeleteOperatorPolicy { vhost, name } => {
                 self.delete_policy(&vhost, &name, true, out)?;
+            }
+            Command::PutPolicies { policies, operator_policies } => {
+                self.put_policies([policies, operator_policies], out)?;
             }
             Command::PutVhostLimit { vhost, limit, value } => {
                 self.put_vhost_limit(&vhost, limit, value, out)?;

@@ -14,6 +14,9 @@ pub const MEMBER_ARGUMENT: &str = "x-mqtt-member";
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 /// The longest client ID that fits in a queue name, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 255 - SESSION_QUEUE_PREFIX.len() - "qos0".len();
+/// The largest state that a session may store, in bytes. Each belongs to a queue, so the limit on
+/// queues bounds their total.
+pub const MAX_SESSION_STATE_BYTES: usize = 8 << 10;
 /// The dotted levels of a topic whose combinations [`alternative_keys`] lists.
 const MAX_DOTTED_LEVELS: usize = 4;
 

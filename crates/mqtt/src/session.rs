@@ -9,7 +9,7 @@ mod deliver;
 mod publish;
 mod subscribe;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
@@ -29,7 +29,7 @@ use crate::packet::{self, CONNECT, Failure, Header, PUBLISH, Version};
 use crate::session::deliver::Backlog;
 use crate::session::publish::Publishes;
 use crate::subscription::{Source, Subscription, Subscriptions};
-use crate::window::{Origin, Window};
+use crate::window::{Origin, Progress, Window};
 
 /// The MQTT state of one connection.
 #[derive(Debug)]
@@ -70,6 +70,9 @@ struct Client {
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
     publishes_will: bool,
+    /// Whether the client has asked to resume a session that does not exist, and so may still have the
+    /// state of one that has expired.
+    expects_session: bool,
 }
 
 #[derive(Debug)]
@@ -126,6 +129,7 @@ impl Session {
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
                 publishes_will: true,
+                expects_session: false,
             },
             has_channel: false,
             actions: VecDeque::new(),
@@ -177,7 +181,11 @@ impl Session {
             Packet::PublishComplete(ack) => self.on_complete(ack.packet_id)?,
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe)?,
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe)?,
-            Packet::PingRequest => self.write(Packet::PingResponse),
+            Packet::PingRequest => {
+                // The client is idle, so it is not going to answer.
+                self.window.abandon_release();
+                self.write(Packet::PingResponse);
+            }
             Packet::Disconnect(disconnect) => self.on_disconnect(&disconnect)?,
             _ => return Err(Failure::protocol_error("the packet is not allowed here")),
         }
@@ -291,9 +299,9 @@ impl Session {
 struct Handover {
     /// The IDs of the client's publishes that await `PUBREL`.
     received: Vec<NonZeroU16>,
-    sent: BTreeMap<NonZeroU16, crate::window::Inherited>,
+    sent: Progress,
     /// The filters whose retained messages may not all have arrived.
-    retained: Vec<String>,
+    retained: BTreeSet<String>,
 }
 
 impl Protocol for Session {

@@ -29,7 +29,7 @@ pub struct MemoryBudget {
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
     pub deliveries: Pool,
-    /// What sessions and queues keep for each unacknowledged delivery: 1/4. A virtual host may exceed
+    /// Records of unacknowledged deliveries: 1/4. A virtual host may exceed
     /// its [share](Pool::share) until the pool is full.
     pub unacknowledged: Pool,
     /// The state of consumers and channels: 1/4. Each virtual host has a [share](Pool::share).
@@ -48,7 +48,7 @@ pub struct MemoryBudget {
     /// Messages that shovels have received and that are not yet confirmed: 1/16, but at least
     /// 40 MiB or 1/4, whichever is less.
     pub shovels: Pool,
-    /// Wills and delivery state of MQTT clients that have disconnected: 1/16. Each virtual host has
+    /// Wills of MQTT clients that have disconnected: 1/16. Each virtual host has
     /// a [share](Pool::share).
     pub mqtt_sessions: Pool,
     /// The deduplication windows of the node's members, by queue ID: 1/4.

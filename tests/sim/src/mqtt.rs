@@ -88,8 +88,8 @@ pub(crate) struct MqttFlow<'a> {
     oracle: RefCell<Oracle>,
     /// The numbers of the messages with QoS 2 that have arrived.
     arrived: RefCell<BTreeSet<u64>>,
-    /// In a period without faults, the number of its first message with QoS 2.
-    exactly_once_from: Cell<Option<u64>>,
+    /// Whether the subscriber's session has seen no fault.
+    is_exactly_once: Cell<bool>,
     retained: RetainedTopics,
     pub(crate) is_publishing: Cell<bool>,
 }
@@ -113,7 +113,7 @@ impl<'a> MqttFlow<'a> {
             unreleased: RefCell::default(),
             oracle: RefCell::default(),
             arrived: RefCell::default(),
-            exactly_once_from: Cell::new(None),
+            is_exactly_once: Cell::new(false),
             retained: RetainedTopics::default(),
             is_publishing: Cell::new(true),
         };
@@ -156,7 +156,7 @@ impl<'a> MqttFlow<'a> {
         Self::send_in_flight(publisher, &mut client, true).await?;
         loop {
             if is_idle() {
-                sleep_up_to(if self.exactly_once_from.get().is_some() { 0 } else { 1500 }).await;
+                sleep_up_to(if self.is_exactly_once.get() { 0 } else { 1500 }).await;
                 if !self.is_publishing.get() {
                     return Ok(());
                 }
@@ -176,7 +176,7 @@ impl<'a> MqttFlow<'a> {
 
     /// Decides after each packet. Only a period without faults needs many voluntary reconnections.
     fn is_time_to_leave(&self) -> bool {
-        one_in(if self.exactly_once_from.get().is_some() { 8 } else { 25 })
+        one_in(if self.is_exactly_once.get() { 8 } else { 25 })
     }
 
     fn add_burst(&self, Publisher { qos, next_number, in_flight, .. }: &Publisher) {
@@ -233,8 +233,11 @@ impl<'a> MqttFlow<'a> {
         let mut client = self.subscriber.resume(node).await?;
         loop {
             let packet = client.receive().await?;
+            // After a crash, the broker releases many IDs at once.
+            let is_unexpected = matches!(&packet, Packet::PublishRelease { packet_id }
+                if !self.unreleased.borrow().contains(packet_id));
             // Neither handled nor answered, as if the packet was lost.
-            if self.is_time_to_leave() {
+            if self.is_time_to_leave() && (!is_unexpected || one_in(8)) {
                 self.subscriber.leave(client);
                 return Ok(());
             }
@@ -256,7 +259,11 @@ impl<'a> MqttFlow<'a> {
         let id = MessageId::from_body(&publish.payload);
         let packet_id = publish.packet_id.expect("a message was downgraded to QoS 0");
         tracing::debug!(?id, packet_id, publish.dup, "delivered");
-        assert_eq!(u32::from(publish.qos.value()), id.publisher, "the QoS of {id:?} has changed");
+        if u32::from(publish.qos.value()) != id.publisher {
+            let is_allowed = publish.qos == QoS::AtLeastOnce && !self.is_exactly_once.get();
+            assert!(is_allowed, "the QoS of {id:?} has changed");
+            trace::count("MQTT downgrades after faults");
+        }
         let is_exact = publish.qos == QoS::ExactlyOnce;
         if !is_exact || self.unreleased.borrow_mut().insert(packet_id) {
             let mut oracle = self.oracle.borrow_mut();
@@ -264,8 +271,7 @@ impl<'a> MqttFlow<'a> {
             result.unwrap_or_else(|rule| panic!("the MQTT subscriber got {id:?}, but {rule}"));
             oracle.on_ack(id);
             if is_exact && !self.arrived.borrow_mut().insert(id.number) {
-                let is_allowed = self.exactly_once_from.get().is_none_or(|first| id.number < first);
-                assert!(is_allowed, "{id:?} arrived twice with QoS 2, without a fault");
+                assert!(!self.is_exactly_once.get(), "{id:?} arrived twice without a fault");
                 trace::count("MQTT duplicates with QoS 2 after faults");
             }
         }
@@ -277,12 +283,26 @@ impl<'a> MqttFlow<'a> {
     }
 
     /// Passes new messages, and checks that those with QoS 2 arrive once. There must be no fault,
-    /// because the progress of QoS 2 is kept in the memory of one node. [`Self::run`] must not be
-    /// running.
+    /// because only a connection knows the progress of QoS 2. [`Self::run`] must not be running.
     pub(crate) async fn check_without_faults(&self) {
+        // Earlier faults may have left packet IDs in doubt.
+        self.subscriber.abandoned.take();
+        eventually("start a new MQTT session", async || {
+            let node = pick(&self.operator.nodes());
+            self.subscriber.is_stored.set(false);
+            Client::connect(node, self.subscriber.client_id, true).await?;
+            self.subscriber.resume(node).await?.subscribe("live/#", QoS::ExactlyOnce).await
+        })
+        .await;
+        self.is_exactly_once.set(true);
+        self.pass_messages().await;
+        self.is_exactly_once.set(false);
+    }
+
+    /// Publishes some messages, and waits until all earlier ones have arrived too.
+    async fn pass_messages(&self) {
         let next_number = &self.publishers[1].next_number;
         let first = next_number.get();
-        self.exactly_once_from.set(Some(first));
         self.is_publishing.set(true);
         let script = eventually("pass MQTT messages", async || {
             self.is_publishing.set(next_number.get() < first + EXACTLY_ONCE_MESSAGES);
@@ -293,7 +313,6 @@ impl<'a> MqttFlow<'a> {
             () = Box::pin(self.run_sessions()) => unreachable!("clients run forever"),
             () = script => {}
         }
-        self.exactly_once_from.set(None);
         self.is_publishing.set(true);
     }
 
@@ -317,6 +336,7 @@ impl<'a> MqttFlow<'a> {
     pub(crate) async fn check_outcome(&self) {
         let node = || pick(&self.operator.nodes());
         eventually("read the retained messages", async || self.retained.check(node()).await).await;
+        self.pass_messages().await;
         self.check_without_faults().await;
         for session in self.publishers.iter().map(|it| &it.session).chain([&self.subscriber]) {
             session.abandoned.take();

@@ -11,7 +11,7 @@ use metadata::command::Command;
 use metadata::objects::client_claim::ClientClaim;
 use model::codec;
 use model::id::{ConnectionId, NodeId};
-use model::mqtt::TAKEN_OVER;
+use model::mqtt::{MAX_SESSION_STATE_BYTES, TAKEN_OVER};
 use model::time::Timestamp;
 use parking_lot::Mutex;
 use peer::responder::Responder;
@@ -23,7 +23,7 @@ use crate::connections::ConnectionRecord;
 use crate::context::GatewayContext;
 
 /// How long a new connection waits for the previous one to hand over its session.
-pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection may publish its will after it was asked to hand its session over.
 const HANDOVER_GRACE_PERIOD_MS: u64 = 2500;
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -165,6 +165,8 @@ pub(super) struct HeldClientId {
     /// Fails if the claim is lost and no handover is requested.
     takeover_rx: oneshot::Receiver<Takeover>,
     pub(super) takeover: Option<Takeover>,
+    /// For the next owner. Empty until the connection has ended in order.
+    pub(super) state: Bytes,
 }
 
 impl HeldClientId {
@@ -183,7 +185,7 @@ impl HeldClientId {
             lost_for: None,
         };
         cx.client_ids.holders.lock().insert(claim.owner, holder);
-        Self { cx, claim, takeover_rx, takeover: None }
+        Self { cx, claim, takeover_rx, takeover: None, state: Bytes::new() }
     }
 
     pub(super) fn on_claimed(&self) {
@@ -197,6 +199,29 @@ impl HeldClientId {
         if !self.takeover_rx.is_terminated() {
             self.takeover = (&mut self.takeover_rx).await.ok();
         }
+    }
+
+    /// Stores the state for the next owner. If that owner has already replaced the claim, waits until
+    /// it sets `takeover`.
+    pub(super) async fn release(&mut self) {
+        let (cx, owner, command) = (Arc::clone(&self.cx), self.claim.owner, self.to_release());
+        let store = async {
+            if !cx.metadata_store.submit(command).await.is_ok_and(|outcome| outcome.deleted) {
+                std::future::pending::<()>().await;
+            }
+            cx.client_ids.holders.lock().remove(&owner);
+        };
+        tokio::select! {
+            biased;
+            () = self.wait_for_takeover() => {}
+            _ = timeout(HANDOVER_TIMEOUT, store) => {}
+        }
+    }
+
+    fn to_release(&self) -> Command {
+        let fits = self.state.len() <= MAX_SESSION_STATE_BYTES;
+        let state = if fits { self.state.to_vec() } else { Vec::new() };
+        Command::ReleaseClientId { claim: self.claim.clone(), state }
     }
 
     /// Whether the next owner is still waiting for this one to finish.
@@ -223,7 +248,7 @@ impl Drop for HeldClientId {
     fn drop(&mut self) {
         let holder = self.cx.client_ids.holders.lock().remove(&self.claim.owner);
         if holder.is_some_and(|holder| holder.takeover_at.is_none()) {
-            self.cx.metadata_store.submit_detached(Command::ReleaseClientId(self.claim.clone()));
+            self.cx.metadata_store.submit_detached(self.to_release());
         }
     }
 }

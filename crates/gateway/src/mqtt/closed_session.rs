@@ -1,11 +1,10 @@
-//! Keeps the will and the delivery state of a closed MQTT connection until they are needed.
+//! Publishes the will of a closed MQTT connection, and passes its state on.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use amqp_codec::properties::Properties;
 use auth::Principal;
-use bytes::Bytes;
 use client_api::mqtt::{SessionExpiry, Will};
 use client_api::request::{Publish, PublishOutcome};
 use futures_util::FutureExt as _;
@@ -14,7 +13,7 @@ use runtime::clock;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Gateway;
-use crate::mqtt::client_ids::{HANDOVER_TIMEOUT, HeldClientId};
+use crate::mqtt::client_ids::HeldClientId;
 
 /// Estimated memory of the task, the claim and the connection's record.
 const OVERHEAD_BYTES: usize = 8 << 10;
@@ -31,56 +30,56 @@ pub(super) struct ClosedSession {
     pub(super) expiry: SessionExpiry,
     /// Whether the next owner must delete the queues, because its claim came first.
     pub(super) has_ended: bool,
-    pub(super) state: Bytes,
 }
 
 impl ClosedSession {
-    /// Runs until the session is taken over, or has nothing left to keep.
+    /// Runs until the session is taken over, or its client ID is released.
     pub(super) async fn run(mut self) {
-        let cx = Arc::clone(&self.client_id.cx);
-        let will_bytes = self.will.as_ref().map_or(0, |will| will.publish.message.encoded_len());
-        let bytes = OVERHEAD_BYTES + will_bytes + self.state.len();
-        let memory =
-            cx.memory.mqtt_sessions.share(&self.client_id.claim.vhost).try_reserve(bytes as u64);
         let delay_secs = self.will.as_ref().map_or(0, |will| will.delay_secs.min(self.expiry.0));
-        let after = |seconds: u32| Instant::now() + Duration::from_secs(seconds.into());
-        let mut will_at = after(delay_secs);
-        let mut end = after(if self.state.is_empty() { 0 } else { self.expiry.0 });
-        if self.has_ended {
-            end += HANDOVER_TIMEOUT;
-        }
-        let mut is_stopping = cx.client_ids.is_stopping.subscribe();
-        loop {
-            // Without memory or time to wait, the will is published early rather than never.
-            let is_last = tokio::select! {
-                biased;
-                () = self.client_id.wait_for_takeover() => {
-                    let Some(takeover) = self.client_id.takeover.take() else { break };
-                    if delay_secs > 0 && !takeover.clean_start {
-                        self.will = None;
-                    } else if self.client_id.is_awaited() {
-                        self.publish_will().await;
-                    }
-                    drop(takeover.state_tx.send((self.has_ended, self.state.to_vec())));
-                    break;
-                }
-                () = is_stopping.wait_for(|is_stopping| *is_stopping || memory.is_none()).map(drop) => true,
-                () = sleep_until(if self.will.is_some() { will_at } else { end }) => false,
-            };
-            // A late will could overwrite what the client has published on a newer connection.
-            if self.will.is_some() && self.client_id.is_current().await {
+        self.wait_for_will(Duration::from_secs(delay_secs.into())).await;
+        self.client_id.release().await;
+        if let Some(takeover) = self.client_id.takeover.take() {
+            if delay_secs > 0 && !takeover.clean_start {
+                self.will = None;
+            } else if self.client_id.is_awaited() {
                 self.publish_will().await;
             }
-            if is_last || (self.will.is_none() && Instant::now() >= end) {
-                break;
-            }
-            will_at = Instant::now() + RETRY_INTERVAL;
+            drop(takeover.state_tx.send((self.has_ended, self.client_id.state.to_vec())));
         }
         if self.will.is_some() {
             report_lost_will(
                 &self.client_id.claim,
                 "the client ID was taken over, or the node stopped, before it could be published",
             );
+        }
+    }
+
+    /// Publishes the will after `delay`, unless the client ID is taken over first.
+    async fn wait_for_will(&mut self, delay: Duration) {
+        let Some(will) = &self.will else { return };
+        let cx = Arc::clone(&self.client_id.cx);
+        let bytes =
+            OVERHEAD_BYTES + will.publish.message.encoded_len() + self.client_id.state.len();
+        let memory =
+            cx.memory.mqtt_sessions.share(&self.client_id.claim.vhost).try_reserve(bytes as u64);
+        let mut will_at = Instant::now() + delay;
+        let mut is_stopping = cx.client_ids.is_stopping.subscribe();
+        loop {
+            // Without memory or time to wait, the will is published early rather than never.
+            let is_last = tokio::select! {
+                biased;
+                () = self.client_id.wait_for_takeover() => return,
+                () = is_stopping.wait_for(|is_stopping| *is_stopping || memory.is_none()).map(drop) => true,
+                () = sleep_until(will_at) => false,
+            };
+            // A late will could overwrite what the client has published on a newer connection.
+            if self.client_id.is_current().await {
+                self.publish_will().await;
+            }
+            if is_last || self.will.is_none() {
+                return;
+            }
+            will_at = Instant::now() + RETRY_INTERVAL;
         }
     }
 

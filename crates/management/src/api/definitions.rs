@@ -292,14 +292,40 @@ impl ImportPlan {
         node: &impl AdminApi,
         user: &str,
     ) -> ApiResult<Vec<SkippedDefinition>> {
-        let Self { commands, mut skipped, reserved, skips_invalid, .. } =
+        let Self { mut commands, mut skipped, reserved, skips_invalid, .. } =
             self.hash_passwords(node).await?;
         for SkippedDefinition { object, vhost, .. } in reserved {
             tracing::info!(object, vhost, "skipping definition with a reserved name");
         }
+        // Policies are checked one by one, and take effect together.
+        let (mut policies, mut operator_policies, mut draft) = (Vec::new(), Vec::new(), None);
+        let last_policy = commands.iter().rposition(|command| {
+            matches!(command, Command::PutPolicy(_) | Command::PutOperatorPolicy(_))
+        });
+        if let Some(index) = last_policy {
+            let empty =
+                Command::PutPolicies { policies: Vec::new(), operator_policies: Vec::new() };
+            commands.insert(index + 1, empty);
+        }
         for command in commands {
             let (object, skipped_refusals) = (command.object_name(), skipped_refusals(&command));
-            let Err(refusal) = node.submit_imported(command, user).await else { continue };
+            let result = match &command {
+                Command::PutPolicy(policy) | Command::PutOperatorPolicy(policy) => {
+                    tokio::task::coop::consume_budget().await;
+                    let is_operator = matches!(command, Command::PutOperatorPolicy(_));
+                    let accepted = if is_operator { &mut operator_policies } else { &mut policies };
+                    let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
+                    node.dry_run(draft, command.clone()).inspect(|_| accepted.push(policy.clone()))
+                }
+                Command::PutPolicies { .. } => {
+                    let policies = std::mem::take(&mut policies);
+                    let operator_policies = std::mem::take(&mut operator_policies);
+                    let command = Command::PutPolicies { policies, operator_policies };
+                    node.submit_imported(command, user).await
+                }
+                _ => node.submit_imported(command, user).await,
+            };
+            let Err(refusal) = result else { continue };
             let reason = refusal.text;
             match refusal.kind {
                 RefusalKind::Unavailable => {
@@ -384,7 +410,6 @@ pub fn plan_import(
             }
         }
     }
-    sort_policies(&mut plan.commands);
     plan.commands.sort_by_key(|command| match command {
         // Shovels start at once, and declare the queues that they do not find.
         Command::PutParameter(_) => 1,
@@ -396,26 +421,6 @@ pub fn plan_import(
         _ => 0,
     });
     Ok(plan)
-}
-
-/// Orders the policies of each kind by precedence. A policy takes effect at once, so the limits of a
-/// general one would otherwise discard the messages of queues that a later one exempts.
-fn sort_policies(commands: &mut [Command]) {
-    let (mut policies, mut operator_policies) = (Vec::new(), Vec::new());
-    for command in commands {
-        match command {
-            Command::PutPolicy(policy) => policies.push(policy),
-            Command::PutOperatorPolicy(policy) => operator_policies.push(policy),
-            _ => {}
-        }
-    }
-    for slots in [policies, operator_policies] {
-        let mut sorted: Vec<_> = slots.iter().map(|policy| (**policy).clone()).collect();
-        sorted.sort_by(|a, b| b.priority.cmp(&a.priority).then(a.name.cmp(&b.name)));
-        for (slot, policy) in slots.into_iter().zip(sorted) {
-            *slot = policy;
-        }
-    }
 }
 
 /// Names an entry, which may be malformed.

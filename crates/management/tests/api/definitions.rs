@@ -301,11 +301,15 @@ async fn import_raises_a_limit_before_it_declares_queues() {
 }
 
 #[tokio::test]
-async fn import_applies_an_exemption_before_the_general_policy() {
-    let api = test_api();
-    let policy = |name, priority| json!({"name": name, "pattern": "", "priority": priority, "definition": {"max-length": 1}});
-    api.node.fail_submit_after(1);
-    let definitions = json!({"policies": [policy("general", 0), policy("exemption", 1)]});
-    assert_eq!(api.post("definitions/%2F", definitions).await.status, 503);
-    assert_eq!(api.get("policies").await.json[0]["name"], "exemption");
+async fn import_sets_all_policies_in_one_change() {
+    let policy = |name| json!({"name": name, "pattern": "", "definition": {"max-length": 1}});
+    let operator = json!({"component": "operator_policy", "name": "c", "value": policy("c")});
+    let definitions = json!({"policies": [policy("a"), policy("b")], "parameters": [operator]});
+    for (changes, status, counts) in [(0, 503, [0, 0]), (1, 204, [2, 1])] {
+        let api = test_api();
+        api.node.fail_submit_after(changes);
+        assert_eq!(api.post("definitions/%2F", definitions.clone()).await.status, status);
+        let lists = [api.get("policies").await, api.get("operator-policies").await];
+        assert_eq!(lists.map(|list| list.json.as_array().unwrap().len()), counts);
+    }
 }

@@ -445,6 +445,7 @@ impl AdminApi for FakeNode {
     }
 
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+        command.encode_checked()?;
         Ok(state.apply(admit(state, command, Some(MAX_SHOVELS))?)?.created)
     }
 

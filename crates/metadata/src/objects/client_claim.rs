@@ -11,7 +11,7 @@ use crate::objects::Name;
 pub struct ClientClaim {
     pub vhost: Name,
     pub client_id: Name,
-    /// It may have closed, if its node still keeps a will or delivery state for it.
+    /// It may have closed, if its node still keeps a will for it.
     pub owner: ConnectionId,
     pub user: Name,
 }

@@ -286,6 +286,7 @@ impl State {
         self.cluster_id = cluster_id;
         out.put_record(Record::ClusterId(cluster_id));
         self.release_locks(|_| true, out);
+        self.drop_session_states(out);
     }
 
     /// Reads the register and the lock with this ID. The result may be stale on a lagging replica;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::{NodeId, QueueId};
-use model::mqtt::{TAKEN_OVER, is_subscription_queue};
+use model::mqtt::{TAKEN_OVER, is_subscription_queue, session_queues};
 use model::refusal::{Refusal, code};
 
 use crate::limits::Footprint as _;
@@ -19,6 +19,8 @@ use crate::store::record::Record;
 
 impl State {
     pub(super) fn claim_client_id(&mut self, claim: ClientClaim, out: &mut Outcome) -> Result {
+        let [_, queue] = session_queues(&claim.client_id);
+        out.session_state = self.take_session_state(&claim.vhost, &queue, out);
         let claims = &mut self.require_vhost_mut(&claim.vhost)?.client_claims;
         out.put_record(Record::ClientClaim(&claim));
         let previous = claims.insert(Arc::clone(&claim.client_id), Arc::new(claim));
@@ -34,12 +36,44 @@ impl State {
         Err(Refusal::new(code::CONNECTION_FORCED, TAKEN_OVER))
     }
 
-    pub(super) fn release_client_id(&mut self, claim: &ClientClaim, out: &mut Outcome) {
+    pub(super) fn release_client_id(
+        &mut self,
+        claim: &ClientClaim,
+        state: Vec<u8>,
+        out: &mut Outcome,
+    ) {
         if self.has_claim(claim)
             && let Some(vhost) = self.vhost_mut(&claim.vhost)
         {
             vhost.client_claims.remove(&claim.client_id);
             out.delete_record(Record::ClientClaim(claim));
+            out.deleted = true;
+            let [_, queue] = session_queues(&claim.client_id);
+            if let Some(queue) = vhost.queues.get(queue.as_str()).filter(|_| !state.is_empty()) {
+                out.put_record(Record::SessionState(&claim.vhost, &queue.name, &state));
+                vhost.session_states.insert(Arc::clone(&queue.name), state.into());
+            }
+        }
+    }
+
+    /// Removes and returns the state of the session that has `queue`.
+    pub(super) fn take_session_state(
+        &mut self,
+        vhost: &str,
+        queue: &str,
+        out: &mut Outcome,
+    ) -> Option<Arc<[u8]>> {
+        let state = self.vhost_mut(vhost)?.session_states.remove(queue)?;
+        out.delete_record(Record::SessionState(vhost, queue, &state));
+        Some(state)
+    }
+
+    /// A node that continues alone may have missed the claims that have outdated these states.
+    pub(super) fn drop_session_states(&mut self, out: &mut Outcome) {
+        for (name, vhost) in &self.vhosts.clone() {
+            for queue in vhost.session_states.keys() {
+                self.take_session_state(name, queue, out);
+            }
         }
     }
 

@@ -152,7 +152,7 @@ impl State {
     fn drop_transient_objects(&mut self, node: &Node, out: &mut Outcome) {
         self.drop_queues(|queue| is_transient_on(queue, node), out);
         for claim in self.claims_of(node).cloned().collect::<Vec<_>>() {
-            self.release_client_id(&claim, out);
+            self.release_client_id(&claim, Vec::new(), out);
         }
     }
 

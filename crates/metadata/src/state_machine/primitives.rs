@@ -164,6 +164,7 @@ impl State {
         if let Some(owner) = queue.exclusive_owner {
             self.exclusive_by_owner.remove(&(owner.0, queue.id.0));
         }
+        self.take_session_state(&queue.vhost, &queue.name, out);
         self.queues_by_id.remove(&queue.id.0);
         self.routes.vhost_mut(&queue.vhost).remove_queue(&queue.name);
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");

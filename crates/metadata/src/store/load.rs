@@ -126,6 +126,12 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
             let vhost = vhost.ok_or_else(|| corrupt_record(key, &MISSING_VHOST))?;
             Arc::make_mut(vhost).client_claims.insert(Arc::clone(&claim.client_id), claim);
         }
+        record::SESSION_STATE => {
+            let (vhost, queue, session): (Name, Name, Arc<[u8]>) = decode(key, value)?;
+            let vhost =
+                state.vhosts.get_mut(&vhost).ok_or_else(|| corrupt_record(key, &MISSING_VHOST))?;
+            Arc::make_mut(vhost).session_states.insert(queue, session);
+        }
         _ => return Err(corrupt_record(key, &"unknown record type")),
     }
     Ok(())

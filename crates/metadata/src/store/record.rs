@@ -57,6 +57,7 @@ pub(super) const JOURNAL: u8 = b'V';
 pub(super) const FORGOTTEN: u8 = b'W';
 pub(super) const CLIENT_CLAIM: u8 = b'X';
 pub(super) const LAST_INCARNATION: u8 = b'Y';
+pub(super) const SESSION_STATE: u8 = b'Z';
 
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]
@@ -85,6 +86,8 @@ pub(crate) enum Record<'o> {
     Queue(&'o Queue),
     Binding(&'o Binding),
     ClientClaim(&'o ClientClaim),
+    /// The virtual host, queue and state of an MQTT session.
+    SessionState(&'o str, &'o str, &'o [u8]),
 }
 
 pub(crate) fn put(record: &Record<'_>) -> WriteOp {
@@ -129,6 +132,7 @@ fn encode_key(record: &Record<'_>) -> Vec<u8> {
         Record::Exchange(exchange) => build_key(EXCHANGE, &[&exchange.vhost, &exchange.name]),
         Record::Queue(queue) => build_key(QUEUE, &[&queue.vhost, &queue.name]),
         Record::ClientClaim(claim) => build_key(CLIENT_CLAIM, &[&claim.vhost, &claim.client_id]),
+        Record::SessionState(vhost, queue, _) => build_key(SESSION_STATE, &[vhost, queue]),
         Record::Binding(binding) => {
             let kind = match &binding.destination {
                 Destination::Queue(_) => "q",
@@ -177,6 +181,7 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
         Record::Queue(queue) => to_writer(writer, queue),
         Record::Binding(binding) => to_writer(writer, binding),
         Record::ClientClaim(claim) => to_writer(writer, claim),
+        Record::SessionState(vhost, queue, state) => to_writer(writer, &(vhost, queue, state)),
     };
     result.expect("records contain only string map keys");
     out
@@ -231,4 +236,7 @@ pub(crate) fn visit_vhost(vhost: &Arc<VhostState>, visit: &mut dyn FnMut(Record<
     vhost.queues.values().for_each(|queue| visit(Record::Queue(queue)));
     vhost.by_source.iter().for_each(|entry| visit(Record::Binding(&entry.0)));
     vhost.client_claims.values().for_each(|claim| visit(Record::ClientClaim(claim)));
+    for (queue, state) in &vhost.session_states {
+        visit(Record::SessionState(&vhost.vhost.name, queue, state));
+    }
 }

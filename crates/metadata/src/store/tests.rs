@@ -171,7 +171,7 @@ fn corrupt_records_are_reported() {
             &b"\x01{"[..],
             "failed to load metadata record N\\x00\\x01/\\x00\\x01q",
         ),
-        (b"D\0\x01u", b"\x02{}", "unsupported version 2 (expected 1)"), (b"Z", b"", "unknown record type"),
+        (b"D\0\x01u", b"\x02{}", "unsupported version 2 (expected 1)"), (b"z", b"", "unknown record type"),
         (b"F", b"", "empty"),
         (
             b"N\0\x01v\0\x01q",

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use client_api::mqtt::{CloseSession, OpenSession, SessionExpiry, StoredSession, Will};
 use client_api::request::{Error, Request};
 use connection_driver::protocol::{CHANNEL, Phase};
-use model::mqtt::MAX_CLIENT_ID_BYTES;
+use model::mqtt::{MAX_CLIENT_ID_BYTES, MAX_SESSION_STATE_BYTES};
 use model::refusal::{RefusalKind, code};
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{self, ConnectAckReason as Refusal, DisconnectReasonCode, Packet};
@@ -14,7 +14,7 @@ use super::{Action, Handover, Session};
 use crate::message;
 use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
-use crate::window::{Origin, Stage};
+use crate::window::{Origin, Progress, Stage};
 
 impl Session {
     pub(super) fn on_connect(&mut self, mut connect: v5::Connect) -> Result<(), Failure> {
@@ -57,6 +57,7 @@ impl Session {
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
+        self.client.expects_session = !connect.clean_start;
         self.client.max_topic_alias = connect.topic_alias_max.min(MAX_TOPIC_ALIAS);
         self.window.limit =
             connect.receive_max.map_or(u16::MAX, u16::from).min(self.config.prefetch);
@@ -171,9 +172,15 @@ impl Session {
             self.subscriptions.insert(filter, subscription);
         }
         self.run_first(actions);
-        let handover: Handover = model::codec::decode(&state).unwrap_or_default();
+        self.client.expects_session &= !is_present;
+        // The `CONNACK` of MQTT 3.1 cannot tell the client that its session is new.
+        let has_ids = is_present || (self.client.expects_session && self.version == Version::V3_1);
+        let handover = model::codec::decode(&state).unwrap_or_else(|_| Handover {
+            sent: if has_ids { Progress::unknown() } else { Progress::default() },
+            ..Handover::default()
+        });
         self.publishes.inherit(handover.received);
-        self.window.inherited = handover.sent;
+        self.window.inherit(handover.sent);
         for filter in handover.retained {
             self.backlog.request_retained(filter);
         }
@@ -192,6 +199,9 @@ impl Session {
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.write(Packet::PublishRelease(packet::release(id, true)));
+        }
+        if self.subscriptions.has_qos_2() {
+            self.release_doubtful_ids();
         }
     }
 
@@ -218,15 +228,21 @@ impl Session {
             Origin::Retained(filter) if it.stage == Stage::Sent => Some(filter.clone()),
             _ => None,
         });
-        let retained: Vec<String> = self.backlog.retained_filters().chain(unacknowledged).collect();
-        let (received, sent) = (self.publishes.awaiting_release(), self.window.unfinished());
-        let is_empty = self.client.expiry == SessionExpiry::AT_CLOSE
-            || (received.is_empty() && sent.is_empty() && retained.is_empty());
-        let state = if is_empty {
-            Bytes::new()
-        } else {
-            model::codec::encode(&Handover { received, sent, retained })
+        let mut handover = Handover {
+            received: self.publishes.awaiting_release(),
+            sent: self.window.progress(),
+            retained: self.backlog.retained_filters().chain(unacknowledged).collect(),
         };
+        let mut state = model::codec::encode(&handover);
+        if state.len() > MAX_SESSION_STATE_BYTES {
+            handover.retained.clear();
+            state = model::codec::encode(&handover);
+        }
+        // A client that has missed the `CONNACK` has not discarded the state of its earlier session.
+        let is_unknown = self.client.expects_session && self.core.frames_in == 1;
+        if is_unknown || self.client.expiry == SessionExpiry::AT_CLOSE {
+            state = Bytes::new();
+        }
         let (publish_will, expiry) = (self.client.publishes_will, self.client.expiry);
         self.core.requests.push(Request::CloseSession(CloseSession {
             publish_will,

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 
 use client_api::request::{Delivery, Outcome, Request, Unsettled};
 use connection_driver::protocol::{CHANNEL, Phase};
+use model::id::Seq;
 use model::message::Message;
 use model::mqtt::TopicCursor;
 use rmqtt_codec::v5::{self, Packet, QoS};
@@ -14,7 +15,7 @@ use super::publish::is_refusal;
 use crate::message::{Envelope, Outgoing};
 use crate::packet::{self, Failure};
 use crate::subscription::Source;
-use crate::window::{self, InFlight, Inherited, Origin, Stage, Window};
+use crate::window::{self, InFlight, Origin, Stage};
 
 /// The messages that cannot be sent yet. Retained ones go first, so that an old value of a topic never
 /// follows a new one.
@@ -142,13 +143,8 @@ impl Session {
         let outgoing = Outgoing::new(message);
         let qos = outgoing.qos.min(subscription.options.qos);
         let subscription_ids = subscription.id.into_iter().collect();
-        if qos != QoS::AtMostOnce && self.window.is_full() {
-            return false;
-        }
-        let packet_id = (qos != QoS::AtMostOnce).then(|| (self.window.allocate_id(), qos));
-        if let Some((id, _)) = packet_id {
-            self.forget_inherited(id);
-        }
+        let assigned = (qos != QoS::AtMostOnce).then(|| self.assign_id(None, qos, None));
+        let Ok(packet_id) = assigned.transpose() else { return false };
         if self.write_publish(
             &outgoing,
             &Envelope { packet_id, dup: false, retain: true, subscription_ids },
@@ -205,21 +201,11 @@ impl Session {
                 Outcome::Discard
             }));
         }
-        let derived_id = is_redeliverable.then(|| Window::derive_id(delivery));
-        if self.window.is_full()
-            || derived_id.is_some_and(|id| self.window.in_flight.contains_key(&id))
-        {
-            return Err(WindowFull);
-        }
-        let id = derived_id.unwrap_or_else(|| self.window.allocate_id());
+        let seq = is_redeliverable.then_some(delivery.seq);
         let fingerprint =
             (is_redeliverable && qos == QoS::ExactlyOnce).then(|| window::fingerprint(delivery));
-        let is_same = |it: &mut Inherited| {
-            delivery.redelivered && fingerprint.is_some() && it.fingerprint == fingerprint
-        };
-        let inherited = self.window.inherited.extract_if(id..=id, |_, it| is_same(it)).next();
-        self.forget_inherited(id);
-        let stage = inherited.map_or(Stage::Sent, |(_, it)| it.stage);
+        let (id, qos) = self.assign_id(seq, qos, fingerprint.filter(|_| delivery.redelivered))?;
+        let stage = self.window.inherited.remove(&id).map_or(Stage::Sent, |it| it.stage);
         (envelope.packet_id, envelope.dup) =
             (Some((id, qos)), is_redeliverable && delivery.redelivered);
         match stage {
@@ -238,9 +224,30 @@ impl Session {
         Ok(None)
     }
 
-    /// Frees an ID that another message had, which the client would take the new one for.
-    fn forget_inherited(&mut self, id: NonZeroU16) {
-        if self.window.inherited.remove(&id).is_some_and(|it| it.stage == Stage::Sent) {
+    /// Chooses an ID, and lowers the QoS if the client could otherwise take the message for another.
+    /// `fingerprint` is given if the client may have received the message before.
+    fn assign_id(
+        &mut self,
+        seq: Option<Seq>,
+        qos: QoS,
+        fingerprint: Option<u32>,
+    ) -> Result<(NonZeroU16, QoS), WindowFull> {
+        let id = self.window.choose_id(seq, qos).ok_or(WindowFull)?;
+        if self.window.forget_other(id, fingerprint) {
+            self.write(Packet::PublishRelease(packet::release(id, true)));
+        }
+        if qos != QoS::ExactlyOnce || !self.window.is_doubtful(id) {
+            Ok((id, qos))
+        } else if self.window.awaits_release() {
+            Err(WindowFull)
+        } else {
+            self.assign_id(seq, QoS::AtLeastOnce, None)
+        }
+    }
+
+    /// Frees the IDs whose progress is lost. Only a client that subscribes with QoS 2 is asked to.
+    pub(super) fn release_doubtful_ids(&mut self) {
+        for id in self.window.release_doubtful() {
             self.write(Packet::PublishRelease(packet::release(id, true)));
         }
     }

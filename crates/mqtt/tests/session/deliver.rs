@@ -75,8 +75,16 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("PUBREC reconnect redeliver reconnect redeliver PUBCOMP", "PUBREL #7", true),
         ("PUBREC reconnect PUBCOMP reconnect redeliver", "", true),
         // The client must not take another message with the same ID for the one that it has.
-        ("reconnect other", "PUBREL #7; a=y q2 #7 dup", false),
-        ("reconnect fresh", "PUBREL #7; a=x q2 #7", false),
+        ("reconnect other", "PUBREL #7", false),
+        ("reconnect other PUBCOMP", "PUBREL #7; a=y q2 #7 dup", false),
+        ("reconnect fresh PUBCOMP", "PUBREL #7; a=x q2 #7", false),
+        (
+            "reconnect other PUBREC PUBCOMP PUBCOMP",
+            "PUBREL #7; PUBREL #7 0x92; a=y q2 #7 dup",
+            false,
+        ),
+        ("reconnect other reconnect other", "a=y q1 #7 dup", false),
+        ("reconnect other PUBCOMP reconnect other", "a=y q2 #7 dup", false),
         ("PUBREC reconnect other PUBCOMP", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP other", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
@@ -101,6 +109,59 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         );
         assert_eq!(harness.requests().contains("Accept [7]"), is_settled, "{steps}");
     }
+}
+
+/// The `CONNACK` of a resumed session, followed by `PUBREL` for each of `ids`.
+fn released(ids: impl Iterator<Item = u16>) -> String {
+    ids.fold("CONNACK 0x0 present".to_owned(), |text, id| text + "; PUBREL #" + &id.to_string())
+}
+
+#[test]
+fn every_id_for_qos_2_is_released_if_the_progress_is_lost() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    let message = message("a", 2, "x");
+    assert_eq!(harness.deliver(QOS_1, 112 + 7, &message).responses(), "a=x q2 #7");
+    assert_eq!(harness.crash().responses(), released(1..=128));
+    assert_eq!(harness.deliver(QOS_1, 7, &message).ack("PUBCOMP", 1).responses(), "");
+    assert_eq!(harness.ack("PUBCOMP", 7).responses(), "a=x q2 #7");
+    harness.ack("PUBREC", 7).ack("PUBCOMP", 7);
+    assert_eq!(harness.reconnect().responses(), released((2..=128).filter(|id| *id != 7)));
+    for id in 2..=128 {
+        harness.ack("PUBCOMP", id);
+    }
+    assert_eq!(harness.reconnect().responses(), "CONNACK 0x0 present");
+}
+
+#[test]
+fn ids_are_released_only_for_a_subscription_with_qos_2() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 1);
+    assert_eq!(harness.crash().responses(), "CONNACK 0x0 present");
+    harness.reconnect().retained = vec![message("b", 2, "old")];
+    assert_eq!(harness.subscribe("b", 2, &[]).responses(), released(1..=128) + "; SUBACK [2]");
+    assert_eq!(harness.ack("PUBCOMP", 113).responses(), "b=old q2 #113 retain");
+}
+
+#[test]
+fn ids_are_released_if_the_client_may_have_missed_that_its_session_is_new() {
+    let mut harness = Harness::connect(5, PERSISTENT);
+    let responses = harness.reconnect().subscribe("a", 2, &[]).responses();
+    assert_eq!(responses, released(1..=128) + "; SUBACK [2]");
+}
+
+#[test]
+fn a_client_that_ignores_the_release_gets_qos_1_after_its_next_ping() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    harness.crash().deliver(QOS_1, 200, &message("a", 2, "x")).responses();
+    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP; a=x q1 #200");
+}
+
+#[test]
+fn a_client_that_disconnects_at_the_release_gets_qos_1_on_its_next_connection() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    harness.crash().reconnect().deliver(QOS_1, 200, &message("a", 2, "x"));
+    assert_eq!(harness.responses(), "CONNACK 0x0 present; a=x q1 #200");
+    assert!(harness.ack("PUBACK", 200).requests().ends_with("Accept [200]"));
+    assert_eq!(harness.reconnect().responses(), released(1..=128));
 }
 
 fn with_retained(properties: &[u8], qos: u8) -> Harness {

@@ -97,7 +97,17 @@ impl Harness {
 
     /// Loses the connection, and resumes the stored session with another.
     pub(crate) fn reconnect(&mut self) -> &mut Self {
-        self.lose_connection().requests();
+        self.lose_connection().resume()
+    }
+
+    /// Resumes the stored session without the state of its connection.
+    pub(crate) fn crash(&mut self) -> &mut Self {
+        self.stored.state.clear();
+        self.resume()
+    }
+
+    fn resume(&mut self) -> &mut Self {
+        self.requests();
         (self.session, self.input) = (mqtt::Session::boxed(Config::default(), 2), BytesMut::new());
         self.log_in(PERSISTENT)
     }
@@ -289,6 +299,7 @@ impl Harness {
                 take_properties(&mut body);
                 format!("{name} {body:x?}")
             }
+            name @ "PINGRESP" => name.to_owned(),
             "DISCONNECT" => format!("DISCONNECT {:#x}", body[0]),
             name => match (body.get_u16(), body.first()) {
                 (id, Some(code @ 1..)) => format!("{name} #{id} {code:#x}"),
@@ -312,7 +323,7 @@ const NAMES: [&str; 15] = [
     "",
     "UNSUBACK",
     "",
-    "",
+    "PINGRESP",
     "DISCONNECT",
 ];
 

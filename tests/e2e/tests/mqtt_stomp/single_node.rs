@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
 use e2e::mqtt::{
-    Client, DisconnectReasonCode as Reason, LastWill, Options, Packet, QoS, message, retained, v5,
-    will,
+    Client, DisconnectReasonCode as Reason, LastWill, Options, Packet, QoS, ack, ack2, message,
+    retained, v5, will,
 };
 use e2e::node::NodeBuilder;
 use e2e::stomp;
@@ -338,5 +338,31 @@ async fn an_ended_session_is_not_resumed_by_an_immediate_reconnect() {
         let end = v5::Disconnect { session_expiry_interval_secs: Some(0), ..Default::default() };
         client.send(Packet::Disconnect(end)).await.unwrap();
         client.closed().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_packet_id_is_released_before_its_reuse_even_if_its_message_is_gone() {
+    let Some((mut broker, address)) = start() else { return };
+    let options = Options::new(address, "device").session(HOUR);
+    for is_crash in [false, true] {
+        let mut client = connect(&options).await;
+        client.subscribe("down", QoS::ExactlyOnce).await.unwrap();
+        assert_accepted(client.publish(message("down", "gone", QoS::ExactlyOnce)).await.unwrap());
+        let id = client.next_message().await.unwrap().packet_id.unwrap();
+        client.send(Packet::PublishReceived(ack(id))).await.unwrap();
+        assert_eq!(client.receive().await.unwrap(), Packet::PublishRelease(ack2(id)));
+        let node = broker.node();
+        let _ = if is_crash { node.kill_and_restart() } else { node.restart() };
+        broker.api.delete("queues/%2F/mqtt-subscription-deviceqos1/contents");
+
+        // A node that has stopped in order knows which ID the client holds.
+        let mut client = connect(&options).await;
+        for id in if is_crash { 1..=128 } else { id.get()..=id.get() } {
+            let id = id.try_into().unwrap();
+            assert_eq!(client.receive().await.unwrap(), Packet::PublishRelease(ack2(id)));
+            client.send(Packet::PublishComplete(ack2(id))).await.unwrap();
+        }
+        client.ping().await.unwrap();
     }
 }

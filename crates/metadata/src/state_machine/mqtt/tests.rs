@@ -6,6 +6,7 @@ use model::mqtt::MEMBER_ARGUMENT;
 use super::*;
 use crate::access::{Access, Right};
 use crate::command::{Command, DeclareQueue};
+use crate::coordination::CoordinationCommand;
 use crate::fixture::{StateExt, exclusive, put_node, queue, records, state, table, text, to_queue};
 use crate::objects::permission::TopicPermission;
 use crate::store::{WriteOp, dump};
@@ -27,6 +28,11 @@ fn connection(node: u16) -> ConnectionId {
 fn claim(client_id: &str, node: u16) -> ClientClaim {
     let (vhost, user) = ("/".into(), "guest".into());
     ClientClaim { vhost, client_id: client_id.into(), owner: connection(node), user }
+}
+
+/// The state is the number of the node.
+fn release(node: u8) -> Command {
+    Command::ReleaseClientId { claim: claim("c", node.into()), state: vec![node] }
 }
 
 fn reloaded(state: &State) -> State {
@@ -60,12 +66,34 @@ fn a_claim_replaces_the_earlier_one_and_only_its_owner_releases_it() {
     let replaced = apply(&mut state, Command::ClaimClientId(claim("c", 2))).previous_owner;
     assert_eq!(replaced, Some(connection(1)));
     let mut state = reloaded(&state);
-    assert_eq!(apply(&mut state, Command::ReleaseClientId(claim("c", 1))), Outcome::default());
+    assert_eq!(apply(&mut state, release(1)), Outcome::default());
     assert!(state.has_claim(&claim("c", 2)) && !state.has_claim(&claim("c", 1)));
-    apply(&mut state, Command::ReleaseClientId(claim("c", 2)));
+    apply(&mut state, release(2));
     assert_eq!(state.client_claim("/", "c"), None);
     let elsewhere = ClientClaim { vhost: "missing".into(), ..claim("c", 1) };
     assert_eq!(state.expect_refusal(Command::ClaimClientId(elsewhere)).code, 404);
+}
+
+#[test]
+fn the_state_of_a_session_goes_to_the_next_claim_and_ends_with_its_queue() {
+    let ([_, name], mut state) = (session_queues("c"), two_nodes());
+    let take = |state: &mut State| {
+        apply(state, Command::ClaimClientId(claim("c", 1))).session_state.map(|it| it.to_vec())
+    };
+    take(&mut state);
+    apply(&mut state, release(1));
+    assert_eq!(take(&mut state), None, "the session has no queue");
+    apply(&mut state, Command::DeclareQueue(queue(&name)));
+    apply(&mut state, release(1));
+    let mut state = reloaded(&state);
+    assert_eq!([take(&mut state), take(&mut state)], [Some(vec![1]), None]);
+    apply(&mut state, release(1));
+    apply(&mut state, Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id: 2 }));
+    assert_eq!(take(&mut state), None, "the metadata was recovered");
+    apply(&mut state, release(1));
+    let (vhost, name) = ("/".into(), name.into());
+    apply(&mut state, Command::DeleteQueue { vhost, name, id: None, term: None });
+    assert_eq!(take(&mut state), None);
 }
 
 #[test]
