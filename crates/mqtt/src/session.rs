@@ -182,8 +182,7 @@ impl Session {
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe)?,
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe)?,
             Packet::PingRequest => {
-                // The client is idle, so it is not going to answer.
-                self.window.abandon_release();
+                self.window.on_idle();
                 self.write(Packet::PingResponse);
             }
             Packet::Disconnect(disconnect) => self.on_disconnect(&disconnect)?,

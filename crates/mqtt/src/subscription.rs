@@ -180,11 +180,6 @@ impl Subscriptions {
         self.exact.is_empty() && self.patterns.is_empty()
     }
 
-    pub(crate) fn has_qos_2(&self) -> bool {
-        let mut all = self.exact.values().chain(self.patterns.values());
-        all.any(|it| it.options.qos == QoS::ExactlyOnce)
-    }
-
     pub(crate) fn has_no_local(&self) -> bool {
         self.no_local_count > 0
     }

@@ -6,7 +6,7 @@
 //!
 //! A client may remember the ID of a message with QoS 2 until `PUBREL`, and discard every other
 //! message with that ID as a duplicate. If the progress is lost, any ID may be in that state: it is
-//! *doubtful*. QoS 2 therefore uses so few IDs that all of them can be released at once.
+//! *doubtful*. Doubtful IDs are released before they are used, a block at a time.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -19,10 +19,8 @@ use serde::{Deserialize, Serialize};
 /// The IDs up to this are derived from sequence numbers. The rest are for messages that are not
 /// redelivered, and outnumber the largest `mqtt.prefetch`.
 const DERIVED_IDS: u16 = 49_152;
-/// The highest ID for QoS 2 in a session that can be resumed.
-const QOS_2_IDS: u16 = 128;
-/// Like [`DERIVED_IDS`], for QoS 2.
-const DERIVED_QOS_2_IDS: u16 = 112;
+/// The number of consecutive IDs that are released together.
+const BLOCK_IDS: u16 = 128;
 
 /// The progress of a delivery with QoS 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,41 +60,60 @@ pub(crate) struct InFlight {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Progress {
     unfinished: BTreeMap<NonZeroU16, Inherited>,
-    /// See [`Window::doubtful`].
-    doubtful: u128,
-    /// Whether the connection ended without any answer to the release of the doubtful IDs.
-    is_release_unanswered: bool,
+    doubtful: Blocks,
+    reaction: Reaction,
 }
 
 impl Progress {
     /// The progress of a session whose previous connection has left none.
     pub(crate) fn unknown() -> Self {
-        Self { doubtful: u128::MAX, ..Self::default() }
+        Self { doubtful: Blocks([u64::MAX; 8]), ..Self::default() }
     }
 }
 
-/// The state of releasing the doubtful IDs on this connection.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Release {
-    /// `PUBREL` is sent once the client has a subscription with QoS 2.
-    Due,
-    /// `PUBREL` was sent. A message with QoS 2 waits until its ID is no longer doubtful.
+/// A set of blocks of IDs, with one bit for each.
+#[derive(Debug, Default, Clone, Copy, Serialize, Deserialize)]
+struct Blocks([u64; 8]);
+
+impl Blocks {
+    fn contains(&self, id: NonZeroU16) -> bool {
+        let block = id.get() / BLOCK_IDS;
+        self.0[usize::from(block / 64)] >> (block % 64) & 1 == 1
+    }
+
+    fn set(&mut self, id: NonZeroU16, is_member: bool) {
+        let block = id.get() / BLOCK_IDS;
+        self.0[usize::from(block / 64)] ^=
+            u64::from(self.contains(id) != is_member) << (block % 64);
+    }
+}
+
+/// How the client reacts to a `PUBREL` for an ID that it does not hold.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Reaction {
     #[default]
-    Sent,
-    /// Like `Sent`, and the client has answered for some ID.
-    Answered,
-    /// The client ignores a `PUBREL` that it does not expect, or disconnects. A message that would
-    /// need a doubtful ID is delivered with QoS 1.
-    Abandoned,
+    Unknown,
+    Answers,
+    /// It ignores the packet or disconnects. For one connection, a message that would need a doubtful
+    /// ID is delivered with QoS 1.
+    DoesNotAnswer,
+}
+
+/// A message must wait until the client has sent an acknowledgement.
+#[derive(Debug, Default)]
+pub(crate) struct Wait {
+    /// The IDs for which to send `PUBREL` first.
+    pub(crate) release: Vec<NonZeroU16>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Window {
     pub(crate) in_flight: BTreeMap<NonZeroU16, InFlight>,
     pub(crate) inherited: BTreeMap<NonZeroU16, Inherited>,
-    /// One bit for each ID that the client may hold for a message that the broker no longer knows.
-    doubtful: u128,
-    release: Release,
+    doubtful: Blocks,
+    /// The last ID of the block that is being released. The client answers in order.
+    releasing: Option<NonZeroU16>,
+    reaction: Reaction,
     /// The maximum size of `in_flight`.
     pub(crate) limit: u16,
     /// Whether the low IDs are reserved for the session's queue.
@@ -105,79 +122,73 @@ pub(crate) struct Window {
 }
 
 impl Window {
-    pub(crate) fn inherit(&mut self, progress: Progress) {
-        self.release = match progress {
-            Progress { doubtful: 0, .. } => Release::Sent,
-            Progress { is_release_unanswered: true, .. } => Release::Abandoned,
-            Progress { .. } => Release::Due,
-        };
-        (self.inherited, self.doubtful) = (progress.unfinished, progress.doubtful);
+    pub(crate) fn inherit(&mut self, Progress { unfinished, doubtful, reaction }: Progress) {
+        (self.inherited, self.doubtful, self.reaction) = (unfinished, doubtful, reaction);
     }
 
-    /// Returns the doubtful IDs that the caller must now release.
-    pub(crate) fn release_doubtful(&mut self) -> Vec<NonZeroU16> {
-        if self.release != Release::Due {
-            return Vec::new();
+    /// Chooses the ID of a message, and lowers its QoS if the client could take it for another.
+    /// `seq` is given if the message can be redelivered, and `fingerprint` if it is.
+    pub(crate) fn assign_id(
+        &mut self,
+        seq: Option<Seq>,
+        mut qos: QoS,
+        fingerprint: Option<u32>,
+    ) -> Result<(NonZeroU16, QoS), Wait> {
+        if self.in_flight.len() >= self.limit.into() || self.releasing.is_some() {
+            return Err(Wait::default());
         }
-        self.release = Release::Sent;
-        let ids = (1..=QOS_2_IDS).filter_map(NonZeroU16::new);
-        ids.filter(|id| self.is_doubtful(*id)).collect()
-    }
-
-    /// Stops waiting for the answers to a release.
-    pub(crate) fn abandon_release(&mut self) {
-        if self.doubtful != 0 && self.release != Release::Due {
-            self.release = Release::Abandoned;
+        let id = seq.map_or_else(|| self.next_free_id(), derive_id);
+        if self.in_flight.contains_key(&id) {
+            return Err(Wait::default());
         }
-    }
-
-    pub(crate) fn is_doubtful(&self, id: NonZeroU16) -> bool {
-        self.doubtful & bit(id) != 0
-    }
-
-    pub(crate) fn awaits_release(&self) -> bool {
-        matches!(self.release, Release::Sent | Release::Answered)
-    }
-
-    /// Chooses the ID of a message; `None` if it must wait for an acknowledgement. `seq` is given if
-    /// the message can be redelivered.
-    pub(crate) fn choose_id(&mut self, seq: Option<Seq>, qos: QoS) -> Option<NonZeroU16> {
-        if self.in_flight.len() >= self.limit.into() {
-            return None;
+        let is_other = |it: &Inherited| fingerprint.is_none() || it.fingerprint != fingerprint;
+        let other = self.inherited.extract_if(id..=id, |_, it| is_other(it)).next();
+        let is_held = other.is_some_and(|(_, it)| it.stage != Stage::Completed);
+        if is_held {
+            self.doubtful.set(id, true);
         }
-        let id = match (seq, qos) {
-            (Some(seq), QoS::ExactlyOnce) => derive_id(seq, DERIVED_QOS_2_IDS),
-            (Some(seq), _) => derive_id(seq, DERIVED_IDS),
-            (None, QoS::ExactlyOnce) if self.derives_ids => (DERIVED_QOS_2_IDS + 1..=QOS_2_IDS)
-                .filter_map(NonZeroU16::new)
-                .find(|id| !self.in_flight.contains_key(id))?,
-            (None, _) => self.allocate_id(),
-        };
-        (!self.in_flight.contains_key(&id)).then_some(id)
+        let is_new = qos == QoS::ExactlyOnce && !self.inherited.contains_key(&id);
+        if is_held || (is_new && self.doubtful.contains(id)) {
+            if self.reaction != Reaction::DoesNotAnswer {
+                return Err(self.release_block(id));
+            }
+            qos = QoS::AtLeastOnce;
+        }
+        if seq.is_none() {
+            self.last_id = id.get();
+        }
+        Ok((id, qos))
     }
 
-    fn allocate_id(&mut self) -> NonZeroU16 {
+    fn next_free_id(&self) -> NonZeroU16 {
         let reserved = if self.derives_ids { DERIVED_IDS } else { 0 };
+        let mut last = self.last_id;
         loop {
-            self.last_id = (self.last_id % u16::MAX).max(reserved) + 1;
-            if let Some(id) =
-                NonZeroU16::new(self.last_id).filter(|id| !self.in_flight.contains_key(id))
-            {
+            last = (last % u16::MAX).max(reserved) + 1;
+            if let Some(id) = NonZeroU16::new(last).filter(|id| !self.in_flight.contains_key(id)) {
                 return id;
             }
         }
     }
 
-    /// Forgets an earlier message with this ID, unless it has `fingerprint`. Returns whether its
-    /// `PUBREL` has yet to be sent.
-    pub(crate) fn forget_other(&mut self, id: NonZeroU16, fingerprint: Option<u32>) -> bool {
-        let is_other = |it: &Inherited| fingerprint.is_none() || it.fingerprint != fingerprint;
-        let other = self.inherited.extract_if(id..=id, |_, it| is_other(it)).next();
-        let stage = other.map(|(_, it)| it.stage);
-        if stage.is_some_and(|stage| stage != Stage::Completed) {
-            self.doubtful |= bit(id);
+    /// Begins to release the block of `id`, except for the IDs whose progress is known.
+    fn release_block(&mut self, id: NonZeroU16) -> Wait {
+        let first = id.get() / BLOCK_IDS * BLOCK_IDS;
+        let is_known = |id: &NonZeroU16| {
+            self.inherited.contains_key(id)
+                || self.in_flight.get(id).is_some_and(|it| it.qos == QoS::ExactlyOnce)
+        };
+        let block = (first..=first + (BLOCK_IDS - 1)).filter_map(NonZeroU16::new);
+        let release: Vec<_> = block.filter(|id| !is_known(id)).collect();
+        self.releasing = release.last().copied();
+        Wait { release }
+    }
+
+    /// Handles `PINGREQ`. An idle client is not going to answer a release.
+    pub(crate) fn on_idle(&mut self) {
+        if self.reaction == Reaction::Unknown && self.releasing.take().is_some() {
+            self.reaction = Reaction::DoesNotAnswer;
         }
-        stage == Some(Stage::Sent)
     }
 
     /// Handles `PUBREC`, and returns whether the ID is known.
@@ -193,10 +204,10 @@ impl Window {
 
     /// Handles `PUBCOMP`, and returns the delivery that it completes.
     pub(crate) fn on_completed(&mut self, id: NonZeroU16) -> Option<InFlight> {
-        if self.is_doubtful(id) && self.release == Release::Sent {
-            self.release = Release::Answered;
+        if self.releasing.take_if(|last| *last == id).is_some() {
+            self.doubtful.set(id, false);
+            self.reaction = Reaction::Answers;
         }
-        self.doubtful &= !bit(id);
         match self.inherited.get_mut(&id).filter(|it| it.stage == Stage::Released) {
             Some(Inherited { stage, fingerprint: Some(_) }) => *stage = Stage::Completed,
             Some(_) => _ = self.inherited.remove(&id),
@@ -223,19 +234,19 @@ impl Window {
         Progress {
             unfinished: self.inherited.clone().into_iter().chain(current).collect(),
             doubtful: self.doubtful,
-            is_release_unanswered: self.release == Release::Sent,
+            reaction: match self.reaction {
+                Reaction::Answers => Reaction::Answers,
+                _ if self.releasing.is_some() => Reaction::DoesNotAnswer,
+                // The earlier connection may have ended for another reason.
+                _ => Reaction::Unknown,
+            },
         }
     }
 }
 
-fn derive_id(seq: Seq, count: u16) -> NonZeroU16 {
-    let index = seq.0.wrapping_sub(1) % u64::from(count);
+fn derive_id(seq: Seq) -> NonZeroU16 {
+    let index = seq.0.wrapping_sub(1) % u64::from(DERIVED_IDS);
     NonZeroU16::MIN.saturating_add(u16::try_from(index).unwrap_or_default())
-}
-
-/// The bit of an ID in [`Window::doubtful`]; none for an ID above [`QOS_2_IDS`].
-fn bit(id: NonZeroU16) -> u128 {
-    1_u128.checked_shl(u32::from(id.get()) - 1).unwrap_or(0)
 }
 
 /// Tells a redelivery from another message with the same packet ID. The sequence number alone does

@@ -237,7 +237,7 @@ impl<'a> MqttFlow<'a> {
             let is_unexpected = matches!(&packet, Packet::PublishRelease { packet_id }
                 if !self.unreleased.borrow().contains(packet_id));
             // Neither handled nor answered, as if the packet was lost.
-            if self.is_time_to_leave() && (!is_unexpected || one_in(8)) {
+            if self.is_time_to_leave() && (!is_unexpected || one_in(32)) {
                 self.subscriber.leave(client);
                 return Ok(());
             }
@@ -287,6 +287,7 @@ impl<'a> MqttFlow<'a> {
     pub(crate) async fn check_without_faults(&self) {
         // Earlier faults may have left packet IDs in doubt.
         self.subscriber.abandoned.take();
+        self.unreleased.take();
         eventually("start a new MQTT session", async || {
             let node = pick(&self.operator.nodes());
             self.subscriber.is_stored.set(false);
@@ -327,7 +328,9 @@ impl<'a> MqttFlow<'a> {
         let (outstanding, unreleased) =
             (&self.oracle.borrow().outstanding, self.unreleased.borrow());
         ensure!(outstanding.is_empty(), "acknowledged messages were lost: {outstanding:?}");
-        ensure!(unreleased.is_empty(), "no PUBREL for the packet IDs {unreleased:?}");
+        // After a fault, an ID is released only before it is used again.
+        let is_released = unreleased.is_empty() || !self.is_exactly_once.get();
+        ensure!(is_released, "no PUBREL for the packet IDs {unreleased:?}");
         Ok(())
     }
 

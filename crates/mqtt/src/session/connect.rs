@@ -176,7 +176,11 @@ impl Session {
         // The `CONNACK` of MQTT 3.1 cannot tell the client that its session is new.
         let has_ids = is_present || (self.client.expects_session && self.version == Version::V3_1);
         let handover = model::codec::decode(&state).unwrap_or_else(|_| Handover {
-            sent: if has_ids { Progress::unknown() } else { Progress::default() },
+            sent: if has_ids && self.window.derives_ids {
+                Progress::unknown()
+            } else {
+                Progress::default()
+            },
             ..Handover::default()
         });
         self.publishes.inherit(handover.received);
@@ -199,9 +203,6 @@ impl Session {
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.write(Packet::PublishRelease(packet::release(id, true)));
-        }
-        if self.subscriptions.has_qos_2() {
-            self.release_doubtful_ids();
         }
     }
 

@@ -224,32 +224,19 @@ impl Session {
         Ok(None)
     }
 
-    /// Chooses an ID, and lowers the QoS if the client could otherwise take the message for another.
-    /// `fingerprint` is given if the client may have received the message before.
+    /// See [`Window::assign_id`](window::Window::assign_id).
     fn assign_id(
         &mut self,
         seq: Option<Seq>,
         qos: QoS,
         fingerprint: Option<u32>,
     ) -> Result<(NonZeroU16, QoS), WindowFull> {
-        let id = self.window.choose_id(seq, qos).ok_or(WindowFull)?;
-        if self.window.forget_other(id, fingerprint) {
-            self.write(Packet::PublishRelease(packet::release(id, true)));
-        }
-        if qos != QoS::ExactlyOnce || !self.window.is_doubtful(id) {
-            Ok((id, qos))
-        } else if self.window.awaits_release() {
-            Err(WindowFull)
-        } else {
-            self.assign_id(seq, QoS::AtLeastOnce, None)
-        }
-    }
-
-    /// Frees the IDs whose progress is lost. Only a client that subscribes with QoS 2 is asked to.
-    pub(super) fn release_doubtful_ids(&mut self) {
-        for id in self.window.release_doubtful() {
-            self.write(Packet::PublishRelease(packet::release(id, true)));
-        }
+        self.window.assign_id(seq, qos, fingerprint).map_err(|wait| {
+            for id in wait.release {
+                self.write(Packet::PublishRelease(packet::release(id, true)));
+            }
+            WindowFull
+        })
     }
 
     /// Returns `false` if the packet is larger than the client accepts.

@@ -88,9 +88,6 @@ impl Session {
         if wants_retained && matches!(subscription.source, Source::Own(_)) {
             self.backlog.request_retained(filter.clone());
         }
-        if subscription.options.qos == QoS::ExactlyOnce {
-            self.release_doubtful_ids();
-        }
         self.reason_codes.push(subscription.options.qos.into());
         self.subscriptions.insert(filter, subscription);
     }

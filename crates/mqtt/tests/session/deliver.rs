@@ -75,17 +75,20 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("PUBREC reconnect redeliver reconnect redeliver PUBCOMP", "PUBREL #7", true),
         ("PUBREC reconnect PUBCOMP reconnect redeliver", "", true),
         // The client must not take another message with the same ID for the one that it has.
-        ("reconnect other", "PUBREL #7", false),
-        ("reconnect other PUBCOMP", "PUBREL #7; a=y q2 #7 dup", false),
-        ("reconnect fresh PUBCOMP", "PUBREL #7; a=x q2 #7", false),
-        (
-            "reconnect other PUBREC PUBCOMP PUBCOMP",
-            "PUBREL #7; PUBREL #7 0x92; a=y q2 #7 dup",
-            false,
-        ),
-        ("reconnect other reconnect other", "a=y q1 #7 dup", false),
-        ("reconnect other PUBCOMP reconnect other", "a=y q2 #7 dup", false),
-        ("PUBREC reconnect other PUBCOMP", "PUBREL #7; a=y q2 #7 dup", false),
+        ("reconnect other", "BLOCK", false),
+        ("reconnect other answer", "BLOCK; a=y q2 #7 dup", false),
+        ("reconnect fresh answer", "BLOCK; a=x q2 #7", false),
+        ("reconnect other PUBREC PUBCOMP answer", "BLOCK; PUBREL #7 0x92; a=y q2 #7 dup", false),
+        ("reconnect other answer reconnect other", "a=y q2 #7 dup", false),
+        ("PUBREC reconnect other answer", "PUBREL #7; BLOCK; a=y q2 #7 dup", false),
+        // Without the progress, the client may hold any ID.
+        ("crash", "", false),
+        ("crash redeliver answer PUBREC PUBCOMP", "BLOCK; a=x q2 #7 dup; PUBREL #7", true),
+        ("crash reconnect fresh", "BLOCK", false),
+        // Some clients ignore the release, or disconnect.
+        ("crash fresh ping", "BLOCK; PINGRESP; a=x q1 #7", false),
+        ("crash fresh reconnect redeliver PUBACK", "a=x q1 #7 dup", true),
+        ("crash fresh reconnect reconnect redeliver", "BLOCK", false),
         ("PUBREC reconnect PUBCOMP other", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
     ] {
@@ -95,6 +98,9 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         for step in steps.split(' ') {
             match step {
                 "reconnect" => harness.reconnect(),
+                "crash" => harness.crash(),
+                "answer" => harness.ack("PUBCOMP", 127),
+                "ping" => harness.write(b"\xc0\0"),
                 "redeliver" => harness.redeliver(7, &first),
                 "other" => harness.redeliver(7, &message("a", 2, "y")),
                 "fresh" => harness.deliver(QOS_1, 7, &first),
@@ -104,64 +110,48 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         let responses = harness.responses();
         assert_eq!(
             responses.split("; ").skip(1).collect::<Vec<_>>().join("; "),
-            expected,
+            expected.replace("BLOCK", &releases(1..128)),
             "{steps}"
         );
         assert_eq!(harness.requests().contains("Accept [7]"), is_settled, "{steps}");
     }
 }
 
-/// The `CONNACK` of a resumed session, followed by `PUBREL` for each of `ids`.
-fn released(ids: impl Iterator<Item = u16>) -> String {
-    ids.fold("CONNACK 0x0 present".to_owned(), |text, id| text + "; PUBREL #" + &id.to_string())
+fn releases(ids: impl Iterator<Item = u16>) -> String {
+    ids.map(|id| format!("PUBREL #{id}")).collect::<Vec<_>>().join("; ")
 }
 
 #[test]
-fn every_id_for_qos_2_is_released_if_the_progress_is_lost() {
+fn each_block_of_ids_is_released_once_before_its_first_use_with_qos_2() {
     let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    harness.crash().deliver(QOS_1, 1, &message("a", 1, "x"));
+    assert_eq!(harness.responses(), "CONNACK 0x0 present; a=x q1 #1");
     let message = message("a", 2, "x");
-    assert_eq!(harness.deliver(QOS_1, 112 + 7, &message).responses(), "a=x q2 #7");
-    assert_eq!(harness.crash().responses(), released(1..=128));
-    assert_eq!(harness.deliver(QOS_1, 7, &message).ack("PUBCOMP", 1).responses(), "");
-    assert_eq!(harness.ack("PUBCOMP", 7).responses(), "a=x q2 #7");
-    harness.ack("PUBREC", 7).ack("PUBCOMP", 7);
-    assert_eq!(harness.reconnect().responses(), released((2..=128).filter(|id| *id != 7)));
-    for id in 2..=128 {
-        harness.ack("PUBCOMP", id);
+    assert_eq!(harness.deliver(QOS_1, 2, &message).responses(), releases(1..128));
+    assert_eq!(harness.ack("PUBCOMP", 1).ack("PUBCOMP", 127).responses(), "a=x q2 #2");
+    // A client that has answered once keeps its QoS if a connection ends during a release.
+    for _ in 0..2 {
+        harness.reconnect().redeliver(3, &message).redeliver(128, &message).write(b"\xc0\0");
+        let expected = format!("a=x q2 #3 dup; {}; PINGRESP", releases(128..256));
+        assert_eq!(harness.responses().split_once("; ").unwrap().1, expected);
     }
-    assert_eq!(harness.reconnect().responses(), "CONNACK 0x0 present");
 }
 
 #[test]
-fn ids_are_released_only_for_a_subscription_with_qos_2() {
-    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 1);
-    assert_eq!(harness.crash().responses(), "CONNACK 0x0 present");
-    harness.reconnect().retained = vec![message("b", 2, "old")];
-    assert_eq!(harness.subscribe("b", 2, &[]).responses(), released(1..=128) + "; SUBACK [2]");
-    assert_eq!(harness.ack("PUBCOMP", 113).responses(), "b=old q2 #113 retain");
+fn a_release_leaves_out_the_ids_whose_progress_is_known() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    let (old, new) = (message("a", 2, "old"), message("a", 2, "new"));
+    harness.deliver(QOS_1, 1, &old).deliver(QOS_1, 2, &old).deliver(QOS_1, 3, &old);
+    harness.reconnect().redeliver(1, &old).responses();
+    let expected = releases((2..128).filter(|id| *id != 3));
+    assert_eq!(harness.redeliver(2, &new).responses(), expected);
 }
 
 #[test]
 fn ids_are_released_if_the_client_may_have_missed_that_its_session_is_new() {
     let mut harness = Harness::connect(5, PERSISTENT);
-    let responses = harness.reconnect().subscribe("a", 2, &[]).responses();
-    assert_eq!(responses, released(1..=128) + "; SUBACK [2]");
-}
-
-#[test]
-fn a_client_that_ignores_the_release_gets_qos_1_after_its_next_ping() {
-    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
-    harness.crash().deliver(QOS_1, 200, &message("a", 2, "x")).responses();
-    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP; a=x q1 #200");
-}
-
-#[test]
-fn a_client_that_disconnects_at_the_release_gets_qos_1_on_its_next_connection() {
-    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
-    harness.crash().reconnect().deliver(QOS_1, 200, &message("a", 2, "x"));
-    assert_eq!(harness.responses(), "CONNACK 0x0 present; a=x q1 #200");
-    assert!(harness.ack("PUBACK", 200).requests().ends_with("Accept [200]"));
-    assert_eq!(harness.reconnect().responses(), released(1..=128));
+    harness.reconnect().subscribe("a", 2, &[]).responses();
+    assert_eq!(harness.deliver(QOS_1, 1, &message("a", 2, "x")).responses(), releases(1..128));
 }
 
 fn with_retained(properties: &[u8], qos: u8) -> Harness {

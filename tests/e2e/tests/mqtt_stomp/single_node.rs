@@ -358,11 +358,24 @@ async fn a_packet_id_is_released_before_its_reuse_even_if_its_message_is_gone() 
 
         // A node that has stopped in order knows which ID the client holds.
         let mut client = connect(&options).await;
-        for id in if is_crash { 1..=128 } else { id.get()..=id.get() } {
-            let id = id.try_into().unwrap();
+        if !is_crash {
             assert_eq!(client.receive().await.unwrap(), Packet::PublishRelease(ack2(id)));
             client.send(Packet::PublishComplete(ack2(id))).await.unwrap();
         }
-        client.ping().await.unwrap();
+        assert_accepted(client.publish(message("down", "new", QoS::ExactlyOnce)).await.unwrap());
+        let mut released = Vec::new();
+        let new = loop {
+            match client.receive().await.unwrap() {
+                Packet::Publish(new) => break new,
+                Packet::PublishRelease(release) => {
+                    released.push(release.packet_id);
+                    client.send(Packet::PublishComplete(release)).await.unwrap();
+                }
+                other => panic!("expected PUBLISH or PUBREL, got {other:?}"),
+            }
+        };
+        assert_eq!(released.contains(&new.packet_id.unwrap()), is_crash);
+        client.acknowledge(&new).await.unwrap();
+        client.disconnect().await.unwrap();
     }
 }
