@@ -75,6 +75,15 @@ elif STEP.startswith("list-connections="):
         login = "Basic " + base64.b64encode(b"guest:guest").decode()
         api.request("GET", "/api/connections/username/alice", headers={"Authorization": login})
         print(api.getresponse().read().decode())
+elif STEP == "resume":
+    tls, session = tls_context(certificate=True), None
+    for _ in range(2):
+        plain = socket.create_connection(("localhost", PORT))
+        with tls.wrap_socket(plain, server_hostname="localhost", session=session) as secure:
+            secure.sendall(b"AMQP\x00\x00\x09\x01")
+            secure.recv(100)
+            assert not secure.session_reused, "the certificate was not verified again"
+            session = secure.session
 elif STEP == "serial":
     print(ssl.get_server_certificate(("127.0.0.1", PORT)))
 else:

@@ -116,6 +116,7 @@ fn tls_with_client_certificates_and_reload() {
     }
     run_step("external-without-certificate");
     run_step("plaintext-on-the-tls-port");
+    run_step("resume");
     // A new certificate is used for new connections without a restart.
     let before = run_step("serial");
     issue_certificate(directory, "next", "localhost");

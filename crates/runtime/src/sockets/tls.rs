@@ -15,7 +15,7 @@ use rustls::crypto::ring::cipher_suite as suite;
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 pub use rustls::{CipherSuite, SupportedCipherSuite};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
@@ -243,11 +243,16 @@ impl TlsSettings {
             return Err(TlsError::new(&self.key, TlsErrorKind::NoCipherSuite));
         }
         let resolver = Arc::new(SingleCertAndKey::from(key));
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&self.versions)
             .expect("a cipher suite belongs to an enabled version")
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(resolver.clone());
+        if self.authorities.is_some() && self.client_auth != ClientAuth::Disabled {
+            // A resumed session keeps its client certificate, even if that has expired.
+            server.session_storage = Arc::new(NoServerSessionStorage {});
+            server.send_tls13_tickets = 0;
+        }
         let client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&self.versions)
             .expect("a cipher suite belongs to an enabled version")
