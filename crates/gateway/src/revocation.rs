@@ -27,6 +27,9 @@ use crate::connections::{ConnectionRecord, LoginState};
 use crate::context::GatewayContext;
 use crate::{mqtt, reply_to};
 
+/// How long a token can outlive its expiry if the system clock jumps past it.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Runs for the lifetime of the node.
 pub async fn run(cx: Arc<GatewayContext>) {
     loop {
@@ -57,9 +60,17 @@ pub(crate) fn close_reason(cx: &GatewayContext, record: &ConnectionRecord) -> Op
 
 /// Closes a connection when its token expires, unless the result is dropped before.
 pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> AbortOnDrop {
-    let remaining = expires_at_ms.saturating_sub(clock::system_time_ms());
+    let remaining =
+        move || Duration::from_millis(expires_at_ms.saturating_sub(clock::system_time_ms()));
+    let lifetime = remaining();
     let timer = runtime::task::spawn(async move {
-        tokio::time::sleep(Duration::from_millis(remaining)).await;
+        // The system clock can be stepped in either direction, and the earlier expiry applies.
+        let by_system_clock = async {
+            while !remaining().is_zero() {
+                tokio::time::sleep(remaining().min(CLOCK_CHECK_INTERVAL)).await;
+            }
+        };
+        drop(tokio::time::timeout(lifetime, by_system_clock).await);
         record.close("credential expired");
     });
     AbortOnDrop(timer.abort_handle())
