@@ -385,7 +385,10 @@ impl Gateway {
         }
         self.pending_counters.routed += 1;
         self.pending_counters.routed_copies += targets.len() as u64;
-        let confirm_target = self.confirm_target(mode, targets.len());
+        // Among several targets, one that has just been deleted is normal.
+        let requires_queue = targets.len() == 1
+            && (publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue));
+        let confirm_target = self.confirm_target(mode, targets.len(), requires_queue);
         self.stage_enqueues(publish.message, options, targets, confirm_target);
     }
 
@@ -444,12 +447,18 @@ impl Gateway {
         lease_clock::now() >= self.routes_valid_until
     }
 
-    fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {
+    fn confirm_target(
+        &self,
+        mode: &mut ConfirmMode,
+        targets: usize,
+        requires_queue: bool,
+    ) -> ConfirmTarget {
         let on_complete = match *mode {
             ConfirmMode::Disabled => return ConfirmTarget::None,
             ConfirmMode::Confirm { channel, number } => {
-                if targets == 1 && !self.has_outdated_routes() {
-                    return ConfirmTarget::Confirm { channel, number };
+                if targets == 1 {
+                    let requires_queue = requires_queue || self.has_outdated_routes();
+                    return ConfirmTarget::Confirm { channel, number, requires_queue };
                 }
                 OnComplete::Confirm { connection: Arc::clone(&self.handle), channel, number }
             }
@@ -460,7 +469,8 @@ impl Gateway {
             }
         };
         let count = u32::try_from(targets).unwrap_or(u32::MAX);
-        ConfirmTarget::Fanout(FanoutConfirm::new(count, self.has_outdated_routes(), on_complete))
+        let requires_queues = requires_queue || self.has_outdated_routes();
+        ConfirmTarget::Fanout(FanoutConfirm::new(count, requires_queues, on_complete))
     }
 
     fn return_unroutable(&mut self, publish: &Publish) {

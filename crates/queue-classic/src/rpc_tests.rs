@@ -131,7 +131,7 @@ impl Fixture {
             priority: None,
             ttl: None,
             restored: None,
-            confirm_target: ConfirmTarget::Confirm { channel: 1, number },
+            confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
         };
         let publisher = Publisher { connection: Some(&connection), is_charged: false };
         self.remote.publish(&mut self.cx, publisher, enqueue);

@@ -224,7 +224,12 @@ pub enum ConfirmTarget {
     /// No confirm was requested.
     None,
     /// The connection that posted the batch.
-    Confirm { channel: ChannelId, number: u64 },
+    Confirm {
+        channel: ChannelId,
+        number: u64,
+        /// See [`Self::accepts_deleted_queue`].
+        requires_queue: bool,
+    },
     /// A confirm that combines the results of all target queues.
     Fanout(Arc<FanoutConfirm>),
     /// Whatever forwards the message from another queue: that queue, for a dead letter or a delayed
@@ -234,12 +239,16 @@ pub enum ConfirmTarget {
 }
 
 impl ConfirmTarget {
-    /// Whether a publish to a deleted queue is confirmed, as if it had arrived just before the
-    /// deletion. With an outdated route, it may have been sent after the deletion had completed and
-    /// another queue had taken the name.
+    /// Whether a publish to a deleted queue is confirmed, like one that has no route. That would
+    /// mislead the publisher of a mandatory message, and one whose route is outdated: another queue
+    /// may have taken the name.
     pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
-        !connection.is_some_and(ConnectionHandle::is_shovel)
-            && !matches!(self, Self::Fanout(fanout) if fanout.has_outdated_route)
+        let requires_queue = match self {
+            Self::Confirm { requires_queue, .. } => *requires_queue,
+            Self::Fanout(fanout) => fanout.requires_queues,
+            Self::None | Self::Forwarder(_) => false,
+        };
+        !requires_queue && !connection.is_some_and(ConnectionHandle::is_shovel)
     }
 }
 

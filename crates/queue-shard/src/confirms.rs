@@ -35,7 +35,7 @@ impl PendingConfirms {
     pub fn add(&mut self, target: ConfirmTarget) {
         match target {
             ConfirmTarget::None => {}
-            ConfirmTarget::Confirm { channel, number } => self.confirms.push((channel, number)),
+            ConfirmTarget::Confirm { channel, number, .. } => self.confirms.push((channel, number)),
             ConfirmTarget::Fanout(fanout) => self.fanouts.push(fanout),
             ConfirmTarget::Forwarder(receipt) => self.receipts.push(*receipt),
         }

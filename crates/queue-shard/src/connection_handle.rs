@@ -76,8 +76,8 @@ impl InFlightBytes {
 pub struct FanoutConfirm {
     remaining: AtomicU32,
     refused: AtomicBool,
-    /// Whether the message was routed without current metadata.
-    pub(crate) has_outdated_route: bool,
+    /// Whether a queue that has been deleted counts as a refusal.
+    pub(crate) requires_queues: bool,
     on_complete: std::sync::Mutex<Option<OnComplete>>,
 }
 
@@ -92,11 +92,11 @@ pub enum OnComplete {
 
 impl FanoutConfirm {
     /// Expects `count` results. Completes immediately if `count` is 0.
-    pub fn new(count: u32, has_outdated_route: bool, on_complete: OnComplete) -> Arc<Self> {
+    pub fn new(count: u32, requires_queues: bool, on_complete: OnComplete) -> Arc<Self> {
         let fanout = Arc::new(Self {
             remaining: AtomicU32::new(count),
             refused: AtomicBool::new(false),
-            has_outdated_route,
+            requires_queues,
             on_complete: std::sync::Mutex::new(Some(on_complete)),
         });
         if count == 0 {

@@ -225,7 +225,7 @@ impl Shard {
                     match target {
                         target if accepted => pending.add(target),
                         ConfirmTarget::None => {}
-                        ConfirmTarget::Confirm { channel, number } => {
+                        ConfirmTarget::Confirm { channel, number, .. } => {
                             nacks.push(Event::Confirmed { channel, number, accepted: false });
                         }
                         ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),

@@ -796,7 +796,7 @@ impl TestClient {
             priority: None,
             ttl: None,
             restored: None,
-            confirm_target: ConfirmTarget::Confirm { channel: 1, number },
+            confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
         };
         let size = enqueue.in_flight_bytes();
         self.origin.in_flight.add(size);

@@ -18,6 +18,8 @@ const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const LEADER: Leader = Leader { node: NodeId(2), term: 3 };
 const NEXT_LEADER: Leader = Leader { node: NodeId(3), term: 4 };
 const NOW: Timestamp = Timestamp(7);
+/// The number of a publish that is mandatory.
+const MANDATORY: u64 = 99;
 const CONSUMER: ConsumerId = ConsumerId(5);
 
 fn response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
@@ -132,7 +134,8 @@ impl Fixture {
             is_moved: false,
             message,
         });
-        let confirm = ConfirmTarget::Confirm { channel: 1, number };
+        let confirm =
+            ConfirmTarget::Confirm { channel: 1, number, requires_queue: number == MANDATORY };
         let connection = Some(Arc::clone(&self.connection));
         self.client.submit(NOW, command, Waiter::Publisher { connection, bytes: 0, confirm });
     }
@@ -565,9 +568,11 @@ fn abandoned_requests_are_not_sent_to_next_leader() {
 
 #[tokio::test]
 async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
-    for in_time in [true, false] {
+    for (number, in_time, accepted) in
+        [(1, true, true), (1, false, false), (MANDATORY, true, false)]
+    {
         let mut fixture = Fixture::new();
-        fixture.publish(1);
+        fixture.publish(number);
         assert!(fixture.client.next_batch(0).is_some());
         let reply = Reply::Deleted(DeleteResult::NoQueue);
         fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
@@ -578,7 +583,7 @@ async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
         }
         std::mem::replace(&mut fixture.client, QueueClient::new(QueueId(9), LOCAL))
             .close(&mut fixture.outboxes);
-        assert_eq!(fixture.confirmed().await, [(1, in_time)]);
+        assert_eq!(fixture.confirmed().await, [(number, accepted)]);
     }
 }
 

@@ -27,7 +27,7 @@ pub enum Waiter {
 pub(super) fn nack_refused(connection: Option<&ConnectionHandle>, confirm: ConfirmTarget) {
     match confirm {
         ConfirmTarget::None => {}
-        ConfirmTarget::Confirm { channel, number } => {
+        ConfirmTarget::Confirm { channel, number, .. } => {
             if let Some(connection) = connection {
                 connection.sink.post_one(Event::Confirmed { channel, number, accepted: false });
             }
