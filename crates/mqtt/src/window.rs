@@ -94,6 +94,8 @@ enum Reaction {
     #[default]
     Unknown,
     Answers,
+    /// One connection has ended during a release, perhaps for another reason.
+    Disconnected,
     /// It ignores the packet or disconnects. For one connection, a message that would need a doubtful
     /// ID is delivered with QoS 1.
     DoesNotAnswer,
@@ -186,7 +188,7 @@ impl Window {
 
     /// Handles `PINGREQ`. An idle client is not going to answer a release.
     pub(crate) fn on_idle(&mut self) {
-        if self.reaction == Reaction::Unknown && self.releasing.take().is_some() {
+        if self.reaction != Reaction::Answers && self.releasing.take().is_some() {
             self.reaction = Reaction::DoesNotAnswer;
         }
     }
@@ -234,11 +236,11 @@ impl Window {
         Progress {
             unfinished: self.inherited.clone().into_iter().chain(current).collect(),
             doubtful: self.doubtful,
-            reaction: match self.reaction {
-                Reaction::Answers => Reaction::Answers,
-                _ if self.releasing.is_some() => Reaction::DoesNotAnswer,
-                // The earlier connection may have ended for another reason.
-                _ => Reaction::Unknown,
+            reaction: match (self.reaction, self.releasing) {
+                (Reaction::Unknown, Some(_)) => Reaction::Disconnected,
+                (Reaction::Disconnected, Some(_)) => Reaction::DoesNotAnswer,
+                (Reaction::DoesNotAnswer, _) => Reaction::Disconnected,
+                (reaction, _) => reaction,
             },
         }
     }

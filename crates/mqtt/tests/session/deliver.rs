@@ -87,8 +87,9 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("crash reconnect fresh", "BLOCK", false),
         // Some clients ignore the release, or disconnect.
         ("crash fresh ping", "BLOCK; PINGRESP; a=x q1 #7", false),
-        ("crash fresh reconnect redeliver PUBACK", "a=x q1 #7 dup", true),
-        ("crash fresh reconnect reconnect redeliver", "BLOCK", false),
+        ("crash fresh reconnect redeliver", "BLOCK", false),
+        ("crash fresh reconnect redeliver reconnect redeliver PUBACK", "a=x q1 #7 dup", true),
+        ("crash fresh ping reconnect redeliver", "BLOCK", false),
         ("PUBREC reconnect PUBCOMP other", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
     ] {
