@@ -23,14 +23,12 @@ pub(crate) struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     pub(crate) fn begin(state: &State, command: &Command, by: &'a str) -> Self {
-        let changes = if let Command::PutPolicies { policies, operator_policies } = command {
-            let parts = policies.iter().cloned().map(Command::PutPolicy);
-            let parts =
-                parts.chain(operator_policies.iter().cloned().map(Command::PutOperatorPolicy));
-            parts.filter_map(|part| describe(state, &part)).collect()
+        let parts = if let Command::Atomic(parts) = command {
+            parts
         } else {
-            describe(state, command).into_iter().collect()
+            std::slice::from_ref(command)
         };
+        let changes = parts.iter().filter_map(|part| describe(state, part)).collect();
         Self { changes, by, outcome: "unknown" }
     }
 

@@ -13,6 +13,7 @@ use metadata::boot::INTERNAL_USER;
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::state::State;
+use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::admin::AdminBackend;
@@ -27,10 +28,12 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The parsed files of `definitions.path`, in name order.
+/// The files of `definitions.path`.
 #[derive(Debug)]
 pub(crate) struct DefinitionFiles {
-    files: Vec<(PathBuf, JsonObject)>,
+    path: PathBuf,
+    /// The lists of all files, joined in name order so that their policies take effect together.
+    body: JsonObject,
     /// SHA-256 of their contents, in hexadecimal.
     hash: String,
 }
@@ -46,7 +49,7 @@ impl DefinitionFiles {
         if paths.is_empty() {
             return Err(describe(path, "the directory has no files; check the path or the mount"));
         }
-        let (mut files, mut hash) = (Vec::new(), Sha256::new());
+        let (mut joined, mut hash) = (JsonObject::new(), Sha256::new());
         for path in paths {
             let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;
             hash.update(&bytes);
@@ -55,14 +58,19 @@ impl DefinitionFiles {
                 serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
-            files.push((path, body));
+            for (key, value) in body {
+                match (joined.get_mut(&key), value) {
+                    (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),
+                    (Some(Value::Array(_)), _) => {}
+                    (_, value) => drop(joined.insert(key, value)),
+                }
+            }
         }
-        Ok(Some(Self { files, hash: format!("{:x}", hash.finalize()) }))
+        Ok(Some(Self { path: path.clone(), body: joined, hash: format!("{:x}", hash.finalize()) }))
     }
 
     pub(crate) fn has_users(&self) -> bool {
-        let mut users = self.files.iter().filter_map(|(_, body)| body.get("users")?.as_array());
-        users.any(|users| !users.is_empty())
+        self.body.get("users").and_then(Value::as_array).is_some_and(|users| !users.is_empty())
     }
 
     /// Imports the files, waiting for a majority of the cluster if necessary.
@@ -75,20 +83,18 @@ impl DefinitionFiles {
         }
         drop(tokio::time::timeout(REGISTRATION_TIMEOUT, wait_for_peers(node)).await);
         let backend = AdminBackend::new(Arc::clone(node));
-        for (path, body) in &self.files {
-            let skipped = loop {
-                match import_file(node, &backend, body).await {
-                    Ok(skipped) => break skipped.len(),
-                    Err(error) if error.status.is_server_error() => {
-                        let reason = error.reason;
-                        tracing::warn!(reason, "failed to import definitions; retrying");
-                        tokio::time::sleep(RETRY_DELAY).await;
-                    }
-                    Err(error) => return Err(describe(path, error.reason)),
+        let skipped = loop {
+            match try_import(node, &backend, &self.body).await {
+                Ok(skipped) => break skipped.len(),
+                Err(error) if error.status.is_server_error() => {
+                    let reason = error.reason;
+                    tracing::warn!(reason, "failed to import definitions; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
-            };
-            tracing::info!(file = %path.display(), skipped, "definitions imported");
-        }
+                Err(error) => return Err(describe(&self.path, error.reason)),
+            }
+        };
+        tracing::info!(path = %self.path.display(), skipped, "definitions imported");
         let parameter = GlobalParameter { name: HASH_PARAMETER.into(), value: self.hash.into() };
         if skips_unchanged
             && let Err(refusal) =
@@ -100,7 +106,7 @@ impl DefinitionFiles {
     }
 }
 
-async fn import_file(
+async fn try_import(
     node: &Node,
     backend: &AdminBackend,
     body: &JsonObject,

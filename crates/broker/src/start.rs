@@ -379,6 +379,7 @@ impl OpenedStorage {
                 pairs: Arc::clone(&self.pairs),
                 totals: Arc::clone(&self.totals),
                 exchange_counts: Arc::clone(&self.exchange_counts),
+                unpublished: parking_lot::Mutex::default(),
                 changed: parking_lot::Mutex::default(),
             }),
             local_node: LocalNode {

@@ -59,8 +59,8 @@ impl DeclarationAllowance {
             // The gateway submits no binding that exists.
             Command::Bind(_) => growth(command, None),
             Command::PutPolicy(new) => growth(new, state.policy(&new.vhost, &new.name)),
-            Command::PutPolicies { policies, .. } => {
-                policies.iter().map(|new| growth(new, state.policy(&new.vhost, &new.name))).sum()
+            Command::Atomic(parts) => {
+                return parts.iter().try_for_each(|it| self.charge(state, it));
             }
             Command::PutParameter(new) => {
                 growth(new, state.parameter(&new.component, &new.vhost, &new.name).map(Arc::as_ref))

@@ -334,6 +334,14 @@ impl MetadataStore {
         mut command: Command,
         limits: Limits,
     ) -> Result<(Command, Bytes), Refusal> {
+        if let Command::Atomic(parts) = &mut command {
+            // The placement of a queue depends on the policies and queues before it.
+            let mut draft = state.clone();
+            for part in parts {
+                (*part, _) = self.prepare(&draft, part.clone(), limits)?;
+                draft.apply(part.clone())?;
+            }
+        }
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
         {
@@ -526,14 +534,14 @@ impl MetadataStore {
     /// Makes the applied state visible to connections.
     fn publish(&self, applied: &AppliedMetadata, changes: Changes) {
         let index = applied.last.index;
-        self.update_lease(|table, now| {
+        self.read_lease.update(|table, now| {
             if changes.is_change {
                 table.on_change(index, now);
             }
         });
         self.published.store(Arc::new(applied.state.clone()));
-        self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.observer.after_publish();
+        self.update_lease(|table, _| table.on_applied(self.local_id(), index));
         self.needs_save.notify_one();
         if changes.access_changed {
             self.access_changed.notify_one();

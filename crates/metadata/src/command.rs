@@ -131,12 +131,9 @@ pub enum Command {
         vhost: Name,
         name: Name,
     },
-    /// Sets several policies in one step, for an import. A mixture of old and new policies could
-    /// discard messages that both sets keep.
-    PutPolicies {
-        policies: Vec<Policy>,
-        operator_policies: Vec<Policy>,
-    },
+    /// Applies all commands or none, for an import. Policies and their dead letter targets that are
+    /// only partly replaced could discard messages that both the old and the new ones keep.
+    Atomic(Vec<Self>),
     PutVhostLimit {
         vhost: Name,
         limit: VhostLimit,

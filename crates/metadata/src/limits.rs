@@ -65,7 +65,7 @@ impl Command {
         let is_bulk = matches!(
             self,
             Self::MembersStarted(_)
-                | Self::PutPolicies { .. }
+                | Self::Atomic(_)
                 | Self::ChangeJournal(JournalChange::Adopt { .. })
         );
         if bytes.len() > MAX_COMMAND_BYTES && !is_bulk {

@@ -67,8 +67,8 @@ impl Command {
             }
             Self::PutGlobalParameter(put) => named("global parameter", &put.name, None),
             Self::ChangeJournal(JournalChange::Create { name, .. }) => named("journal", name, None),
-            Self::PutPolicies { .. } => {
-                ObjectName { label: "the policies".to_owned(), vhost: None }
+            Self::Atomic(_) => {
+                ObjectName { label: "the policies and declarations".to_owned(), vhost: None }
             }
             _ => ObjectName { label: "the metadata".to_owned(), vhost: None },
         }

@@ -30,9 +30,13 @@ impl State {
     /// # Errors
     /// Returns the refusal to send to the client. A refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Outcome> {
-        command.check_limits()?;
         let mut outcome = Outcome::default();
-        let out = &mut outcome;
+        self.apply_into(command, &mut outcome)?;
+        Ok(outcome)
+    }
+
+    fn apply_into(&mut self, command: Command, out: &mut Outcome) -> Result {
+        command.check_limits()?;
         match command {
             Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap, out)?,
             Command::PutVhost(vhost) => self.put_vhost(vhost, out)?,
@@ -63,7 +67,8 @@ impl State {
                 self.set_queue_expiry(queue, expires_ms, out);
             }
             Command::Fenced { claim, command } => {
-                return self.check_claim(&claim).and_then(|()| self.apply(*command));
+                self.check_claim(&claim)?;
+                self.apply_into(*command, out)?;
             }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
             Command::ReleaseClientId { claim, state } => self.release_client_id(&claim, state, out),
@@ -77,8 +82,10 @@ impl State {
             Command::DeleteOperatorPolicy { vhost, name } => {
                 self.delete_policy(&vhost, &name, true, out)?;
             }
-            Command::PutPolicies { policies, operator_policies } => {
-                self.put_policies([policies, operator_policies], out)?;
+            Command::Atomic(parts) => {
+                let mut next = self.clone();
+                parts.into_iter().try_for_each(|part| next.apply_into(part, out))?;
+                *self = next;
             }
             Command::PutVhostLimit { vhost, limit, value } => {
                 self.put_vhost_limit(&vhost, limit, value, out)?;
@@ -119,7 +126,7 @@ impl State {
             Command::Coordinate(change) => self.coordinate(change, out)?,
             Command::ChangeJournal(change) => self.change_journal(change, out)?,
         }
-        Ok(outcome)
+        Ok(())
     }
 }
 

@@ -214,3 +214,22 @@ fn discarded_messages_are_counted_once_per_cluster() {
     let replayed = sum_metric(&mut cluster, &["discarded_total{", "rejected"]);
     assert_eq!(replayed, 0, "neither followers nor a replay of the log count");
 }
+
+#[test]
+fn an_import_can_add_a_length_limit_and_its_dead_letter_target() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    let mut client = cluster.channel(0);
+    for kind in ["classic", "quorum"] {
+        declare(&mut client, kind, &[&table! { "x-queue-type" => kind }]);
+        publish(&cluster, 0, kind);
+    }
+    let limit = json!({"max-length": 0, "dead-letter-exchange": "dead"});
+    let definitions = json!({
+        "policies": [{"name": "limit", "pattern": "^(classic|quorum)$", "definition": limit}],
+        "exchanges": [{"name": "dead", "type": "fanout"}],
+        "queues": [{"name": "dead", "type": "quorum"}],
+        "bindings": [{"source": "dead", "destination": "dead", "routing_key": ""}],
+    });
+    assert_eq!(cluster.api(0).post("definitions/%2F", &definitions).status, 204);
+    cluster.await_depth(0, "dead", 2);
+}

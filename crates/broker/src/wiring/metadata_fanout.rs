@@ -26,8 +26,11 @@ pub(crate) struct MetadataFanout {
     pub(crate) pairs: Arc<PairRegistry>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
-    /// New settings of queues. They wait until the metadata is current, because a node that catches
-    /// up must not enforce a policy that was removed long ago.
+    /// New settings of queues. They wait until their state is published, because a new limit may need
+    /// its routes for dead letters.
+    pub(crate) unpublished: Mutex<BTreeMap<QueueId, QueueSpec>>,
+    /// They then wait until the metadata is current, because a node that catches up must not enforce
+    /// a policy that was removed long ago.
     pub(crate) changed: Mutex<BTreeMap<QueueId, QueueSpec>>,
 }
 
@@ -42,9 +45,10 @@ impl MetadataObserver for MetadataFanout {
         // Every node applies the change, but the sum over nodes must count it once.
         let is_leader = node.proposer.leader() == Some(node.local.node);
         let mut counters = Counters::default();
-        let mut changed = self.changed.lock();
+        let mut unpublished = self.unpublished.lock();
         for queue in outcome.queues_created.iter().chain(&outcome.queues_deleted) {
-            changed.remove(&queue.id);
+            unpublished.remove(&queue.id);
+            self.changed.lock().remove(&queue.id);
         }
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
@@ -86,7 +90,7 @@ impl MetadataObserver for MetadataFanout {
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {
-                changed.insert(*id, QueueSpec::new(state, queue, node.consumer_timeout));
+                unpublished.insert(*id, QueueSpec::new(state, queue, node.consumer_timeout));
             }
         }
         self.totals.add(&mut counters);
@@ -109,7 +113,9 @@ impl MetadataObserver for MetadataFanout {
     }
 
     fn on_current(&self) {
-        for (id, spec) in std::mem::take(&mut *self.changed.lock()) {
+        // The lock keeps these from overtaking the deletion of their queues.
+        let mut changed = self.changed.lock();
+        for (id, spec) in std::mem::take(&mut *changed) {
             let spec = Box::new(spec);
             if let Some(owner) = spec.placement.journal() {
                 self.pairs.post(owner.journal, || Command::configure(spec.clone()));
@@ -119,6 +125,8 @@ impl MetadataObserver for MetadataFanout {
     }
 
     fn after_publish(&self) {
+        let published = std::mem::take(&mut *self.unpublished.lock());
+        self.changed.lock().extend(published);
         self.pairs.notify_changes();
     }
 }

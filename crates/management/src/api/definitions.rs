@@ -10,6 +10,7 @@ mod dry_run;
 mod file;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use admin_api::body::definitions::{ImportResult, Parameter, SkippedDefinition};
 use admin_api::body::with_fields;
@@ -297,33 +298,27 @@ impl ImportPlan {
         for SkippedDefinition { object, vhost, .. } in reserved {
             tracing::info!(object, vhost, "skipping definition with a reserved name");
         }
-        // Policies are checked one by one, and take effect together.
-        let (mut policies, mut operator_policies, mut draft) = (Vec::new(), Vec::new(), None);
-        let last_policy = commands.iter().rposition(|command| {
-            matches!(command, Command::PutPolicy(_) | Command::PutOperatorPolicy(_))
-        });
-        if let Some(index) = last_policy {
-            let empty =
-                Command::PutPolicies { policies: Vec::new(), operator_policies: Vec::new() };
-            commands.insert(index + 1, empty);
+        // The parts of an atomic change are checked one by one, and submitted at its end.
+        let atomic = find_atomic_range(&node.state(), &commands);
+        if !atomic.is_empty() {
+            commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
-        for command in commands {
+        let (mut parts, mut draft) = (Vec::new(), None);
+        for (index, mut command) in commands.into_iter().enumerate() {
             let (object, skipped_refusals) = (command.object_name(), skipped_refusals(&command));
-            let result = match &command {
-                Command::PutPolicy(policy) | Command::PutOperatorPolicy(policy) => {
-                    tokio::task::coop::consume_budget().await;
-                    let is_operator = matches!(command, Command::PutOperatorPolicy(_));
-                    let accepted = if is_operator { &mut operator_policies } else { &mut policies };
-                    let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
-                    node.dry_run(draft, command.clone()).inspect(|_| accepted.push(policy.clone()))
+            let result = if atomic.contains(&index) {
+                tokio::task::coop::consume_budget().await;
+                let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
+                let result = node.dry_run(draft, command.clone());
+                if result.as_ref().is_ok_and(|created| *created || !is_declaration(&command)) {
+                    parts.push(command);
                 }
-                Command::PutPolicies { .. } => {
-                    let policies = std::mem::take(&mut policies);
-                    let operator_policies = std::mem::take(&mut operator_policies);
-                    let command = Command::PutPolicies { policies, operator_policies };
-                    node.submit_imported(command, user).await
+                result
+            } else {
+                if let Command::Atomic(all) = &mut command {
+                    all.append(&mut parts);
                 }
-                _ => node.submit_imported(command, user).await,
+                node.submit_imported(command, user).await
             };
             let Err(refusal) = result else { continue };
             let reason = refusal.text;
@@ -344,12 +339,34 @@ impl ImportPlan {
     }
 }
 
+fn is_declaration(command: &Command) -> bool {
+    matches!(command, Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_))
+}
+
+/// The commands that must take effect together: from the first that can change the policy of an
+/// existing queue, to the last policy or declaration. Empty for the first import of a virtual host,
+/// which can be very large.
+fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
+    let changes_queues = |command: &Command| {
+        let (new, old) = match command {
+            Command::PutPolicy(new) => (new, state.policy(&new.vhost, &new.name)),
+            Command::PutOperatorPolicy(new) => (new, state.operator_policy(&new.vhost, &new.name)),
+            _ => return false,
+        };
+        old != Some(new) && state.queues(&new.vhost).next().is_some()
+    };
+    let Some(start) = commands.iter().position(changes_queues) else { return 0..0 };
+    let last = commands.iter().rposition(|command| {
+        matches!(command, Command::PutPolicy(_) | Command::PutOperatorPolicy(_))
+            || is_declaration(command)
+    });
+    start..last.unwrap_or(start) + 1
+}
+
 /// The refusals of `command` after which every import continues.
 fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     match command {
-        Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_) => {
-            &[RefusalKind::Precondition, RefusalKind::NotFound]
-        }
+        _ if is_declaration(command) => &[RefusalKind::Precondition, RefusalKind::NotFound],
         Command::PutParameter(_) => {
             &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]
         }

@@ -301,15 +301,23 @@ async fn import_raises_a_limit_before_it_declares_queues() {
 }
 
 #[tokio::test]
-async fn import_sets_all_policies_in_one_change() {
+async fn import_changes_policies_together_with_their_targets() {
     let policy = |name| json!({"name": name, "pattern": "", "definition": {"max-length": 1}});
-    let operator = json!({"component": "operator_policy", "name": "c", "value": policy("c")});
-    let definitions = json!({"policies": [policy("a"), policy("b")], "parameters": [operator]});
-    for (changes, status, counts) in [(0, 503, [0, 0]), (1, 204, [2, 1])] {
+    let definitions = json!({
+        "parameters": [{"component": "operator_policy", "name": "c", "value": policy("c")}],
+        "policies": [policy("a"), policy("b")],
+        "exchanges": [{"name": "dead"}],
+        "queues": [{"name": "dead"}],
+        "bindings": [{"source": "dead", "destination": "dead", "routing_key": ""}],
+    });
+    let paths = ["operator-policies", "policies", "bindings/%2F/e/dead/q/dead"];
+    for (changes, status, counts) in [(0, 503, [0, 0, 0]), (1, 204, [1, 2, 1])] {
         let api = test_api();
+        api.put("queues/%2F/source", json!({"durable": true})).await;
         api.node.fail_submit_after(changes);
         assert_eq!(api.post("definitions/%2F", definitions.clone()).await.status, status);
-        let lists = [api.get("policies").await, api.get("operator-policies").await];
-        assert_eq!(lists.map(|list| list.json.as_array().unwrap().len()), counts);
+        for (path, count) in paths.into_iter().zip(counts) {
+            assert_eq!(api.get(path).await.json.as_array().map_or(0, Vec::len), count, "{path}");
+        }
     }
 }

@@ -30,16 +30,6 @@ impl State {
         Ok(())
     }
 
-    /// Sets policies and operator policies, or none of them.
-    pub(super) fn put_policies(&mut self, kinds: [Vec<Policy>; 2], out: &mut Outcome) -> Result {
-        let mut next = self.clone();
-        for (policies, operator) in kinds.into_iter().zip([false, true]) {
-            policies.into_iter().try_for_each(|policy| next.put_policy(policy, operator, out))?;
-        }
-        *self = next;
-        Ok(())
-    }
-
     /// Returns the replaced policy, if any.
     pub(crate) fn insert_policy(
         &mut self,
