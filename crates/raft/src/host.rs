@@ -737,12 +737,12 @@ impl HostShared {
             return;
         }
         group.election.lock().session_closed = true;
-        let mut contact = group.contact.lock();
-        let is_same_session = |contact: LeaderContact| {
+        let is_same_session = |contact: &mut LeaderContact| {
             contact.leader == leader && (contact.session == session || contact.session == 0)
         };
-        if contact.is_some_and(is_same_session) {
-            *contact = None;
+        let closed = group.contact.lock().take_if(is_same_session);
+        if closed.is_some() {
+            group.election.lock().unverified_leader = Some(leader);
             self.wakeup.check_group(group.id);
         }
     }

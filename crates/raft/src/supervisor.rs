@@ -101,6 +101,8 @@ pub(crate) struct ElectionState {
     pub(crate) quorum_lost_term: Option<u64>,
     /// Whether a leader has closed an append session since the last probe was sent.
     pub(crate) session_closed: bool,
+    /// The leader that has closed its session, until a probe has shown whether it still leads.
+    pub(crate) unverified_leader: Option<NodeId>,
     /// Whether this node must not campaign.
     pub(crate) is_paused: bool,
 }
@@ -188,6 +190,7 @@ async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>
         if !is_leaderless {
             let mut election = group.election.lock();
             (election.deferred_since, election.last_decision) = (None, None);
+            election.unverified_leader = None;
         }
         is_leaderless
     });
@@ -303,13 +306,15 @@ fn apply_probe_replies(
     let (id, local_id, last) = (group.id, shared.options.local_id, group.log.last());
     let planner = ElectionPlanner { group: id, local_id, term, last, voters, deferred_for };
     let plan = planner.decide(replies);
+    let mut unverified_leader = None;
     if let Plan::Follow { leader, term } = plan {
         shared.on_leader_contact(group, leader, term, 0);
         group.state_machine.on_leader(term, leader);
         // The leader may have stopped after it replied. Nothing would report that again, so drop
         // the contact; the next round probes once more.
         if group.election.lock().session_closed {
-            group.contact.lock().take_if(|contact| contact.session == 0);
+            let dropped = group.contact.lock().take_if(|contact| contact.session == 0);
+            unverified_leader = dropped.map(|contact| contact.leader);
         }
     }
     let is_leaderless = |reply: &&(NodeId, LeaderProbeReply)| {
@@ -317,6 +322,7 @@ fn apply_probe_replies(
     };
     let leaderless_peers = replies.iter().filter(is_leaderless).map(|(node, _)| *node).collect();
     let mut election = group.election.lock();
+    election.unverified_leader = unverified_leader;
     election.last_decision = Some(DecisionInputs { term, last, leaderless_peers });
     match plan {
         Plan::Defer => _ = election.deferred_since.get_or_insert_with(Types::now),
@@ -421,6 +427,11 @@ impl HostShared {
         if let Some(leader) = self.live_leader(group) {
             return LeaderProbeReply::Following { leader, term };
         }
+        // Leaders replace their sessions. A voter that cannot reach the leader must not depose it then.
+        let unverified_leader = group.election.lock().unverified_leader;
+        if unverified_leader.is_some_and(|leader| self.is_up(leader)) {
+            return LeaderProbeReply::Unknown;
+        }
         let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
         LeaderProbeReply::Leaderless { term, last, is_candidate }
     }
@@ -439,6 +450,7 @@ impl HostShared {
             // append session is better evidence: it can overtake a probe sent before the election,
             // and its end is reported separately.
             group.contact.lock().take_if(|contact| contact.leader == from && contact.session == 0);
+            group.election.lock().unverified_leader.take_if(|leader| *leader == from);
             // A hibernating leader sends nothing, so only this tells it of a later term.
             let elected_term = group.state_machine.elected_term();
             if elected_term.is_some_and(|elected| elected < *term) && group.voters().contains(&from)

@@ -20,7 +20,7 @@ use crate::types::LogId;
 /// A node's view of the leader of one group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderProbeReply {
-    /// The group is not started on the node, or has failed.
+    /// The group is not started on the node or has failed, or the node is still asking its leader.
     Unknown,
     /// The node is the leader.
     Leader { term: u64 },
