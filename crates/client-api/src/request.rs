@@ -285,7 +285,7 @@ impl Publish {
 /// Options of other protocols that `basic.publish` lacks.
 #[derive(Debug, Clone, Default)]
 pub struct PublishOptions {
-    /// Refuse with 404 if the routing key names no queue.
+    /// Refuse with 404 if the routing key names no queue, and nack if the queue has just been deleted.
     pub requires_queue: bool,
     /// Also store the message as the retained message of its topic; an empty body deletes that.
     /// Needs `ClientSession::authorize_and_publish`.

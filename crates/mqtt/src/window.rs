@@ -188,8 +188,11 @@ impl Window {
 
     /// Handles `PINGREQ`. An idle client is not going to answer a release.
     pub(crate) fn on_idle(&mut self) {
-        if self.reaction != Reaction::Answers && self.releasing.take().is_some() {
-            self.reaction = Reaction::DoesNotAnswer;
+        match (self.reaction, self.releasing) {
+            (_, None) => {}
+            // The packets may have crossed.
+            (Reaction::Answers, _) => self.reaction = Reaction::Unknown,
+            _ => (self.reaction, self.releasing) = (Reaction::DoesNotAnswer, None),
         }
     }
 

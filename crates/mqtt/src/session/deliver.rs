@@ -205,12 +205,15 @@ impl Session {
         let fingerprint =
             (is_redeliverable && qos == QoS::ExactlyOnce).then(|| window::fingerprint(delivery));
         let (id, qos) = self.assign_id(seq, qos, fingerprint.filter(|_| delivery.redelivered))?;
-        let stage = self.window.inherited.remove(&id).map_or(Stage::Sent, |it| it.stage);
+        let inherited = self.window.inherited.remove(&id);
+        let stage = inherited.map_or(Stage::Sent, |it| it.stage);
         (envelope.packet_id, envelope.dup) =
             (Some((id, qos)), is_redeliverable && delivery.redelivered);
         match stage {
             Stage::Completed => return Ok(Some(Outcome::Accept)),
             Stage::Sent if !self.write_publish(&outgoing, &envelope) => {
+                // An earlier connection may have accepted the packet, so its ID is still in use.
+                self.window.inherited.extend(inherited.map(|it| (id, it)));
                 return Ok(Some(Outcome::Discard));
             }
             Stage::Sent | Stage::Released => {}

@@ -131,11 +131,13 @@ fn each_block_of_ids_is_released_once_before_its_first_use_with_qos_2() {
     assert_eq!(harness.deliver(QOS_1, 2, &message).responses(), releases(1..128));
     assert_eq!(harness.ack("PUBCOMP", 1).ack("PUBCOMP", 127).responses(), "a=x q2 #2");
     // A client that has answered once keeps its QoS if a connection ends during a release.
-    for _ in 0..2 {
-        harness.reconnect().redeliver(3, &message).redeliver(128, &message).write(b"\xc0\0");
-        let expected = format!("a=x q2 #3 dup; {}; PINGRESP", releases(128..256));
+    for _ in 0..3 {
+        harness.reconnect().redeliver(3, &message).redeliver(128, &message);
+        let expected = format!("a=x q2 #3 dup; {}", releases(128..256));
         assert_eq!(harness.responses().split_once("; ").unwrap().1, expected);
     }
+    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP");
+    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP; a=x q1 #128 dup");
 }
 
 #[test]
