@@ -62,6 +62,7 @@ impl DefinitionFiles {
                 match (joined.get_mut(&key), value) {
                     (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),
                     (Some(Value::Array(_)), _) => {}
+                    (Some(product), _) if *product == admin_api::version::PRODUCT_NAME => {}
                     (_, value) => drop(joined.insert(key, value)),
                 }
             }

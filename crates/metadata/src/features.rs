@@ -24,7 +24,12 @@ const FEATURES: &[Feature] = &[];
 impl Command {
     /// The newest feature that the command uses, if any.
     pub fn required_feature(&self) -> Option<Feature> {
-        let command = if let Self::Fenced { command, .. } = self { command } else { self };
-        FEATURES.iter().copied().find(|feature| (feature.is_used_by)(command))
+        match self {
+            Self::Fenced { command, .. } => command.required_feature(),
+            Self::Atomic(parts) => {
+                parts.iter().filter_map(Self::required_feature).max_by_key(|feature| feature.level)
+            }
+            _ => FEATURES.iter().copied().find(|feature| (feature.is_used_by)(self)),
+        }
     }
 }

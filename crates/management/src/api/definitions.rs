@@ -9,7 +9,7 @@ mod arguments;
 mod dry_run;
 mod file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use admin_api::body::definitions::{ImportResult, Parameter, SkippedDefinition};
@@ -306,6 +306,7 @@ impl ImportPlan {
         let (mut parts, mut draft) = (Vec::new(), None);
         for (index, mut command) in commands.into_iter().enumerate() {
             let (object, skipped_refusals) = (command.object_name(), skipped_refusals(&command));
+            let is_atomic = matches!(command, Command::Atomic(_));
             let result = if atomic.contains(&index) {
                 tokio::task::coop::consume_budget().await;
                 let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
@@ -326,7 +327,7 @@ impl ImportPlan {
                 RefusalKind::Unavailable => {
                     return Err(ApiError::unavailable(format!("{object}: {reason}")));
                 }
-                kind if skips_invalid || skipped_refusals.contains(&kind) => {
+                kind if (skips_invalid && !is_atomic) || skipped_refusals.contains(&kind) => {
                     skipped.push(skip(object, reason));
                 }
                 _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
@@ -344,7 +345,7 @@ fn is_declaration(command: &Command) -> bool {
 }
 
 /// The commands that must take effect together: from the first that can change the policy of an
-/// existing queue, to the last policy or declaration. Empty for the first import of a virtual host,
+/// existing queue, to the last policy or declaration. Empty for an import into a new cluster,
 /// which can be very large.
 fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
     let changes_queues = |command: &Command| {
@@ -427,6 +428,14 @@ pub fn plan_import(
             }
         }
     }
+    // Of the values for one limit the last applies, in whichever order they would be set.
+    let mut limits = BTreeSet::new();
+    plan.commands.reverse();
+    plan.commands.retain(|command| match command {
+        Command::PutVhostLimit { vhost, limit, .. } => limits.insert((vhost.clone(), *limit)),
+        _ => true,
+    });
+    plan.commands.reverse();
     plan.commands.sort_by_key(|command| match command {
         // Shovels start at once, and declare the queues that they do not find.
         Command::PutParameter(_) => 1,
@@ -483,7 +492,12 @@ fn add_entry(
         }
         Section::Vhosts => {
             let name = name?;
-            let old = state.vhost(&name).map(AsRef::as_ref);
+            // The files of a directory can each define a part.
+            let planned = commands.iter().rev().find_map(|command| match command {
+                Command::PutVhost(vhost) if *vhost.name == name => Some(vhost),
+                _ => None,
+            });
+            let old = planned.or(state.vhost(&name).map(AsRef::as_ref));
             commands.push(Command::PutVhost(vhosts::parse(entry, old, &name)?));
             add_limits(commands, &name, decode::<VhostLimits>(entry)?.limits)?;
         }

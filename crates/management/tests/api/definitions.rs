@@ -321,3 +321,15 @@ async fn import_changes_policies_together_with_their_targets() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_later_entry_for_a_vhost_keeps_what_it_omits() {
+    let (api, limits) = (test_api(), |max: u32| json!({"max-queues": max}));
+    let first = json!({"name": "v", "default_queue_type": "quorum", "limits": limits(1)});
+    let definitions = json!({"vhosts": [first, {"name": "v", "limits": limits(2)}]});
+    for _ in 0..2 {
+        assert_eq!(api.post("definitions", definitions.clone()).await.status, 204);
+        assert_eq!(api.get("vhosts/v").await.json["default_queue_type"], "quorum");
+        assert_eq!(api.get("vhost-limits/v").await.json[0]["value"], limits(2));
+    }
+}
