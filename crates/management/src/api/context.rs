@@ -247,23 +247,28 @@ async fn handle<N: AdminApi>(
     let (mut parts, body) = request.into_parts();
     cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
-    // A publish mostly waits for its confirm, and its body is counted already.
-    let _turn = match tenants.filter(|_| options.body != BodyKind::Message) {
-        Some(tenants) => Some(tenants.take_turn(&cx.user.name).await),
-        None => None,
+    let name = Arc::clone(&cx.user.name);
+    let handler = async move {
+        // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
+        // its lease.
+        admission::admit(&*cx.node, &template, &parts).await?;
+        cx.state = cx.node.state();
+        let user = cx.user.refreshed(&cx.state).filter(|user| {
+            user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)
+        });
+        cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
+        cx.authorize(options.access)?;
+        let memory = cx.memory.clone();
+        parts.extensions.insert(Arc::new(cx));
+        memory
+            .account_for(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)
+            .await
     };
-    // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
-    // its lease.
-    admission::admit(&*cx.node, &template, &parts).await?;
-    cx.state = cx.node.state();
-    let user = cx.user.refreshed(&cx.state).filter(|user| {
-        user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)
-    });
-    cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
-    cx.authorize(options.access)?;
-    let memory = cx.memory.clone();
-    parts.extensions.insert(Arc::new(cx));
-    memory.account_for(next.run(Request::from_parts(parts, axum::body::Body::empty())).await).await
+    // A publish mostly waits for its confirm, and its body is counted already.
+    match tenants.filter(|_| options.body != BodyKind::Message) {
+        Some(tenants) => tenants.take_turn(&name, handler).await,
+        None => handler.await,
+    }
 }
 
 /// Resolves the path parameters once, so that the access check and the handler see the same names.

@@ -1,25 +1,39 @@
 //! Keeps tenants, the users who are not administrators, from delaying others.
 //!
 //! Their requests run on a thread of their own, and only a few of each user at a time. Probes, the
-//! control socket and administrators therefore never wait for them.
+//! control socket and administrators therefore never wait for them. A user whose request has occupied
+//! the thread then leaves it to the others for as long.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use metadata::objects::Name;
 use parking_lot::Mutex;
 use runtime::task::AbortOnDrop;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep_until};
 
 /// Maximum requests of one tenant that are handled at once. Further ones wait.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
+/// How long a request may occupy the thread at a stretch without delaying the next of its user.
+const MAX_BUSY_TIME: Duration = Duration::from_millis(20);
+
+/// The state of a tenant that has requests or must pause.
+#[derive(Debug)]
+struct Turns {
+    permits: Semaphore,
+    paused_until: Mutex<Instant>,
+}
 
 /// Schedules the requests of tenants.
 #[derive(Debug)]
 pub struct Tenants {
     runtime: Handle,
-    turns: Mutex<BTreeMap<Name, Weak<Semaphore>>>,
+    turns: Mutex<BTreeMap<Name, Weak<Turns>>>,
 }
 
 impl Tenants {
@@ -38,17 +52,54 @@ impl Tenants {
         task.await.ok()
     }
 
-    /// Waits until another request of `user` may be handled.
-    pub(super) async fn take_turn(&self, user: &Name) -> OwnedSemaphorePermit {
-        let turns = {
-            let mut all = self.turns.lock();
-            all.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-                let turns = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-                all.retain(|_, turns| turns.strong_count() > 0);
-                all.insert(Arc::clone(user), Arc::downgrade(&turns));
-                turns
-            })
-        };
-        turns.acquire_owned().await.expect("the semaphore is never closed")
+    /// Runs `handler` once another request of `user` may be handled.
+    pub(super) async fn take_turn<T>(&self, user: &Name, handler: impl Future<Output = T>) -> T {
+        let turns = self.turns_of(user);
+        let _permit = turns.permits.acquire().await.expect("the semaphore is never closed");
+        let paused_until = || Some(*turns.paused_until.lock()).filter(|at| *at > Instant::now());
+        while let Some(at) = paused_until() {
+            sleep_until(at).await;
+        }
+        let mut handler = pin!(handler);
+        poll_fn(|cx| {
+            let started_at = Instant::now();
+            let result = handler.as_mut().poll(cx);
+            let busy = started_at.elapsed();
+            if busy > MAX_BUSY_TIME {
+                let (turns, until) = (Arc::clone(&turns), Instant::now() + busy);
+                *turns.paused_until.lock() = until;
+                // The pause outlasts the request.
+                self.runtime.spawn(async move {
+                    sleep_until(until).await;
+                    drop(turns);
+                });
+            }
+            result
+        })
+        .await
+    }
+
+    fn turns_of(&self, user: &Name) -> Arc<Turns> {
+        let mut all = self.turns.lock();
+        all.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
+            let turns = Arc::new(Turns { permits, paused_until: Mutex::new(Instant::now()) });
+            all.retain(|_, turns| turns.strong_count() > 0);
+            all.insert(Arc::clone(user), Arc::downgrade(&turns));
+            turns
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_tenant_that_has_occupied_the_thread_pauses_for_as_long() {
+        let (tenants, user) = (Tenants::new(Handle::current()), Name::from("user"));
+        let (started_at, busy) = (Instant::now(), 2 * MAX_BUSY_TIME);
+        tenants.take_turn(&user, async { std::thread::sleep(busy) }).await;
+        assert!(tenants.take_turn(&user, async { started_at.elapsed() }).await >= 2 * busy);
     }
 }
