@@ -77,7 +77,17 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ActivationCommand) 
                 activation_online::set_local(cx, journal, &request)?;
             }
             if *coordinated || !*local {
-                activation_online::set_coordinated(cx, journal, &request)?;
+                activation_online::set_coordinated(cx, journal, &request).map_err(
+                    |mut error| {
+                        if local == coordinated && !dry_run {
+                            error.reason.insert_str(
+                                0,
+                                "the local sequence was set; coordinated sequence: ",
+                            );
+                        }
+                        error
+                    },
+                )?;
             }
         }
         ActivationCommand::List {
