@@ -63,8 +63,9 @@ const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
 const SECTIONS: [(&str, Section); 10] = [
     ("users", Section::Users),
     ("vhosts", Section::Vhosts),
-    ("permissions", Section::Permissions),
+    // Access is granted only after its restrictions.
     ("topic_permissions", Section::TopicPermissions),
+    ("permissions", Section::Permissions),
     ("global_parameters", Section::GlobalParameters),
     ("parameters", Section::Parameters),
     ("policies", Section::Policies),
@@ -304,8 +305,10 @@ impl ImportPlan {
             commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
         let (mut parts, mut draft) = (Vec::new(), None);
+        let needs_targets = has_dead_letter_exchange(&commands[atomic.clone()]);
         for (index, mut command) in commands.into_iter().enumerate() {
-            let (object, skipped_refusals) = (command.object_name(), skipped_refusals(&command));
+            let object = command.object_name();
+            let skipped_refusals = skipped_refusals(&node.state(), &command, needs_targets);
             let is_atomic = matches!(command, Command::Atomic(_));
             let result = if atomic.contains(&index) {
                 tokio::task::coop::consume_budget().await;
@@ -364,9 +367,30 @@ fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
     start..last.unwrap_or(start) + 1
 }
 
-/// The refusals of `command` after which every import continues.
-fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
+fn has_dead_letter_exchange(commands: &[Command]) -> bool {
+    commands.iter().any(|command| {
+        matches!(command, Command::PutPolicy(it) if it.definition.contains_key("dead-letter-exchange"))
+    })
+}
+
+/// The refusals of `command` after which every import continues. With `needs_targets`, a new queue or
+/// exchange may be about to receive the dead letters of existing queues, so it must not be missing.
+fn skipped_refusals(
+    state: &State,
+    command: &Command,
+    needs_targets: bool,
+) -> &'static [RefusalKind] {
     match command {
+        Command::DeclareQueue(it)
+            if needs_targets && state.queue(&it.vhost, &it.name).is_none() =>
+        {
+            &[]
+        }
+        Command::DeclareExchange(it)
+            if needs_targets && state.exchange(&it.vhost, &it.name).is_none() =>
+        {
+            &[]
+        }
         _ if is_declaration(command) => &[RefusalKind::Precondition, RefusalKind::NotFound],
         Command::PutParameter(_) => {
             &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]

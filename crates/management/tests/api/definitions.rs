@@ -333,3 +333,32 @@ async fn a_later_entry_for_a_vhost_keeps_what_it_omits() {
         assert_eq!(api.get("vhost-limits/v").await.json[0]["value"], limits(2));
     }
 }
+
+#[tokio::test]
+async fn import_does_not_set_a_dead_letter_exchange_whose_queue_is_refused() {
+    let api = test_api();
+    api.put("queues/%2F/source", json!({"durable": true})).await;
+    let definitions = json!({
+        "policies": [{"name": "p", "pattern": "", "definition": {"dead-letter-exchange": "dead"}}],
+        "queues": [{"name": "dead", "arguments": {"x-journal": "missing"}}],
+    });
+    let dry_run = api.post("dry-run/definitions/%2F", definitions.clone()).await;
+    assert_eq!(dry_run.json["would_succeed"], false);
+    assert_eq!(api.post("definitions/%2F", definitions).await.status, 400);
+    assert_eq!(api.get("policies").await.json, json!([]));
+}
+
+#[tokio::test]
+async fn import_grants_no_permission_whose_topic_permission_is_refused() {
+    let api = test_api();
+    let rule = json!({
+        "user": "u", "vhost": "/", "exchange": "amq.topic", "configure": "", "write": "a", "read": "a",
+    });
+    let mut invalid = rule.clone();
+    invalid["write"] = json!("(");
+    let user = json!({"name": "u", "password_hash": "", "tags": []});
+    let definitions =
+        json!({"users": [user], "permissions": [rule], "topic_permissions": [invalid]});
+    assert_eq!(api.post("definitions", definitions).await.status, 400);
+    assert_eq!(api.get("permissions/%2F/u").await.status, 404);
+}

@@ -9,12 +9,15 @@ use admin_api::body::definitions::{
 };
 use metadata::command::Command;
 use metadata::object_name::ObjectName;
+use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::file::{Definitions, DefinitionsForm};
-use super::{ImportPlan, plan_request, skipped_refusals};
+use super::{
+    ImportPlan, find_atomic_range, has_dead_letter_exchange, plan_request, skipped_refusals,
+};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -53,8 +56,11 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         });
     }
     let mut state = State::clone(&cx.state);
+    let needs_targets = has_dead_letter_exchange(&commands[find_atomic_range(&state, &commands)]);
     for command in commands {
-        objects.push(apply(&*cx.node, &mut state, &command, skips_invalid));
+        let skipped = skipped_refusals(&state, &command, needs_targets);
+        let is_skipped = |kind| skips_invalid || skipped.contains(&kind);
+        objects.push(apply(&*cx.node, &mut state, &command, is_skipped));
         // A large import must not block the other requests on this thread.
         tokio::task::coop::consume_budget().await;
     }
@@ -67,7 +73,7 @@ fn apply<N: AdminApi>(
     node: &N,
     state: &mut State,
     command: &Command,
-    skips_invalid: bool,
+    is_skipped: impl Fn(RefusalKind) -> bool,
 ) -> ImportDryRunObject {
     let old = stored_object(state, command);
     let (mut changed_fields, mut reason) = (Vec::new(), None);
@@ -85,7 +91,7 @@ fn apply<N: AdminApi>(
             }
         }
         Err(refusal) => {
-            let is_skipped = skips_invalid || skipped_refusals(command).contains(&refusal.kind);
+            let is_skipped = is_skipped(refusal.kind);
             reason = Some(refusal.text);
             if is_skipped { ImportDryRunResult::Skipped } else { ImportDryRunResult::Refused }
         }
