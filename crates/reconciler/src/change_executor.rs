@@ -417,20 +417,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
-    /// Returns the member on `node` if it has lost data. The members of a queue that has never been
-    /// used are still initial, but they vote and have records that can be damaged.
+    /// Returns the member on `node` if it must be replaced. A member of a new queue votes and has
+    /// records before it is recorded as started, which never happens if it cannot catch up.
     async fn find_lost_member(&self, view: &GroupView, node: NodeId) -> Option<Member> {
         let member = view.queue.member(node).copied()?;
-        match member.stage {
-            MemberStage::Lost => Some(member),
-            MemberStage::Started | MemberStage::Initial if view.contains(node) => {
-                self.backend.is_replica_lost(view.queue.id, node).await.then_some(member)
-            }
-            MemberStage::Started
-            | MemberStage::Initial
-            | MemberStage::Unstarted
-            | MemberStage::SoleSurvivor => None,
-        }
+        let has_records = match member.stage {
+            MemberStage::Lost => return Some(member),
+            MemberStage::Started | MemberStage::Initial => view.contains(node),
+            MemberStage::Unstarted => view.is_voter(node),
+            MemberStage::SoleSurvivor => false,
+        };
+        (has_records && self.backend.is_replica_lost(view.queue.id, node).await).then_some(member)
     }
 
     /// Returns the members that belong to previous incarnations of `node`.

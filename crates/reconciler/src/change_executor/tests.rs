@@ -1044,14 +1044,21 @@ async fn running_member_is_replaced_only_if_the_others_have_its_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damaged_member_of_an_unused_queue_is_replaced() {
-    let fixture = Fixture { damaged: [NodeId(2)].into(), ..with_unused_queue() };
-    let (queue, crashed) = (fixture.queue, watch::channel(false).0);
-    let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(fixture), crashed });
-    assert!(executor.execute(queue, NodeId(2), MemberChange::Add).await.unwrap().changed);
-    let fixture = executor.backend.fixture.lock();
-    assert_ne!(fixture.queue().member(NodeId(2)).unwrap().keyspace.0, queue.0);
-    assert_eq!(fixture.voters_by_health(), (vec![1, 2, 3], vec![]));
+async fn damaged_member_that_was_never_recorded_as_started_is_replaced() {
+    for stage in [MemberStage::Initial, MemberStage::Unstarted] {
+        let mut fixture = Fixture { damaged: [NodeId(2)].into(), ..with_unused_queue() };
+        let queue = fixture.queue;
+        if stage == MemberStage::Unstarted {
+            let others = [1, 3].map(|node| MemberRef { queue, node, keyspace: queue.0 });
+            fixture.state.apply(Command::MembersStarted(others.into())).unwrap();
+        }
+        assert_eq!(fixture.stage(2), Some(stage));
+        let executor = executor_for(fixture);
+        assert!(executor.execute(queue, NodeId(2), MemberChange::Add).await.unwrap().changed);
+        let fixture = executor.backend.fixture.lock();
+        assert_ne!(fixture.queue().member(NodeId(2)).unwrap().keyspace.0, queue.0);
+        assert_eq!(fixture.voters_by_health(), (vec![1, 2, 3], vec![]));
+    }
 }
 
 #[tokio::test(start_paused = true)]
