@@ -427,12 +427,14 @@ impl HostShared {
         if let Some(leader) = self.live_leader(group) {
             return LeaderProbeReply::Following { leader, term };
         }
+        let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
         // Leaders replace their sessions. A voter that cannot reach the leader must not depose it then.
+        // An election that has begun, as in a leadership transfer, must be reported.
         let unverified_leader = group.election.lock().unverified_leader;
-        if unverified_leader.is_some_and(|leader| self.is_up(leader)) {
+        let is_following = !is_candidate && group.log.vote().is_some_and(|vote| vote.committed);
+        if is_following && unverified_leader.is_some_and(|leader| self.is_up(leader)) {
             return LeaderProbeReply::Unknown;
         }
-        let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
         LeaderProbeReply::Leaderless { term, last, is_candidate }
     }
 
