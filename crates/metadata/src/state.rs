@@ -72,7 +72,7 @@ pub(crate) struct VhostState {
     /// The bindings that have a [`Binding::member_queue`].
     pub(crate) by_member: OrdSet<(Name, ByDestination)>,
     pub(crate) client_claims: OrdMap<Name, Arc<ClientClaim>>,
-    /// What the last connection of an MQTT session has left, by the name of the session's queue.
+    /// The stored progress of each disconnected MQTT session, by the name of its queue.
     pub(crate) session_states: OrdMap<Name, Arc<[u8]>>,
     pub(crate) permissions: OrdMap<Name, Arc<CompiledPermission>>,
     /// Keyed by user and exchange.

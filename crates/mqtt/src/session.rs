@@ -70,9 +70,11 @@ struct Client {
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
     publishes_will: bool,
-    /// Whether the client has asked to resume a session that does not exist, and so may still have the
-    /// state of one that has expired.
+    /// Whether the client has asked to resume a session that does not exist. It may keep the state of
+    /// an expired one until it reads the `CONNACK`, for which it need not wait.
     expects_session: bool,
+    /// When the `CONNACK` was written.
+    accepted_at: u64,
 }
 
 #[derive(Debug)]
@@ -130,6 +132,7 @@ impl Session {
                 has_session: false,
                 publishes_will: true,
                 expects_session: false,
+                accepted_at: 0,
             },
             has_channel: false,
             actions: VecDeque::new(),
@@ -170,7 +173,9 @@ impl Session {
         if self.phase == Phase::Opening {
             self.version = packet::version(header, input)?;
         }
-        match packet::decode(self.version, header, input, self.core.limits.frame_size)? {
+        let packet = packet::decode(self.version, header, input, self.core.limits.frame_size)?;
+        self.client.expects_session = self.client.expects_session && !self.follows_connack(&packet);
+        match packet {
             Packet::Connect(connect) if self.phase == Phase::Opening => {
                 self.on_connect(*connect)?;
             }

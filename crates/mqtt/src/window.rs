@@ -67,7 +67,7 @@ pub(crate) struct Progress {
 impl Progress {
     /// The progress of a session whose previous connection has left none.
     pub(crate) fn unknown() -> Self {
-        Self { doubtful: Blocks([u64::MAX; 8]), ..Self::default() }
+        Self { doubtful: Blocks::ALL, ..Self::default() }
     }
 }
 
@@ -76,6 +76,8 @@ impl Progress {
 struct Blocks([u64; 8]);
 
 impl Blocks {
+    const ALL: Self = Self([u64::MAX; 8]);
+
     fn contains(&self, id: NonZeroU16) -> bool {
         let block = id.get() / BLOCK_IDS;
         self.0[usize::from(block / 64)] >> (block % 64) & 1 == 1
@@ -126,6 +128,11 @@ pub(crate) struct Window {
 impl Window {
     pub(crate) fn inherit(&mut self, Progress { unfinished, doubtful, reaction }: Progress) {
         (self.inherited, self.doubtful, self.reaction) = (unfinished, doubtful, reaction);
+    }
+
+    /// Makes every ID doubtful whose progress is not known.
+    pub(crate) fn doubt_all(&mut self) {
+        self.doubtful = Blocks::ALL;
     }
 
     /// Chooses the ID of a message, and lowers its QoS if the client could take it for another.

@@ -16,6 +16,9 @@ use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
 use crate::window::{Origin, Progress, Stage};
 
+/// A client that still sends this long after the `CONNACK` is taken to have read it.
+const CONNACK_TRANSIT_MS: u64 = 10_000;
+
 impl Session {
     pub(super) fn on_connect(&mut self, mut connect: v5::Connect) -> Result<(), Failure> {
         self.client.max_packet_size =
@@ -198,11 +201,23 @@ impl Session {
             ));
         }
         (self.phase, self.client.has_session) = (Phase::Running, true);
+        self.client.accepted_at = self.core.timers.now();
         self.core.timers.end_handshake();
         self.core.timers.set_heartbeats(0, u64::from(self.client.keep_alive) * 1500);
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.write(Packet::PublishRelease(packet::release(id, true)));
+        }
+    }
+
+    /// Whether `packet` shows that the client has read the `CONNACK`.
+    pub(super) fn follows_connack(&self, packet: &Packet) -> bool {
+        match packet {
+            Packet::PublishAck(ack) | Packet::PublishReceived(ack) => {
+                self.window.in_flight.contains_key(&ack.packet_id)
+            }
+            Packet::Disconnect(_) => true,
+            _ => self.core.timers.now() >= self.client.accepted_at + CONNACK_TRANSIT_MS,
         }
     }
 
@@ -225,6 +240,9 @@ impl Session {
         if !std::mem::take(&mut self.client.has_session) {
             return;
         }
+        if self.client.expects_session {
+            self.window.doubt_all();
+        }
         let unacknowledged = self.window.in_flight.values().filter_map(|it| match &it.origin {
             Origin::Retained(filter) if it.stage == Stage::Sent => Some(filter.clone()),
             _ => None,
@@ -239,9 +257,7 @@ impl Session {
             handover.retained.clear();
             state = model::codec::encode(&handover);
         }
-        // A client that has missed the `CONNACK` has not discarded the state of its earlier session.
-        let is_unknown = self.client.expects_session && self.core.frames_in == 1;
-        if is_unknown || self.client.expiry == SessionExpiry::AT_CLOSE {
+        if self.client.expiry == SessionExpiry::AT_CLOSE {
             state = Bytes::new();
         }
         let (publish_will, expiry) = (self.client.publishes_will, self.client.expiry);

@@ -94,6 +94,7 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
     ] {
         let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+        harness.after_connack().write(b"\xc0\0").responses();
         let first = message("a", 2, "x");
         harness.deliver(QOS_1, 7, &first);
         for step in steps.split(' ') {
@@ -152,9 +153,31 @@ fn a_release_leaves_out_the_ids_whose_progress_is_known() {
 
 #[test]
 fn ids_are_released_if_the_client_may_have_missed_that_its_session_is_new() {
-    let mut harness = Harness::connect(5, PERSISTENT);
-    harness.reconnect().subscribe("a", 2, &[]).responses();
-    assert_eq!(harness.deliver(QOS_1, 1, &message("a", 2, "x")).responses(), releases(1..128));
+    for (step, is_released) in [
+        ("nothing", true),
+        ("ping", true),
+        ("stray PUBACK", true),
+        ("late ping", false),
+        ("PUBACK", false),
+        ("DISCONNECT", false),
+    ] {
+        let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+        match step {
+            "nothing" => {}
+            "ping" => _ = harness.write(b"\xc0\0"),
+            "stray PUBACK" => _ = harness.ack("PUBACK", 1),
+            "late ping" => _ = harness.after_connack().write(b"\xc0\0"),
+            "PUBACK" => _ = harness.deliver(QOS_1, 1, &message("a", 1, "x")).ack("PUBACK", 1),
+            _ => _ = harness.write(b"\xe0\0"),
+        }
+        harness.reconnect().responses();
+        let expected = if is_released { releases(1..128) } else { "a=x q2 #2".to_owned() };
+        assert_eq!(
+            harness.deliver(QOS_1, 2, &message("a", 2, "x")).responses(),
+            expected,
+            "{step}"
+        );
+    }
 }
 
 fn with_retained(properties: &[u8], qos: u8) -> Harness {

@@ -100,6 +100,12 @@ impl Harness {
         self.lose_connection().resume()
     }
 
+    /// Advances the time until the client must have read its `CONNACK`.
+    pub(crate) fn after_connack(&mut self) -> &mut Self {
+        self.session.on_tick(10_000, 0, true);
+        self
+    }
+
     /// Resumes the stored session without the state of its connection.
     pub(crate) fn crash(&mut self) -> &mut Self {
         self.stored.state.clear();
