@@ -6,12 +6,14 @@ pub(crate) mod scopes;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, Header, Validation};
 use metadata::access::LoginRefusal;
 use serde_json::{Map, Value};
+use tokio::time::Instant;
 
 use self::keys::{Key, KeyStore};
 use self::scopes::Scopes;
@@ -31,7 +33,19 @@ pub(crate) struct Token {
     /// The `sub` claim. Unlike a preferred user name, it is unique.
     pub(crate) subject: Option<String>,
     pub(crate) expires_at_ms: u64,
+    /// When the token was verified, on the system clock and on the monotonic clock.
+    verified_at: (u64, Instant),
     pub(crate) scopes: Arc<Scopes>,
+}
+
+impl Token {
+    /// The time until the token expires. The system clock, which reads `now_ms`, can be stepped in
+    /// either direction, and the earlier expiry applies.
+    pub(crate) fn remaining(&self, now_ms: u64) -> Duration {
+        let left_at = |ms| Duration::from_millis(self.expires_at_ms.saturating_sub(ms));
+        let (verified_ms, verified) = self.verified_at;
+        left_at(now_ms).min(left_at(verified_ms).saturating_sub(verified.elapsed()))
+    }
 }
 
 #[derive(Debug)]
@@ -137,6 +151,7 @@ fn validate(
         user: user.to_owned(),
         subject: text("sub").map(str::to_owned),
         expires_at_ms,
+        verified_at: (now_ms, Instant::now()),
         scopes: Arc::new(extract_scopes(config, claims)),
     })
 }

@@ -132,9 +132,14 @@ impl Principal {
         self.token.as_ref().map(|token| token.expires_at_ms)
     }
 
+    /// The time until the user's token expires; `None` without a token.
+    pub fn time_to_expiry(&self) -> Option<std::time::Duration> {
+        self.token.as_ref().map(|token| token.remaining(runtime::clock::system_time_ms()))
+    }
+
     /// Refuses work that outlasts the user's token, such as a move or a will.
     pub fn check_not_expired(&self) -> Result<(), Refusal> {
-        if self.expires_at_ms().is_some_and(|at_ms| at_ms <= runtime::clock::system_time_ms()) {
+        if self.time_to_expiry().is_some_and(|time| time.is_zero()) {
             let text = format!("the token of user '{}' has expired", self.user.name);
             return Err(Refusal::access_refused(text));
         }

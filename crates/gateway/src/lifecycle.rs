@@ -78,8 +78,9 @@ impl Gateway {
     pub(super) fn set_user(&mut self, user: &Principal) {
         self.user = Some(Arc::clone(&user.name));
         self.record.set_user(user.clone());
-        self.expiry_timer =
-            user.expires_at_ms().map(|at_ms| start_expiry_timer(Arc::clone(&self.record), at_ms));
+        self.expiry_timer = user
+            .expires_at_ms()
+            .map(|_| start_expiry_timer(Arc::clone(&self.record), user.clone()));
         self.recheck_timer = user.recheck_interval().map(|interval| {
             start_recheck_timer(Arc::clone(&self.cx), Arc::clone(&self.record), interval)
         });

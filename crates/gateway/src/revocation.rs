@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event, STOMP_SUBSCRIPTION_PREFIX};
 use client_api::status::ClientProtocol;
@@ -20,7 +21,6 @@ use model::id::{ConsumerId, QueueId};
 use queue_shard::command::DeleteConditions;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
-use runtime::clock;
 use runtime::task::AbortOnDrop;
 
 use crate::connections::{ConnectionRecord, LoginState};
@@ -59,18 +59,11 @@ pub(crate) fn close_reason(cx: &GatewayContext, record: &ConnectionRecord) -> Op
 }
 
 /// Closes a connection when its token expires, unless the result is dropped before.
-pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> AbortOnDrop {
-    let remaining =
-        move || Duration::from_millis(expires_at_ms.saturating_sub(clock::system_time_ms()));
-    let lifetime = remaining();
+pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, user: Principal) -> AbortOnDrop {
     let timer = runtime::task::spawn(async move {
-        // The system clock can be stepped in either direction, and the earlier expiry applies.
-        let by_system_clock = async {
-            while !remaining().is_zero() {
-                tokio::time::sleep(remaining().min(CLOCK_CHECK_INTERVAL)).await;
-            }
-        };
-        drop(tokio::time::timeout(lifetime, by_system_clock).await);
+        while let Some(remaining) = user.time_to_expiry().filter(|time| !time.is_zero()) {
+            tokio::time::sleep(remaining.min(CLOCK_CHECK_INTERVAL)).await;
+        }
         record.close("credential expired");
     });
     AbortOnDrop(timer.abort_handle())

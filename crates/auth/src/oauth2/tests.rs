@@ -90,6 +90,16 @@ fn claims_supply_the_user_and_the_scopes() {
     assert_eq!(token.scopes.tags, ["monitoring", "management"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_step_of_the_clock_never_extends_a_token() {
+    let issuer = Issuer::new();
+    let token = issuer.verify(&issuer.sign(&json!({}))).unwrap();
+    tokio::time::advance(Duration::from_millis(400)).await;
+    let remaining =
+        [0, NOW_MS + 400, NOW_MS + 900].map(|now_ms| token.remaining(now_ms).as_millis());
+    assert_eq!(remaining, [600, 600, 100]);
+}
+
 #[test]
 fn invalid_claims_are_refused() {
     let issuer = Issuer::new();
