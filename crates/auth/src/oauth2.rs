@@ -186,6 +186,6 @@ fn strings(claim: Option<&Value>) -> Vec<&str> {
 
 /// Converts a number of seconds, which may have a fraction.
 fn to_millis(seconds: &Value) -> Option<u64> {
-    let duration = std::time::Duration::try_from_secs_f64(seconds.as_f64()?).ok()?;
+    let duration = Duration::try_from_secs_f64(seconds.as_f64()?).ok()?;
     u64::try_from(duration.as_millis()).ok()
 }

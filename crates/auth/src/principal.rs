@@ -133,7 +133,7 @@ impl Principal {
     }
 
     /// The time until the user's token expires; `None` without a token.
-    pub fn time_to_expiry(&self) -> Option<std::time::Duration> {
+    pub fn time_to_expiry(&self) -> Option<Duration> {
         self.token.as_ref().map(|token| token.remaining(runtime::clock::system_time_ms()))
     }
 
