@@ -16,6 +16,7 @@ use tokio::task::JoinHandle;
 
 pub mod alarms;
 pub mod memory;
+pub(crate) mod storage;
 pub mod usage;
 
 use alarms::AlarmMonitor;

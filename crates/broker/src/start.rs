@@ -636,6 +636,11 @@ impl OpenedStorage {
             spawn_critical("alarm notifier", failed, notifier),
             spawn_critical("alarm broadcaster", failed, broadcaster),
             spawn_critical("resource monitor", failed, monitor),
+            spawn_critical(
+                "storage monitor",
+                failed,
+                crate::limits::storage::run(Arc::clone(&node)),
+            ),
             spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
             spawn_critical("ballast", failed, ballast),

@@ -8,6 +8,7 @@ mod replicated_metadata;
 mod revocation;
 mod shovels;
 mod statistics;
+mod storage_limit;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,7 +2,8 @@
 //! because their messages may be stored on the affected node.
 //!
 //! ```text
-//!  message = flags u8 (1 = memory, 2 = disk, 4 = full journal)
+//!  alarms  = flags u8 (1 = memory, 2 = disk, 4 = full journal)
+//!  storage = map from virtual host to bytes
 //! ```
 
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::id::NodeId;
 
+use crate::storage_alarms::BytesByVhost;
 use crate::{Cluster, channel};
 
 const MEMORY_FLAG: u8 = 1;
@@ -71,6 +73,25 @@ impl Cluster {
         let _guard = self.alarm_send_lock.lock();
         // A disconnected peer receives the state when it reconnects.
         self.send_queues.send(to, channel::ALARMS, encode(self.alarms.local_alarms()));
+    }
+
+    /// Reports the size of the queues that this node serves. Call it periodically while `limits` is not
+    /// empty, because a peer that connects later gets only the next report.
+    pub fn report_storage(&self, limits: BytesByVhost, used: BytesByVhost) {
+        let message = model::codec::encode(&used);
+        self.alarms.set_local_storage(limits, used);
+        for peer in self.connected_peers() {
+            self.send_queues.send(peer.id, channel::STORAGE, message.clone());
+        }
+    }
+
+    pub(super) fn on_storage(&self, from: NodeId, mut message: Bytes) {
+        match model::codec::take(&mut message) {
+            Ok(used) => self.alarms.set_remote_storage(from, used),
+            Err(error) => {
+                tracing::warn!(node = %self.peer_name(from), %error, "failed to decode storage report from peer");
+            }
+        }
     }
 
     pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {

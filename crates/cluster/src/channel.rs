@@ -49,6 +49,8 @@ pub(crate) const PROBES: u8 = PRIORITY | 0x11;
 pub(crate) const STOPPING: u8 = PRIORITY | 0x12;
 /// Requests to close an MQTT connection and hand over its session.
 pub const SESSION_TAKEOVERS: u8 = 19;
+/// The size of the queues that the sender serves, for storage limits.
+pub(crate) const STORAGE: u8 = 20;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = SESSION_TAKEOVERS as usize + 1;
 

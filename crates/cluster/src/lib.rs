@@ -49,6 +49,7 @@ pub mod resource_alarms;
 pub mod resync;
 pub mod send_queues;
 mod sole_member;
+pub mod storage_alarms;
 pub mod stored_metadata;
 pub mod transport;
 
@@ -615,6 +616,9 @@ impl Handler for PeerDispatcher {
             }
             channel::READ_LEASES => {
                 messages.drain(..).for_each(|message| cluster.on_applied_index(from, &message));
+            }
+            channel::STORAGE => {
+                messages.drain(..).for_each(|message| cluster.on_storage(from, message));
             }
             channel::ALARMS => {
                 messages.drain(..).for_each(|message| cluster.on_alarms(from, &message));

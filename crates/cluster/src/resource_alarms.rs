@@ -1,22 +1,37 @@
 //! Combines all conditions that block publishers: low memory, low disk space or a full journal, on
-//! this node or any other.
+//! this node or any other, and the storage limit of their virtual host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
 
+use metadata::objects::Name;
 use model::id::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::alarms::Alarms;
+use crate::storage_alarms::{BytesByVhost, StorageAlarms};
+
+/// The publishers that are blocked.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Blocked {
+    /// The reason, if a memory or disk alarm blocks all publishers.
+    pub all: Option<&'static str>,
+    /// The virtual hosts that have reached their storage limit.
+    pub vhosts: BTreeSet<Name>,
+}
+
+impl Blocked {
+    /// The reason to send in `connection.blocked`; `None` if the publishers of `vhost` may publish.
+    pub fn reason(&self, vhost: &str) -> Option<&'static str> {
+        self.all.or_else(|| self.vhosts.contains(vhost).then_some("vhost storage limit reached"))
+    }
+}
 
 /// This node's view of the resource alarms in the cluster.
 #[derive(Debug, Default)]
 pub struct ResourceAlarms {
-    blocked: AtomicBool,
     sources: Mutex<AlarmSources>,
-    /// The reason to send in `connection.blocked`; `None` while publishers are not blocked.
-    reason: watch::Sender<Option<&'static str>>,
+    blocked: watch::Sender<Blocked>,
     /// This node's alarms, which are broadcast to its peers.
     local: watch::Sender<Alarms>,
 }
@@ -33,6 +48,7 @@ struct AlarmSources {
     full_peers: BTreeSet<NodeId>,
     /// The number of times that the last disk alarm in the cluster has cleared.
     disk_recoveries: u64,
+    storage: StorageAlarms,
 }
 
 impl ResourceAlarms {
@@ -40,9 +56,19 @@ impl ResourceAlarms {
         Self::default()
     }
 
-    /// Returns whether publishers are blocked.
-    pub fn is_blocked(&self) -> bool {
-        self.blocked.load(Ordering::Acquire)
+    /// Returns whether any node has a memory or disk alarm.
+    pub fn blocks_all(&self) -> bool {
+        self.blocked.borrow().all.is_some()
+    }
+
+    /// Returns whether the publishers of `vhost` are blocked.
+    pub fn blocks(&self, vhost: &str) -> bool {
+        self.blocked.borrow().reason(vhost).is_some()
+    }
+
+    /// Returns the virtual hosts that have reached their storage limit.
+    pub fn full_vhosts(&self) -> BTreeSet<Name> {
+        self.blocked.borrow().vhosts.clone()
     }
 
     pub fn local_alarms(&self) -> Alarms {
@@ -71,9 +97,9 @@ impl ResourceAlarms {
         sources.full_peers.iter().copied().chain(sources.journal_full.then_some(local)).collect()
     }
 
-    /// Subscribes to changes of the reason for blocking.
-    pub fn subscribe(&self) -> watch::Receiver<Option<&'static str>> {
-        self.reason.subscribe()
+    /// Subscribes to changes of the blocked publishers.
+    pub fn subscribe(&self) -> watch::Receiver<Blocked> {
+        self.blocked.subscribe()
     }
 
     /// Subscribes to changes of this node's alarms.
@@ -85,11 +111,21 @@ impl ResourceAlarms {
     pub(crate) fn set_remote(&self, node: NodeId, alarms: Option<Alarms>) {
         self.update(|sources| {
             sources.remote.remove(&node);
-            let Some(alarms) = alarms else { return };
+            let Some(alarms) = alarms else { return drop(sources.storage.remote.remove(&node)) };
             sources.remote.extend(alarms.any().then_some((node, alarms)));
             sources.full_peers.remove(&node);
             sources.full_peers.extend(alarms.journal_full.then_some(node));
         });
+    }
+
+    /// Records the storage limits, and the size of the queues that this node serves.
+    pub(crate) fn set_local_storage(&self, limits: BytesByVhost, used: BytesByVhost) {
+        self.update(|sources| (sources.storage.limits, sources.storage.local) = (limits, used));
+    }
+
+    /// Records the size of the queues that a peer serves.
+    pub(crate) fn set_remote_storage(&self, node: NodeId, used: BytesByVhost) {
+        self.update(|sources| drop(sources.storage.remote.insert(node, used)));
     }
 
     /// Records the alarms derived from memory and disk samples.
@@ -115,9 +151,9 @@ impl ResourceAlarms {
         let had_disk_alarm = sources.combined().disk;
         update(&mut sources);
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
-        let (local, reason) = (sources.local(), sources.combined().reason());
-        self.blocked.store(reason.is_some(), Ordering::Release);
-        self.reason.send_if_modified(|old| std::mem::replace(old, reason) != reason);
+        let (local, all) = (sources.local(), sources.combined().reason());
+        let new = Blocked { all, vhosts: sources.storage.update().clone() };
+        self.blocked.send_if_modified(|old| std::mem::replace(old, new) != *old);
         self.local.send_if_modified(|old| std::mem::replace(old, local) != local);
     }
 }
@@ -146,13 +182,13 @@ mod tests {
         let resource_alarms = ResourceAlarms::new();
         resource_alarms.set_journal_full(true);
         resource_alarms.set_sampled(Alarms { memory: true, disk: true, journal_full: false });
-        assert_eq!(*resource_alarms.subscribe().borrow(), Some("low on memory & disk"));
+        assert_eq!(resource_alarms.subscribe().borrow().all, Some("low on memory & disk"));
         resource_alarms.set_sampled(Alarms::default());
-        assert_eq!(*resource_alarms.subscribe().borrow(), Some("low on disk"));
-        assert!(resource_alarms.is_blocked());
+        assert_eq!(resource_alarms.subscribe().borrow().all, Some("low on disk"));
+        assert!(resource_alarms.blocks_all());
         resource_alarms.set_journal_full(false);
-        assert_eq!(*resource_alarms.subscribe().borrow(), None);
-        assert!(!resource_alarms.is_blocked());
+        assert_eq!(resource_alarms.subscribe().borrow().all, None);
+        assert!(!resource_alarms.blocks_all());
     }
 
     #[test]
@@ -161,7 +197,7 @@ mod tests {
         for (full, is_blocked) in [(true, true), (true, true), (false, true), (false, false)] {
             resource_alarms.on_named_journal_full(full);
             assert_eq!(
-                (resource_alarms.local_alarms().disk, resource_alarms.is_blocked()),
+                (resource_alarms.local_alarms().disk, resource_alarms.blocks_all()),
                 (is_blocked, is_blocked)
             );
         }
@@ -169,7 +205,7 @@ mod tests {
         resource_alarms.set_journal_full(true);
         resource_alarms.set_journal_full(false);
         assert_eq!(
-            *resource_alarms.subscribe().borrow(),
+            resource_alarms.subscribe().borrow().all,
             Some("low on disk"),
             "journals are tracked separately"
         );
@@ -188,7 +224,7 @@ mod tests {
         let (b, c) = (NodeId(2), NodeId(3));
         resource_alarms.set_remote(b, Some(disk));
         resource_alarms.set_remote(c, Some(memory));
-        assert_eq!(*reason.borrow_and_update(), Some("low on memory & disk"));
+        assert_eq!(reason.borrow_and_update().all, Some("low on memory & disk"));
         assert_eq!(
             (resource_alarms.local_alarms(), resource_alarms.remote_alarms(c)),
             (Alarms::default(), memory)
@@ -196,14 +232,14 @@ mod tests {
         assert!(!local.has_changed().expect("sender is alive"), "local alarms are unchanged");
         // Node c is lost or clears its alarm.
         resource_alarms.set_remote(c, None);
-        assert_eq!(*reason.borrow_and_update(), Some("low on disk"));
+        assert_eq!(reason.borrow_and_update().all, Some("low on disk"));
         resource_alarms.set_sampled(disk);
         assert!(!reason.has_changed().expect("sender is alive"), "the reason is unchanged");
         assert_eq!(*local.borrow_and_update(), disk);
         resource_alarms.set_remote(b, Some(Alarms::default()));
-        assert!(resource_alarms.is_blocked());
+        assert!(resource_alarms.blocks_all());
         resource_alarms.set_sampled(Alarms::default());
-        assert_eq!(*reason.borrow_and_update(), None);
-        assert!(!resource_alarms.is_blocked());
+        assert_eq!(reason.borrow_and_update().all, None);
+        assert!(!resource_alarms.blocks_all());
     }
 }

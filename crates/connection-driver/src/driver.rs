@@ -224,8 +224,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                     }
                 }
                 request if request.expects_reply() => {
+                    // An alarm of the virtual host must stop the publishes that have already been read.
+                    let is_open = matches!(request, Request::Open { .. });
                     let Some(reply) = self.call(request).await else { continue };
-                    if self.session.wants_events_before_reply() {
+                    if is_open || self.session.wants_events_before_reply() {
                         self.mailbox.take_events(&mut self.events);
                         self.process_events().await;
                     }

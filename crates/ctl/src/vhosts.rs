@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::body::definitions::{LimitValue, VhostSettings};
+use metadata::objects::limit::VhostLimit;
 use serde_json::Value;
 
 use crate::cli::{VhostCommand, VhostMetadata};
@@ -56,7 +57,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &VhostCommand) -> Re
                 },
             )
         }
-        VhostCommand::ClearVhostLimits => ["max-connections", "max-queues"]
+        VhostCommand::ClearVhostLimits => VhostLimit::ALL
+            .map(VhostLimit::as_str)
             .iter()
             .try_for_each(|name| cx.client.delete(path!("vhost-limits/{}/{}", vhost, name))),
     }

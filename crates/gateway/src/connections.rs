@@ -9,6 +9,7 @@ use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
 use client_api::status::ClientProtocol;
+use cluster::resource_alarms::Blocked;
 use metadata::access::Access;
 use metadata::state::State;
 use model::id::ConnectionId;
@@ -56,8 +57,12 @@ impl ConnectionRecord {
         self.login.lock().user = Some(user);
     }
 
-    pub(crate) fn set_access(&self, access: Access) {
-        self.login.lock().access = Some(access);
+    fn alarm_reason(&self, blocked: &Blocked) -> Option<&'static str> {
+        self.login
+            .lock()
+            .access
+            .as_ref()
+            .map_or(blocked.all, |access| blocked.reason(&access.vhost))
     }
 
     /// Reloads the permissions and returns whether they may have changed.
@@ -90,9 +95,9 @@ pub struct Connections {
 #[derive(Debug, Default)]
 struct OpenConnections {
     records: BTreeMap<ConnectionId, Arc<ConnectionRecord>>,
-    /// The resource alarm last sent to the connections. Shares a lock with `records`, so that a new
+    /// The alarms last sent to the connections. Shares a lock with `records`, so that a new
     /// connection sees each change exactly once.
-    alarm: Option<&'static str>,
+    blocked: Blocked,
 }
 
 impl Connections {
@@ -123,11 +128,21 @@ impl Connections {
             login: Mutex::default(),
         });
         let mut open = self.open.lock();
-        if open.alarm.is_some() {
-            record.handle.sink.post_one(alarm_event(open.alarm));
+        if open.blocked.all.is_some() {
+            record.handle.sink.post_one(alarm_event(open.blocked.all));
         }
         open.records.insert(id, Arc::clone(&record));
         record
+    }
+
+    /// Records the virtual host of a connection, and posts `Blocked` if that has an alarm.
+    pub(crate) fn set_access(&self, record: &ConnectionRecord, access: Access) {
+        let open = self.open.lock();
+        let reason = open.blocked.reason(&access.vhost);
+        if reason != record.alarm_reason(&open.blocked) {
+            record.handle.sink.post_one(alarm_event(reason));
+        }
+        record.login.lock().access = Some(access);
     }
 
     /// Creates a record for a management request. The record has a unique ID but is not registered.
@@ -176,8 +191,8 @@ impl Connections {
         self.open.lock().records.values().map(Arc::clone).collect()
     }
 
-    pub(crate) fn has_alarm(&self) -> bool {
-        self.open.lock().alarm.is_some()
+    pub(crate) fn has_alarm(&self, vhost: &str) -> bool {
+        self.open.lock().blocked.reason(vhost).is_some()
     }
 
     pub fn count(&self) -> usize {
@@ -196,17 +211,16 @@ impl Connections {
         count
     }
 
-    /// Notifies all connections if the alarm reason has changed. `None` means that no alarm is
-    /// active.
-    pub(crate) fn notify_alarm(&self, reason: Option<&'static str>) {
+    /// Notifies the connections whose alarm has changed.
+    pub(crate) fn notify_alarms(&self, blocked: Blocked) {
         let mut open = self.open.lock();
-        if open.alarm == reason {
-            return;
-        }
-        open.alarm = reason;
         for record in open.records.values() {
-            record.handle.sink.post_one(alarm_event(reason));
+            let reason = record.alarm_reason(&blocked);
+            if reason != record.alarm_reason(&open.blocked) {
+                record.handle.sink.post_one(alarm_event(reason));
+            }
         }
+        open.blocked = blocked;
     }
 }
 

@@ -129,11 +129,11 @@ impl GatewayContext {
     /// Notifies all connections whenever an alarm is raised or cleared. Runs for the lifetime of
     /// the node.
     pub async fn notify_connections_of_alarms(self: Arc<Self>, alarms: Arc<ResourceAlarms>) {
-        let mut reason = alarms.subscribe();
+        let mut blocked = alarms.subscribe();
         loop {
-            let current = *reason.borrow_and_update();
-            self.connections.notify_alarm(current);
-            if reason.changed().await.is_err() {
+            let current = blocked.borrow_and_update().clone();
+            self.connections.notify_alarms(current);
+            if blocked.changed().await.is_err() {
                 return;
             }
         }

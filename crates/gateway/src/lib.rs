@@ -153,6 +153,8 @@ pub struct Gateway {
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
     staged_bytes: usize,
+    /// The bytes that fan-outs have added to the messages since the last flush.
+    copied_bytes: usize,
     /// Commands that wait for room in the publish window, and are posted after `staged`. No input
     /// is read meanwhile.
     paced: PacedCommands,
@@ -244,6 +246,7 @@ impl Gateway {
             session: None,
             staged,
             staged_bytes: 0,
+            copied_bytes: 0,
             paced: PacedCommands::default(),
             routing_steps: 0,
             detached: BTreeMap::new(),
@@ -438,7 +441,7 @@ impl Gateway {
     /// Posts the staged commands and local events, and flushes the counters.
     fn flush(&mut self) {
         self.stage_detached();
-        self.staged_bytes = 0;
+        (self.staged_bytes, self.copied_bytes) = (0, 0);
         for (index, staged) in self.staged.iter_mut().enumerate() {
             if staged.commands.is_empty() {
                 continue;

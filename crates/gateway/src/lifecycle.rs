@@ -122,7 +122,7 @@ impl Gateway {
         };
         // `crate::revocation` handles user and vhost deletions from here on; earlier ones are
         // caught below.
-        self.record.set_access(access.clone());
+        self.cx.connections.set_access(&self.record, access.clone());
         if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
@@ -194,7 +194,7 @@ impl Gateway {
         })?;
         let access = renewed.access(state, vhost).await?;
         self.set_user(&renewed);
-        self.record.set_access(access.clone());
+        self.cx.connections.set_access(&self.record, access.clone());
         if let Some(session) = &mut self.session {
             (session.principal, session.access) = (renewed, access);
         }

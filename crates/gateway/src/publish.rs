@@ -8,6 +8,7 @@ use amqp_codec::properties::Properties;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutcome, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
+use metadata::objects::limit::VhostLimit;
 use metadata::refusal::Refusal;
 use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
@@ -26,7 +27,7 @@ use runtime::{clock, lease_clock};
 use tokio::sync::oneshot;
 
 use crate::pacing::PacedCommands;
-use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to};
+use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
 
 /// How the outcome of a publish is reported.
 enum ConfirmMode {
@@ -95,8 +96,7 @@ impl Gateway {
         let mut mode = ConfirmMode::of(&publish);
         // `BCC` has not been validated, and would affect dead-lettering.
         let publish = Publish { message: cc_bcc::strip_bcc(publish.message), ..publish };
-        self.dispatch_routed(publish, &options, target.as_slice(), &mut mode);
-        Ok(())
+        self.dispatch_routed(publish, &options, target.as_slice(), &mut mode)
     }
 
     #[inline]
@@ -162,9 +162,9 @@ impl Gateway {
             if plain {
                 let options = delivery_options(&properties, expiration(&properties)?);
                 let targets = std::mem::take(&mut self.last_route.targets);
-                self.dispatch_routed(publish, &options, &targets, mode);
+                let result = self.dispatch_routed(publish, &options, &targets, mode);
                 self.last_route.targets = targets;
-                return Ok(());
+                return result;
             }
         }
         self.publish_checked(publish, remote_access, mode)
@@ -269,7 +269,29 @@ impl Gateway {
             let store = state.queue(&vhost, mqtt::RETAINED_QUEUE).filter(|_| extra.retain);
             targets.extend(store.map(|store| Target { id: store.id, durable: true }));
         }
-        self.dispatch_routed(publish, &options, &targets, mode);
+        self.dispatch_routed(publish, &options, &targets, mode)
+    }
+
+    /// Counts the `bytes` that a fan-out adds to a message. An alarm does not stop a publish or a
+    /// transaction that has been accepted, so each connection may add only its share of the storage limit.
+    fn account_copies(&mut self, bytes: usize) -> Result<(), Error> {
+        // Earlier publishes of the same batch take up to one window.
+        let slack = 2 * self.cx.config.publish_window;
+        let total = self.copied_bytes.saturating_add(bytes);
+        if total > slack {
+            let VhostSession { state, vhost, .. } = self.session()?;
+            let connections = state.vhost_limit(vhost, VhostLimit::MaxConnections).unwrap_or(1);
+            if let Some(limit) = state.vhost_limit(vhost, VhostLimit::MaxStorageBytes)
+                && let share = limit / connections.max(1) + slack as u64
+                && total as u64 > share
+            {
+                return Err(Error::precondition(format!(
+                    "the copies of the message or transaction exceed {share} bytes, one connection's \
+                     share of max-storage-bytes in vhost '{vhost}'; publish less at once, or to fewer queues"
+                )));
+            }
+        }
+        self.copied_bytes = total;
         Ok(())
     }
 
@@ -363,13 +385,16 @@ impl Gateway {
         options: &DeliveryOptions,
         targets: &[Target],
         mode: &mut ConfirmMode,
-    ) {
+    ) -> Result<(), Error> {
+        if targets.len() > 1 {
+            self.account_copies(publish.message.encoded_len() * (targets.len() - 1))?;
+        }
         self.exchange_meter.count_publish(targets);
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
             if self.has_outdated_routes() && self.refuse_unrouted(mode) {
-                return;
+                return Ok(());
             }
             if publish.mandatory {
                 self.exchange_meter.returned += 1;
@@ -381,7 +406,7 @@ impl Gateway {
                 self.pending_counters.unroutable_dropped += 1;
             }
             self.confirm_unrouted(mode);
-            return;
+            return Ok(());
         }
         self.pending_counters.routed += 1;
         self.pending_counters.routed_copies += targets.len() as u64;
@@ -390,6 +415,7 @@ impl Gateway {
             && (publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue));
         let confirm_target = self.confirm_target(mode, targets.len(), requires_queue);
         self.stage_enqueues(publish.message, options, targets, confirm_target);
+        Ok(())
     }
 
     /// Stages one publish command per target queue.
@@ -581,7 +607,7 @@ impl Gateway {
             if let Err(error) = result {
                 // Roll back; nothing has been flushed yet.
                 self.staged.fill_with(StagedCommands::default);
-                self.staged_bytes = 0;
+                (self.staged_bytes, self.copied_bytes) = (0, 0);
                 self.paced = PacedCommands::default();
                 self.events.clear();
                 return Err(error);

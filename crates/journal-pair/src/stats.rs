@@ -34,6 +34,11 @@ impl OpenJournals {
         RegisteredJournal { journal, registry: self.clone() }
     }
 
+    /// See [`Journal::size_reader`].
+    pub fn size_readers(&self) -> Vec<journal::size::SizeReader> {
+        self.0.lock().open.iter().map(|journal| journal.size_reader()).collect()
+    }
+
     /// The sum over the named journals and the node's own.
     pub fn total_with(&self, node_journal: &Journal) -> JournalStats {
         let inner = self.0.lock();

@@ -268,6 +268,15 @@ impl Index {
         pages.and_then(|pages| pages.get(&(page.number, slot))).copied().unwrap_or_default()
     }
 
+    /// The live records of a keyspace, by page number.
+    pub(crate) fn live_pages(&self, keyspace: KeyspaceId) -> BTreeMap<u64, Bitmap> {
+        let mut merged = BTreeMap::<u64, Bitmap>::new();
+        for (&(number, _), &live) in self.pages(keyspace, Layer::Records).into_iter().flatten() {
+            merged.entry(number).and_modify(|all| *all = *all | live).or_insert(live);
+        }
+        merged
+    }
+
     /// The number of the first page from `number` on that has live records.
     pub(crate) fn next_page(&self, keyspace: KeyspaceId, number: u64) -> Option<u64> {
         let ((number, _), _) = self.pages(keyspace, Layer::Records)?.range((number, 0)..).next()?;

@@ -25,6 +25,7 @@ use crate::options::Options;
 use crate::read::{self, ReadStats};
 use crate::recovery::{self, JournalParts, Recovery};
 use crate::segment_worker::{Job, JobResult, SegmentWorker};
+use crate::size::SizeReader;
 use crate::stats::Stats;
 use crate::submit_queue::{ShutdownMode, SubmitQueue};
 use crate::summary::Layer;
@@ -194,6 +195,11 @@ impl Journal {
     /// an error if neither the record nor the summary of its segment can be read. Blocks on disk I/O.
     pub fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
         self.count_reads(|stats| table::list(&self.shared.index, keyspace, seqs, stats))
+    }
+
+    /// Returns a handle with which to measure keyspaces.
+    pub fn size_reader(&self) -> SizeReader {
+        SizeReader(Arc::clone(&self.shared.index))
     }
 
     fn count_reads<T>(&self, read: impl FnOnce(&mut ReadStats) -> T) -> T {

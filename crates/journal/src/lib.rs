@@ -22,6 +22,7 @@ pub mod listener;
 pub mod op;
 pub mod options;
 pub mod read_only;
+pub mod size;
 pub mod stats;
 
 // Write and read paths.

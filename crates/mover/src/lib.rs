@@ -53,8 +53,8 @@ pub trait MoveHost: Send + Sync + 'static {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
-    /// Whether a resource alarm blocks publishers.
-    fn has_alarm(&self) -> bool;
+    /// Whether a resource alarm blocks the publishers of `vhost`.
+    fn has_alarm(&self, vhost: &str) -> bool;
 
     /// The pool that the messages of all moves on this node are charged to.
     fn memory_pool(&self) -> Pool;

@@ -83,7 +83,7 @@ impl MoveHost for Mutex<Queues> {
         Arc::new(self.lock().state.clone())
     }
 
-    fn has_alarm(&self) -> bool {
+    fn has_alarm(&self, _: &str) -> bool {
         self.lock().has_alarm
     }
 

@@ -550,10 +550,10 @@ impl<H: MoveHost> Transfer<H> {
             }
             let state = self.host.state();
             self.plan.check(&state).await?;
-            if !self.host.has_alarm() {
+            if !self.host.has_alarm(&self.plan.source.vhost) {
                 return Ok(state);
             }
-            let reason = "a memory or disk alarm is in effect".to_owned();
+            let reason = "a resource alarm is in effect".to_owned();
             self.pause(backoff, Stall { reason, timeout: Duration::MAX }).await?;
             backoff.since = Instant::now();
         }

@@ -79,8 +79,8 @@ impl fmt::Debug for NodeClusterHandle {
 }
 
 impl ClusterStatus for NodeClusterHandle {
-    fn has_alarm(&self) -> bool {
-        self.cluster.alarms.is_blocked()
+    fn has_alarm(&self, vhost: &str) -> bool {
+        self.cluster.alarms.blocks(vhost)
     }
 
     fn has_current_metadata(&self) -> bool {

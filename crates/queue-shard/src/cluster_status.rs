@@ -6,8 +6,8 @@ use crate::spec::QueueSpec;
 
 /// Alarms and permissions as known to this node. No method blocks.
 pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
-    /// Whether any node of the cluster has a memory or disk alarm.
-    fn has_alarm(&self) -> bool;
+    /// Whether an alarm blocks the publishers of `vhost`.
+    fn has_alarm(&self, vhost: &str) -> bool;
 
     /// Whether a routing table that is loaded after this call contains every completed binding.
     fn has_current_metadata(&self) -> bool;

@@ -428,7 +428,7 @@ impl Forwarder {
                 }
             }
         }
-        let has_alarm = cx.cluster.has_alarm();
+        let has_alarm = cx.cluster.has_alarm(&source.spec.vhost);
         if has_alarm {
             self.send_held(cx, source, &mut pass);
         } else if !self.held.is_empty() {

@@ -75,6 +75,11 @@ pub struct QueueView {
 }
 
 impl QueueView {
+    /// The size of the bodies of all messages, whatever their state.
+    pub fn body_bytes(&self) -> u64 {
+        self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes
+    }
+
     /// Fills in the statistics that are common to classic and quorum queues.
     pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
         let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));

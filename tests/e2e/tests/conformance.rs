@@ -340,6 +340,21 @@ fn alarms_block_only_publishers<S: Store>() {
     }
 }
 
+fn storage_limit_blocks_publishers_on_every_node<S: Store>() {
+    let cluster = start::<S>();
+    put(&cluster, "vhost-limits/%2F/max-storage-bytes", &json!({"value": 8 * MIB}));
+    fill::<S>(&cluster, Purpose::Keep, 1, 8 * MIB);
+    for node in 0..S::NODES {
+        let api = cluster.api(node);
+        until("the alarm is reported", || api.get("problems").text().contains("storage_alarm"));
+    }
+    let mut publisher = publish::<S>(&cluster, Purpose::Keep, 1..2, KIB);
+    assert_eq!(publisher.await_blocked().unwrap(), "vhost storage limit reached");
+    S::empty(&cluster);
+    publisher.await_unblocked().unwrap();
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+}
+
 fn memory_is_reported_and_does_not_hold_the_backlog<S: Store>() {
     let cluster = start::<S>();
     let (idle, resident) = (statistic::<S>(&cluster, "memory"), cluster.resident_bytes());
@@ -443,6 +458,7 @@ macro_rules! conformance {
             queue_limit_refuses_creation
             operator_policy_limits_the_size_and_the_excess_is_reported
             alarms_block_only_publishers
+            storage_limit_blocks_publishers_on_every_node
             memory_is_reported_and_does_not_hold_the_backlog
             emptying_reclaims_disk_space_and_is_reported
             deletion_reclaims_disk_space_and_is_reported

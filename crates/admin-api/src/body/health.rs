@@ -180,6 +180,7 @@ pub enum ProblemSeverity {
 pub enum ProblemObjectType {
     Cluster,
     Node,
+    Vhost,
     Journal,
     Queue,
     Connection,

@@ -46,6 +46,9 @@ pub struct NodeStats {
     /// The threshold of the disk alarm.
     pub disk_free_limit: u64,
     pub disk_alarm: bool,
+    /// The virtual hosts that have reached their storage limit. Not sent to other nodes.
+    #[serde(skip)]
+    pub full_vhosts: Vec<String>,
     /// Open file descriptors, sockets included.
     pub fd_used: u64,
     /// The file descriptor limit.

@@ -234,7 +234,8 @@ pub(super) async fn restore(
     if messages.is_empty() {
         return Ok(());
     }
-    if node.resource_alarms.is_blocked() {
+    // A backup must restore even if it exceeds the storage limit of its virtual host.
+    if node.resource_alarms.blocks_all() {
         return Err(Refusal::unavailable("a memory or disk alarm is in effect"));
     }
     probe(node, queue).await.ok_or_else(|| Refusal::unavailable("the queue is unavailable"))?;

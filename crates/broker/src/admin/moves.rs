@@ -23,8 +23,8 @@ impl MoveHost for Node {
         self.router.state()
     }
 
-    fn has_alarm(&self) -> bool {
-        self.resource_alarms.is_blocked()
+    fn has_alarm(&self, vhost: &str) -> bool {
+        self.resource_alarms.blocks(vhost)
     }
 
     fn memory_pool(&self) -> Pool {

@@ -36,10 +36,8 @@ const IDLE_THRESHOLD_MS: u64 = 10_000;
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let now = clock::now();
     let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
-    let bytes =
-        view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;
     let persistent = messages.saturating_sub(view.transient.messages);
-    let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
+    let persistent_bytes = view.body_bytes().saturating_sub(view.transient.bytes);
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
     let key_memory = view.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
     // A stream keeps no state per message.
@@ -333,6 +331,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         disk_free: usage.disk_free,
         disk_free_limit: resources.disk_free_limit,
         disk_alarm: alarms.disk,
+        full_vhosts: node.resource_alarms.full_vhosts().iter().map(ToString::to_string).collect(),
         fd_used: usage::open_files(),
         fd_total: resources.open_files,
         sockets_used: node.sockets.used(runtime::sockets::Protocol::Client) as u64,

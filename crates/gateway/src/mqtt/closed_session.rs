@@ -86,7 +86,8 @@ impl ClosedSession {
     /// Publishes with the current permissions of the user. Does nothing during an alarm.
     async fn publish_will(&mut self) {
         let cx = Arc::clone(&self.client_id.cx);
-        let Some(Will { publish, .. }) = self.will.take_if(|_| !cx.connections.has_alarm()) else {
+        let has_alarm = cx.connections.has_alarm(&self.client_id.claim.vhost);
+        let Some(Will { publish, .. }) = self.will.take_if(|_| !has_alarm) else {
             return;
         };
         let (user, claim) = (self.user.clone(), self.client_id.claim.clone());

@@ -432,7 +432,7 @@ async fn disk_filling_during_sync_delays_retry() {
     fixture.finish_reset().await;
     let listener = fixture.driver.backup_listener.clone().unwrap();
     journal::listener::Listener::on_full(&*listener, true);
-    assert!(!fixture.driver.cx.alarms.is_blocked(), "a full backup does not block publishers");
+    assert!(!fixture.driver.cx.alarms.blocks_all(), "a full backup does not block publishers");
     // The active node times out the backup.
     fixture.driver.step(Event::ActiveLost);
     fixture.expect(Step::Close);

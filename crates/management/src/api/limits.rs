@@ -37,7 +37,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Limits by name.
 pub(super) type Limits = BTreeMap<&'static str, i64>;
 
-/// `max-connections` and `max-queues` of a virtual host, if set.
+/// `max-connections`, `max-queues` and `max-storage-bytes` of a virtual host, if set.
 #[derive(Serialize, ToSchema)]
 struct VhostLimits<'a> {
     vhost: &'a str,

@@ -13,6 +13,7 @@ pub(super) enum ProblemKind {
     PublishersBlocked,
     MemoryAlarm,
     DiskAlarm,
+    StorageAlarm,
     DiskStalled,
     FileDescriptorsExhausted,
     FileDescriptorsLow,
@@ -91,6 +92,7 @@ impl ProblemKind {
             Self::PublishersBlocked | Self::MemoryAlarm | Self::DiskAlarm => {
                 "troubleshooting.html#unblock-publishers"
             }
+            Self::StorageAlarm => "limits.html#limit-a-virtual-host",
             Self::FileDescriptorsExhausted | Self::FileDescriptorsLow => {
                 "input-limits.html#sockets-and-file-descriptors"
             }
@@ -132,7 +134,7 @@ impl ProblemKind {
     }
 
     pub(super) fn description(self) -> KindDescription {
-        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue, Shovel};
+        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue, Shovel, Vhost};
         use ProblemSeverity::{Critical, Warning};
         let (severity, object, title, remedy, command) = match self {
             Self::PublishersBlocked => (
@@ -160,6 +162,13 @@ impl ProblemKind {
                  majority can be neither consumed nor purged: start its missing nodes, or delete it. \
                  If a purge times out although all nodes run, free other space or delete the queue.",
                 "",
+            ),
+            Self::StorageAlarm => (
+                Critical,
+                Vhost,
+                "Publishers are blocked in",
+                "Consume or purge messages, lower the retention of streams, or raise the limit.",
+                "list_queues --vhost={name} name messages message_bytes",
             ),
             Self::DiskStalled => (
                 Critical,

@@ -8,19 +8,24 @@ use serde::{Deserialize, Serialize};
 pub enum VhostLimit {
     MaxConnections,
     MaxQueues,
+    /// The total size of the messages, at which the publishers of the vhost are blocked.
+    MaxStorageBytes,
 }
 
 impl VhostLimit {
+    pub const ALL: [Self; 3] = [Self::MaxConnections, Self::MaxQueues, Self::MaxStorageBytes];
+
     /// Returns the name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::MaxConnections => "max-connections",
             Self::MaxQueues => "max-queues",
+            Self::MaxStorageBytes => "max-storage-bytes",
         }
     }
 
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::MaxConnections, Self::MaxQueues].into_iter().find(|limit| limit.as_str() == name)
+        Self::ALL.into_iter().find(|limit| limit.as_str() == name)
     }
 }
 

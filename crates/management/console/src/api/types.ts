@@ -965,7 +965,7 @@ export interface ProblemObject {
   vhost?: string | null;
 }
 
-export type ProblemObjectType = "cluster" | "node" | "journal" | "queue" | "connection" | "shovel";
+export type ProblemObjectType = "cluster" | "node" | "vhost" | "journal" | "queue" | "connection" | "shovel";
 
 export type ProblemSeverity = "critical" | "warning";
 

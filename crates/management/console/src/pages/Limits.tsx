@@ -14,7 +14,11 @@ import { Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 
 const KINDS = {
-  vhost: { title: "Virtual host", names: ["max-connections", "max-queues"], Owner: VhostSelect },
+  vhost: {
+    title: "Virtual host",
+    names: ["max-connections", "max-queues", "max-storage-bytes"],
+    Owner: VhostSelect,
+  },
   user: { title: "User", names: ["max-connections", "max-channels"], Owner: UserSelect },
 };
 

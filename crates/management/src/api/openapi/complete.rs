@@ -45,7 +45,11 @@ const PATH_PARAMETERS: &[(&str, &str, &str)] = &[
     ("restore/name", "orders", "The name of a queue."),
     ("shovels/name", "orders", "The name of a shovel."),
     ("user-limits/name", "max-connections", "`max-connections` or `max-channels`."),
-    ("vhost-limits/name", "max-connections", "`max-connections` or `max-queues`."),
+    (
+        "vhost-limits/name",
+        "max-connections",
+        "`max-connections`, `max-queues` or `max-storage-bytes`.",
+    ),
 ];
 
 /// Completes a serialized `OpenAPI` document.

@@ -49,7 +49,7 @@ pub(super) struct StubCluster {
 }
 
 impl ClusterStatus for StubCluster {
-    fn has_alarm(&self) -> bool {
+    fn has_alarm(&self, _: &str) -> bool {
         self.has_alarm
     }
 

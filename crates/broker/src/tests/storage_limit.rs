@@ -1,0 +1,73 @@
+//! `max-storage-bytes`.
+
+use std::sync::Arc;
+
+use admin_api::AdminApi;
+use amq_protocol_types::{AMQPValue, FieldTable};
+use amqp_codec::properties::Properties;
+use client_api::request::{Outcome, Publish};
+use client_api::session::ClientSession;
+use metadata::command::Command;
+use metadata::objects::limit::VhostLimit;
+use model::message::Message;
+
+use super::fixture::{Fixture, queue, until};
+use crate::admin::AdminBackend;
+
+async fn start_with_limit(value: i64) -> Fixture {
+    let fixture = Fixture::start().await;
+    let command =
+        Command::PutVhostLimit { vhost: "/".into(), limit: VhostLimit::MaxStorageBytes, value };
+    AdminBackend::new(Arc::clone(&fixture.running.node)).submit(command, "test").await.unwrap();
+    fixture
+}
+
+/// A persistent message to the queue `q`.
+fn publish(header: &str, value: AMQPValue, body: &[u8]) -> Publish {
+    let mut table = FieldTable::default();
+    table.insert(header.into(), value);
+    let headers = amqp_codec::table::encode(&table);
+    let properties = Properties {
+        delivery_mode: Some(2),
+        headers: Some(&headers[4..]),
+        ..Properties::default()
+    };
+    let message = Message::from_parts("", "q", &properties.encode(), body);
+    Publish { channel: 1, confirm: None, mandatory: false, message, options: None }
+}
+
+#[tokio::test]
+async fn headers_count_until_their_message_is_acknowledged() {
+    for kind in ["classic", "quorum"] {
+        let fixture = start_with_limit(50_000).await;
+        let (mut client, mut declare) = (fixture.client().await, queue("q"));
+        declare.arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        client.declare(declare).await;
+        let header = AMQPValue::LongString("x".repeat(60_000).into());
+        client.gateway.publish(publish("large", header, b"")).unwrap();
+        let delivery = client.get("q").await.expect("the message is stored");
+        let node = &fixture.running.node;
+        // The headers in a Raft log count once the log is compacted.
+        if kind == "quorum" {
+            node.cluster.host.set_space_short(false, true);
+        }
+        assert!(until(async || node.resource_alarms.blocks("/")).await, "{kind}");
+        assert!(!node.resource_alarms.blocks("other"));
+        client.settle(&delivery, Outcome::Accept);
+        assert!(until(async || !node.resource_alarms.blocks("/")).await, "{kind}");
+    }
+}
+
+#[tokio::test]
+async fn a_fan_out_that_exceeds_the_limit_is_refused() {
+    let fixture = start_with_limit(1 << 20).await;
+    let mut client = fixture.client().await;
+    for name in ["q", "a", "b"] {
+        client.declare(queue(name)).await;
+    }
+    for (others, is_accepted) in [(&["a", "b"][..], false), (&["a"], true)] {
+        let keys: Vec<_> = others.iter().map(|key| AMQPValue::LongString((*key).into())).collect();
+        let publish = publish("CC", AMQPValue::FieldArray(keys.into()), &vec![0; 5 << 20]);
+        assert_eq!(client.gateway.publish(publish).is_ok(), is_accepted);
+    }
+}
