@@ -305,7 +305,7 @@ impl ImportPlan {
             commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
         let (mut parts, mut draft) = (Vec::new(), None);
-        let needs_targets = has_dead_letter_exchange(&commands[atomic.clone()]);
+        let needs_targets = may_dead_letter(&node.state(), &commands[atomic.clone()]);
         for (index, mut command) in commands.into_iter().enumerate() {
             let object = command.object_name();
             let skipped_refusals = skipped_refusals(&node.state(), &command, needs_targets);
@@ -367,14 +367,23 @@ fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
     start..last.unwrap_or(start) + 1
 }
 
-fn has_dead_letter_exchange(commands: &[Command]) -> bool {
-    commands.iter().any(|command| {
-        matches!(command, Command::PutPolicy(it) if it.definition.contains_key("dead-letter-exchange"))
-    })
+/// Whether the policies among `commands` may make existing queues dead-letter messages.
+fn may_dead_letter(state: &State, commands: &[Command]) -> bool {
+    let has_exchange = |policy: &Policy| policy.definition.contains_key("dead-letter-exchange");
+    let policies = commands.iter().filter_map(|command| match command {
+        Command::PutPolicy(it) | Command::PutOperatorPolicy(it) => Some(it),
+        _ => None,
+    });
+    let vhosts: BTreeSet<&Name> = policies.clone().map(|policy| &policy.vhost).collect();
+    policies.into_iter().any(has_exchange)
+        || vhosts.into_iter().any(|vhost| {
+            state.policies(vhost).any(has_exchange)
+                || state.queues(vhost).any(|it| it.arguments.contains_key("x-dead-letter-exchange"))
+        })
 }
 
-/// The refusals of `command` after which every import continues. With `needs_targets`, a new queue or
-/// exchange may be about to receive the dead letters of existing queues, so it must not be missing.
+/// The refusals of `command` after which every import continues. With `needs_targets`, any declaration
+/// may be part of a dead letter route, so only a queue that already exists is skipped.
 fn skipped_refusals(
     state: &State,
     command: &Command,
@@ -386,11 +395,7 @@ fn skipped_refusals(
         {
             &[]
         }
-        Command::DeclareExchange(it)
-            if needs_targets && state.exchange(&it.vhost, &it.name).is_none() =>
-        {
-            &[]
-        }
+        Command::DeclareExchange(_) | Command::Bind(_) if needs_targets => &[],
         _ if is_declaration(command) => &[RefusalKind::Precondition, RefusalKind::NotFound],
         Command::PutParameter(_) => {
             &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]

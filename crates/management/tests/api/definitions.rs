@@ -335,17 +335,27 @@ async fn a_later_entry_for_a_vhost_keeps_what_it_omits() {
 }
 
 #[tokio::test]
-async fn import_does_not_set_a_dead_letter_exchange_whose_queue_is_refused() {
-    let api = test_api();
-    api.put("queues/%2F/source", json!({"durable": true})).await;
-    let definitions = json!({
-        "policies": [{"name": "p", "pattern": "", "definition": {"dead-letter-exchange": "dead"}}],
-        "queues": [{"name": "dead", "arguments": {"x-journal": "missing"}}],
-    });
-    let dry_run = api.post("dry-run/definitions/%2F", definitions.clone()).await;
-    assert_eq!(dry_run.json["would_succeed"], false);
-    assert_eq!(api.post("definitions/%2F", definitions).await.status, 400);
-    assert_eq!(api.get("policies").await.json, json!([]));
+async fn import_applies_no_policy_if_a_dead_letter_route_is_refused() {
+    let refused = [
+        ("queues", json!({"name": "dead", "arguments": {"x-journal": "missing"}})),
+        ("exchanges", json!({"name": "dead", "type": "fanout"})),
+        ("bindings", json!({"source": "dead", "destination": "missing", "routing_key": ""})),
+    ];
+    let by_policy = (json!({}), json!({"dead-letter-exchange": "dead"}));
+    let by_argument = (json!({"x-dead-letter-exchange": "dead"}), json!({"max-length": 1}));
+    for (arguments, definition) in [by_policy, by_argument] {
+        let api = test_api();
+        api.put("queues/%2F/source", json!({"durable": true, "arguments": arguments})).await;
+        api.put("exchanges/%2F/dead", json!({"type": "direct"})).await;
+        for (section, object) in &refused {
+            let policy = json!({"name": "p", "pattern": "", "definition": definition});
+            let definitions = json!({"policies": [policy], *section: [object]});
+            let dry_run = api.post("dry-run/definitions/%2F", definitions.clone()).await;
+            assert_eq!(dry_run.json["would_succeed"], false, "{section}");
+            assert_eq!(api.post("definitions/%2F", definitions).await.status, 400, "{section}");
+            assert_eq!(api.get("policies").await.json, json!([]));
+        }
+    }
 }
 
 #[tokio::test]

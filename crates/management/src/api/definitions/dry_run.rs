@@ -15,9 +15,7 @@ use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::file::{Definitions, DefinitionsForm};
-use super::{
-    ImportPlan, find_atomic_range, has_dead_letter_exchange, plan_request, skipped_refusals,
-};
+use super::{ImportPlan, find_atomic_range, may_dead_letter, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -56,7 +54,7 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         });
     }
     let mut state = State::clone(&cx.state);
-    let needs_targets = has_dead_letter_exchange(&commands[find_atomic_range(&state, &commands)]);
+    let needs_targets = may_dead_letter(&state, &commands[find_atomic_range(&state, &commands)]);
     for command in commands {
         let skipped = skipped_refusals(&state, &command, needs_targets);
         let is_skipped = |kind| skips_invalid || skipped.contains(&kind);
