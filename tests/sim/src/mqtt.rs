@@ -292,7 +292,10 @@ impl<'a> MqttFlow<'a> {
             let node = pick(&self.operator.nodes());
             self.subscriber.is_stored.set(false);
             Client::connect(node, self.subscriber.client_id, true).await?;
-            self.subscriber.resume(node).await?.subscribe("live/#", QoS::ExactlyOnce).await
+            let mut client = self.subscriber.resume(node).await?;
+            client.subscribe("live/#", QoS::ExactlyOnce).await?;
+            // Shows that the client has read the `CONNACK`, and so holds no packet IDs.
+            client.disconnect().await
         })
         .await;
         self.is_exactly_once.set(true);

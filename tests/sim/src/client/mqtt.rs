@@ -49,6 +49,13 @@ impl Client {
         Ok(())
     }
 
+    /// Sends `DISCONNECT`, and waits until the broker has closed the connection.
+    pub(crate) async fn disconnect(mut self) -> Result<()> {
+        self.send(Packet::Disconnect).await?;
+        while self.receive().await.is_ok() {}
+        Ok(())
+    }
+
     pub(crate) async fn send(&mut self, packet: Packet) -> Result<()> {
         let mut output = BytesMut::new();
         self.codec.encode(packet, &mut output).expect("the packet is valid");
