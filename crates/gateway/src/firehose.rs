@@ -80,13 +80,19 @@ impl Gateway {
         let properties =
             Properties { headers: Some(&headers[TABLE_PREFIX_LEN..]), ..Properties::default() };
 
-        let routes = Arc::clone(&session.routes);
+        let (routes, vhost) = (Arc::clone(&session.routes), Arc::clone(&session.vhost));
         // With its prefix, a long name can exceed the 255 bytes of a routing key.
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
         self.routes.clear();
         routes.route(&exchange, key, &MessageContent::new(&properties), &mut self.routes);
         let targets = self.routes.targets().to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
+        // Consumers cause traces too, and cannot be blocked.
+        if self.cx.connections.has_alarm(&vhost)
+            || self.account_copies(copy.encoded_len() * targets.len()).is_err()
+        {
+            return;
+        }
         let options = DeliveryOptions { persistent: false, priority: None, ttl: None };
         self.stage_enqueues(copy, &options, &targets, ConfirmTarget::None);
     }

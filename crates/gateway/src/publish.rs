@@ -274,7 +274,7 @@ impl Gateway {
 
     /// Counts the `bytes` that a fan-out adds to a message. An alarm does not stop a publish or a
     /// transaction that has been accepted, so each connection may add only its share of the storage limit.
-    fn account_copies(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(super) fn account_copies(&mut self, bytes: usize) -> Result<(), Error> {
         // Earlier publishes of the same batch take up to one window.
         let slack = 2 * self.cx.config.publish_window;
         let total = self.copied_bytes.saturating_add(bytes);

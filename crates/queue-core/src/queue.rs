@@ -303,7 +303,9 @@ impl Queue {
         const OVERHEAD_BYTES: u64 = 256;
         let waiting = self.ready_count() + self.delayed_count() + self.dead_letter_count();
         let bytes = self.body_bytes() + (waiting + self.unsettled_count()) * OVERHEAD_BYTES;
-        self.consumer_count() > 0 && bytes < 1 << 20
+        let properties = || self.browse(Seq(0)).map(|(_, meta, _)| meta.properties.bytes());
+        let Some(room) = (1_u64 << 20).checked_sub(bytes) else { return false };
+        self.consumer_count() > 0 && properties().sum::<u64>() < room
     }
 
     /// Number of consumers, excluding cancelled ones.

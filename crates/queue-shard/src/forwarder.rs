@@ -59,6 +59,8 @@ const WARN_AFTER: Millis = Millis(3_000);
 /// Minimum time between two warnings of the same kind for one queue.
 const WARN_INTERVAL: Millis = Millis(60_000);
 
+const WAITS_FOR_CONSUMERS: &str = "during a resource alarm, a fan-out waits for its consumers";
+
 /// Why a message is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
@@ -402,6 +404,7 @@ impl Forwarder {
     fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
         let now = cx.now;
         self.keeps_unroutable = route::keeps_unroutable(cx, source);
+        let has_alarm = cx.cluster.has_alarm(&source.spec.vhost);
         let mut pass = SendPass::default();
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
@@ -418,6 +421,14 @@ impl Forwarder {
                     }
                 };
                 let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
+                // The last copy replaces the message in the source, and so needs no more space.
+                let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
+                if let Some(routed) = routed.filter(|_| has_alarm && is_copy)
+                    && !lane.admit(cx, target, routed.bytes())
+                {
+                    self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
+                    break;
+                }
                 lane.backlog.pop_front();
                 match routed {
                     Some(routed) if routed.targets.contains(&target) => {
@@ -428,7 +439,6 @@ impl Forwarder {
                 }
             }
         }
-        let has_alarm = cx.cluster.has_alarm(&source.spec.vhost);
         if has_alarm {
             self.send_held(cx, source, &mut pass);
         } else if !self.held.is_empty() {
@@ -470,8 +480,7 @@ impl Forwarder {
                 let admission = self.admission.get_or_insert_default();
                 if let Err(at) = admission.admit(cx, &routed.targets, routed.bytes(), is_sending) {
                     self.deadline = Some(at);
-                    let cause = "during a resource alarm, a fan-out waits for its consumers";
-                    return self.warn_pending(cx, source, cause);
+                    return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                 }
             }
             self.held.pop_front();

@@ -15,6 +15,8 @@ use crate::rpc::response::Reply;
 
 /// The bytes that each target receives before it is checked again. A larger message is sent alone.
 const ALLOWANCE_BYTES: u64 = 512 << 10;
+/// Other sources fill a target too, so its response is used only for this long.
+const CHECK_LIFETIME: Millis = Millis(1_000);
 /// Time between polls for the responses of the targets.
 const POLL_INTERVAL: Millis = Millis(20);
 /// The time between checks doubles up to this limit while a target is not draining.
@@ -26,6 +28,7 @@ pub struct Admission {
     targets: Vec<QueueId>,
     allowance: u64,
     checks: Vec<oneshot::Receiver<Reply>>,
+    checked_at: Timestamp,
     backoff_ms: u64,
     retry_at: Timestamp,
 }
@@ -43,7 +46,8 @@ impl Admission {
         if self.targets != targets {
             *self = Self { targets: targets.to_vec(), ..Self::default() };
         }
-        if self.allowance == 0 {
+        if self.allowance == 0 || self.is_outdated(cx.now) {
+            self.allowance = 0;
             if self.checks.is_empty() {
                 if is_sending || cx.now < self.retry_at {
                     return Err(self
@@ -51,13 +55,20 @@ impl Admission {
                         .max(cx.now + Millis(self.backoff_ms) + POLL_INTERVAL));
                 }
                 let count = |target: &QueueId| cx.shards.request(*target, QueueCommand::Count);
-                self.checks = targets.iter().map(count).collect();
+                (self.checks, self.checked_at) = (targets.iter().map(count).collect(), cx.now);
             }
             self.poll_checks(cx.now)?;
+            if self.is_outdated(cx.now) {
+                return Err(cx.now + POLL_INTERVAL);
+            }
             (self.allowance, self.backoff_ms) = (ALLOWANCE_BYTES, 0);
         }
         self.allowance = self.allowance.saturating_sub(bytes);
         Ok(())
+    }
+
+    fn is_outdated(&self, now: Timestamp) -> bool {
+        now >= self.checked_at + CHECK_LIFETIME
     }
 
     /// Succeeds once every target has reported that it is draining.

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use model::id::Seq;
+use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 
+use super::admission::Admission;
 use super::{MAX_BATCH_MESSAGES, PendingLetter};
+use crate::context::ShardContext;
 
 /// The retry delay doubles after each failure, from the minimum to the maximum.
 const MIN_BACKOFF_MS: u64 = 50;
@@ -41,6 +43,7 @@ pub(super) struct Lane {
     pub(super) progress_at: Timestamp,
     /// Whether the lane has failed or stalled and has not cleared its backlog since.
     catching_up: bool,
+    admission: Admission,
 }
 
 impl Lane {
@@ -57,6 +60,7 @@ impl Lane {
             retry_at: Timestamp(0),
             progress_at: now,
             catching_up: false,
+            admission: Admission::default(),
         }
     }
 
@@ -74,6 +78,12 @@ impl Lane {
     /// The first dead letter of the backlog, if it may be sent now.
     pub(super) fn peek_sendable(&self, now: Timestamp) -> Option<PendingLetter> {
         self.backlog.front().copied().filter(|_| self.can_send(now))
+    }
+
+    /// Returns whether a copy of `bytes` may be sent during an alarm. If not, the lane pauses.
+    pub(super) fn admit(&mut self, cx: &ShardContext, target: QueueId, bytes: u64) -> bool {
+        let result = self.admission.admit(cx, &[target], bytes, !self.in_flight.is_empty());
+        result.map_err(|at| self.retry_at = at).is_ok()
     }
 
     /// The dead letters whose bodies are worth reading: only one while the target keeps failing.

@@ -316,6 +316,20 @@ fn during_an_alarm_a_letter_for_several_queues_waits() {
 }
 
 #[test]
+fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
+    let mut fixture = Fixture::new(true);
+    let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.expire(1, 1);
+    fixture.run_batch(1);
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    assert_eq!((fixture.serve(a, Some(false)), fixture.serve(b, Some(false))), (vec![1], vec![1]));
+    assert!(fixture.serve(a, Some(true)).is_empty());
+    fixture.draining = vec![a];
+    assert_eq!(fixture.serve(a, Some(true)), [1]);
+    assert_eq!(fixture.serve(b, Some(true)), [1], "the last copy needs no more space");
+}
+
+#[test]
 fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     let mut fixture = Fixture::new(false);
     fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
