@@ -111,7 +111,9 @@ fn describe(
     }
     let only = examples.first().filter(|_| count == 1);
     let subject = match only {
-        Some(ProblemExample { vhost: Some(vhost), name, .. }) => {
+        Some(ProblemExample { vhost: Some(vhost), name, .. })
+            if noun != ProblemObjectType::Vhost =>
+        {
             format!("{noun} '{name}' in vhost '{vhost}'")
         }
         Some(ProblemExample { name, .. }) => format!("{noun} '{name}'"),

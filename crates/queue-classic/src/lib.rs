@@ -478,6 +478,7 @@ impl ClassicQueue {
         QueueView {
             in_memory: self.bodies.len() as u64,
             in_memory_bytes: self.bodies.bytes(),
+            memory_only_bytes: self.bodies.usage().memory_only,
             transient,
             head_timestamp,
             capacity: self.capacity,

@@ -38,6 +38,8 @@ pub struct QueueView {
     /// Messages whose bodies are in memory.
     pub in_memory: u64,
     pub in_memory_bytes: u64,
+    /// The memory of the messages that are not in the journal, with their properties.
+    pub memory_only_bytes: u64,
     /// Messages that a restart would drop.
     pub transient: MessageTotals,
     /// Arrival time of the oldest ready message, in milliseconds since the Unix epoch.
@@ -75,9 +77,9 @@ pub struct QueueView {
 }
 
 impl QueueView {
-    /// The size of the bodies of all messages, whatever their state.
-    pub fn body_bytes(&self) -> u64 {
-        self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes
+    /// The number of messages in all states.
+    pub fn messages(&self) -> u64 {
+        self.ready + self.unsettled + self.delayed + self.dead_letters
     }
 
     /// Fills in the statistics that are common to classic and quorum queues.

@@ -159,7 +159,7 @@ pub struct ProblemObject {
 /// An affected object.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct ProblemExample {
-    /// Null unless the object is a queue or shovel.
+    /// Null unless the object is a queue, a shovel or a virtual host.
     pub vhost: Option<String>,
     pub name: String,
     /// Facts that apply only to this object, as text.

@@ -35,9 +35,10 @@ const IDLE_THRESHOLD_MS: u64 = 10_000;
 
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let now = clock::now();
-    let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
-    let persistent = messages.saturating_sub(view.transient.messages);
-    let persistent_bytes = view.body_bytes().saturating_sub(view.transient.bytes);
+    let bytes =
+        view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;
+    let persistent = view.messages().saturating_sub(view.transient.messages);
+    let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
     let key_memory = view.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
     // A stream keeps no state per message.

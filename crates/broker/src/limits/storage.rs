@@ -13,27 +13,31 @@ use metadata::objects::limit::VhostLimit;
 use metadata::state::State;
 use model::id::KeyspaceId;
 use queue_shard::view::QueueView;
+use tokio::task::JoinSet;
 
 use crate::node::Node;
 
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Added for each message outside a stream, so that the limit also bounds the memory of small ones.
-const MESSAGE_OVERHEAD: u64 = 1024;
+/// Added for each message outside a stream, so that the limit also bounds the memory of small ones,
+/// and for each tracked offset.
+const OVERHEAD_BYTES: u64 = 1024;
+/// A smaller log is not compacted.
+const MIN_LOG_BYTES: u64 = 16 << 10;
 
-/// A queue that this node serves, and that has messages.
+/// A queue that this node serves, and that is not empty.
 struct ServedQueue {
     vhost: Name,
     keyspace: KeyspaceId,
-    overhead: u64,
-    /// Includes transient messages, which may not be in the journal.
-    body_bytes: u64,
-    /// The consumed messages in the Raft log, which has a budget of its own.
+    /// Transient messages, and the overhead.
+    unstored_bytes: u64,
+    /// At least this much of the Raft log is consumed. The logs have a budget of their own.
     consumed_bytes: u64,
 }
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<Node>) {
     let (mut sizes, mut full, mut had_limits) = (BTreeMap::new(), BTreeSet::new(), false);
+    let mut compaction = JoinSet::new();
     loop {
         let state = node.router.state();
         let limit = |name: &Name| {
@@ -52,6 +56,14 @@ pub(crate) async fn run(node: Arc<Node>) {
             sizes = new_sizes;
             node.cluster.report_storage(limits, used);
             let before = std::mem::replace(&mut full, node.resource_alarms.full_vhosts());
+            compaction.try_join_next();
+            if compaction.is_empty() && !full.is_empty() {
+                let is_full = |view: &QueueView| {
+                    state.queue_by_id(view.id).is_some_and(|queue| full.contains(&queue.vhost))
+                };
+                let views = views.into_iter().filter(is_full).collect();
+                compaction.spawn(compact_logs(Arc::clone(&node), views));
+            }
             for vhost in full.difference(&before) {
                 tracing::warn!(%vhost, "blocking publishers: the vhost has reached max-storage-bytes");
             }
@@ -64,15 +76,28 @@ pub(crate) async fn run(node: Arc<Node>) {
     }
 }
 
+/// Discards the consumed entries of Raft logs, which could otherwise keep an alarm raised.
+async fn compact_logs(node: Arc<Node>, views: Vec<QueueView>) {
+    let host = &node.cluster.host;
+    for view in views {
+        // A snapshot takes about this much, and must not cost more than it frees.
+        let worthwhile = MIN_LOG_BYTES + view.messages() * 16;
+        if host.status(view.id.into()).is_some_and(|status| status.log_bytes > worthwhile) {
+            // The next round tries again.
+            drop(tokio::time::timeout(10 * INTERVAL, host.compact_log(view.id.into())).await);
+        }
+    }
+}
+
 fn served_queue(node: &Node, state: &State, view: &QueueView) -> Option<ServedQueue> {
-    let messages = view.ready + view.unsettled + view.delayed + view.dead_letters;
-    let queue = state.queue_by_id(view.id).filter(|_| messages > 0 && !view.is_leaderless)?;
+    let items = view.stream.map_or(view.messages(), |stream| stream.tracked_offsets);
+    let is_counted = view.messages() + items > 0 && !view.is_leaderless;
+    let queue = state.queue_by_id(view.id).filter(|_| is_counted)?;
     let log = node.cluster.host.status(view.id.into());
     Some(ServedQueue {
         vhost: Name::clone(&queue.vhost),
         keyspace: queue.keyspace(node.cluster.local.node)?,
-        overhead: if view.stream.is_some() { 0 } else { messages * MESSAGE_OVERHEAD },
-        body_bytes: view.body_bytes(),
+        unstored_bytes: view.memory_only_bytes + items * OVERHEAD_BYTES,
         consumed_bytes: log.map_or(0, |log| log.log_bytes.saturating_sub(log.body_bytes)),
     })
 }
@@ -83,13 +108,12 @@ fn measure(
     mut known: BTreeMap<KeyspaceId, PageSizes>,
 ) -> (BytesByVhost, BTreeMap<KeyspaceId, PageSizes>) {
     let (mut used, mut sizes) = (BytesByVhost::new(), BTreeMap::new());
-    for ServedQueue { vhost, keyspace, overhead, body_bytes, consumed_bytes } in queues {
+    for ServedQueue { vhost, keyspace, unstored_bytes, consumed_bytes } in queues {
         let pages = sizes.entry(keyspace).or_insert(known.remove(&keyspace).unwrap_or_default());
         let reader = readers.iter().find(|reader| reader.contains(keyspace));
         // The scrub and the queue itself report a journal that cannot be read.
         let stored = reader.and_then(|reader| reader.measure(keyspace, pages).ok()).unwrap_or(0);
-        *used.entry(vhost).or_default() +=
-            stored.saturating_sub(consumed_bytes).max(body_bytes) + overhead;
+        *used.entry(vhost).or_default() += stored.saturating_sub(consumed_bytes) + unstored_bytes;
     }
     (used, sizes)
 }

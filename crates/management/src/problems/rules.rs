@@ -148,7 +148,8 @@ fn alarm_kind(resource: &str) -> ProblemKind {
 fn check_alarms(facts: &Facts, findings: &mut Findings) {
     for vhost in &facts.local.full_vhosts {
         let cause = "The messages of the virtual host have reached its max-storage-bytes.";
-        findings.add(ProblemKind::StorageAlarm, cause, ProblemExample::named(vhost));
+        let example = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(vhost) };
+        findings.add(ProblemKind::StorageAlarm, cause, example);
     }
     for (node, resource) in active_alarms(&facts.local, &facts.others) {
         let is_memory = resource == "memory";

@@ -205,6 +205,7 @@ function ExampleLink({
 }) {
   const { type } = problem.object;
   if (type === "shovel") return <Name of={name} to="shovels" />;
+  if (type === "vhost") return <Name of={name} to="limits" />;
   if (vhost != null)
     return <Name of={name} to={queuePath({ vhost, name }) + (QUEUE_TABS[problem.kind] ?? "")} />;
   if (type === "node") return <NodeLink name={name} />;
