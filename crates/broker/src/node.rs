@@ -22,7 +22,7 @@ use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
-use queue_shard::view::QueueView;
+use queue_shard::view::{QueueView, ShardView};
 use reconciler::Reconciler;
 use reconciler::members::MembershipService;
 use tokio::sync::{Notify, oneshot, watch};
@@ -136,6 +136,11 @@ impl Node {
     /// Returns statistics (views) of the queues that this node hosts or leads, and of its
     /// leaderless replicas, sorted by ID. Shards that are stopping are skipped.
     pub(crate) async fn local_queue_views(&self, only: Option<Arc<[QueueId]>>) -> Vec<QueueView> {
+        self.local_view(only).await.queues
+    }
+
+    /// Like [`Self::local_queue_views`], with the deleted queues that still have messages.
+    pub(crate) async fn local_view(&self, only: Option<Arc<[QueueId]>>) -> ShardView {
         let mut receivers = Vec::with_capacity(self.shards.len());
         let inboxes = (0..self.shards.len()).map(|index| Arc::clone(self.shards.inbox(index)));
         for inbox in inboxes.chain(self.subsystems.pairs.inboxes()) {
@@ -143,9 +148,10 @@ impl Node {
             inbox.post(Batch::single(Command::ViewAll { only: only.clone(), reply_tx }));
             receivers.push(reply_rx);
         }
-        let mut views = Vec::new();
+        let (mut views, mut deleted) = (Vec::new(), Vec::new());
         for reply_rx in receivers {
             if let Ok(mut shard) = reply_rx.await {
+                deleted.append(&mut shard.deleted);
                 if views.is_empty() {
                     views = shard.queues;
                 } else {
@@ -163,7 +169,7 @@ impl Node {
             }
             is_same
         });
-        views
+        ShardView { queues: views, deleted }
     }
 }
 

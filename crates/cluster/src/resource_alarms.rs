@@ -66,6 +66,11 @@ impl ResourceAlarms {
         self.blocked.borrow().reason(vhost).is_some()
     }
 
+    /// Returns whether `vhost` uses at least twice its storage limit.
+    pub fn is_overfull(&self, vhost: &str) -> bool {
+        self.sources.lock().storage.has_reached(vhost, 200)
+    }
+
     /// Returns the virtual hosts that have reached their storage limit.
     pub fn full_vhosts(&self) -> BTreeSet<Name> {
         self.blocked.borrow().vhosts.clone()

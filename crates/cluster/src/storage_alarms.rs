@@ -24,16 +24,18 @@ pub(crate) struct StorageAlarms {
 impl StorageAlarms {
     /// Raises and clears alarms, and returns the virtual hosts that have one.
     pub(crate) fn update(&mut self) -> &BTreeSet<Name> {
-        let is_full = |vhost: &Name, limit: u64| {
-            let reports = self.remote.values().chain([&self.local]);
-            let used =
-                reports.filter_map(|it| it.get(vhost)).fold(0, |sum, it| it.saturating_add(sum));
-            let percent = if self.raised.contains(vhost) { CLEAR_PERCENT } else { 100 };
-            used.saturating_mul(100) >= limit.saturating_mul(percent)
-        };
-        let full = self.limits.iter().filter(|(vhost, limit)| is_full(vhost, **limit));
-        self.raised = full.map(|(vhost, _)| Name::clone(vhost)).collect();
+        let percent = |vhost| if self.raised.contains(vhost) { CLEAR_PERCENT } else { 100 };
+        let full = self.limits.keys().filter(|vhost| self.has_reached(vhost, percent(*vhost)));
+        self.raised = full.cloned().collect();
         &self.raised
+    }
+
+    /// Whether `vhost` uses at least `percent` of its limit.
+    pub(crate) fn has_reached(&self, vhost: &str, percent: u64) -> bool {
+        let reports = self.remote.values().chain([&self.local]);
+        let used = reports.filter_map(|it| it.get(vhost)).fold(0, |sum, it| it.saturating_add(sum));
+        let limit = self.limits.get(vhost);
+        limit.is_some_and(|limit| used.saturating_mul(100) >= limit.saturating_mul(percent))
     }
 }
 

@@ -69,6 +69,10 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_alarm(vhost)
     }
 
+    fn is_overfull(&self, vhost: &str) -> bool {
+        self.inner.is_overfull(vhost)
+    }
+
     fn has_current_metadata(&self) -> bool {
         self.inner.has_current_metadata()
     }

@@ -416,6 +416,10 @@ impl QueueType for ClassicQueues {
         self.queues.get(&id).map(|queue| queue.view(cx))
     }
 
+    fn deleted_views(&self, cx: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
+        self.deleted.values().map(|queue| (queue.spec.vhost.clone(), queue.view(cx))).collect()
+    }
+
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {
         self.queues.values().filter_map(|queue| queue.highest_delivered()).collect()
     }

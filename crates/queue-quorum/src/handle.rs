@@ -83,6 +83,10 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.alarms.blocks(vhost)
     }
 
+    fn is_overfull(&self, vhost: &str) -> bool {
+        self.cluster.alarms.is_overfull(vhost)
+    }
+
     fn has_current_metadata(&self) -> bool {
         self.cluster.read_lease().is_valid()
     }

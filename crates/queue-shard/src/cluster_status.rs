@@ -9,6 +9,11 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether an alarm blocks the publishers of `vhost`.
     fn has_alarm(&self, vhost: &str) -> bool;
 
+    /// Whether `vhost` uses at least twice its storage limit.
+    fn is_overfull(&self, _vhost: &str) -> bool {
+        false
+    }
+
     /// Whether a routing table that is loaded after this call contains every completed binding.
     fn has_current_metadata(&self) -> bool;
 

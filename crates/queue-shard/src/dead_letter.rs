@@ -134,6 +134,11 @@ pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
 }
 
+/// The number of entries in the `x-death` header.
+pub(crate) fn death_count(message: &Message) -> usize {
+    death_entries(message.headers().unwrap_or_default()).count()
+}
+
 /// Whether cycle detection considers an `x-death` entry, and continues with the older ones.
 fn counts_towards_cycle(entry: &[u8]) -> bool {
     string_field(entry, "reason") != b"rejected" && table::get(entry, MOVED_FIELD).is_none()

@@ -59,7 +59,8 @@ const WARN_AFTER: Millis = Millis(3_000);
 /// Minimum time between two warnings of the same kind for one queue.
 const WARN_INTERVAL: Millis = Millis(60_000);
 
-const WAITS_FOR_CONSUMERS: &str = "during a resource alarm, a fan-out waits for its consumers";
+const WAITS_FOR_CONSUMERS: &str =
+    "during a resource alarm, forwarding waits for the consumers of the targets";
 
 /// Why a message is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -449,7 +450,7 @@ impl Forwarder {
             && !self.lanes.values().any(|lane| lane.is_congested(now))
         {
             match self.route(cx, source, letter, &mut pass) {
-                Ok(Some(routed)) if has_alarm && routed.targets.len() > 1 => {
+                Ok(Some(routed)) if has_alarm && routed.needs_admission(cx, &source.spec.vhost) => {
                     self.held.extend(self.unrouted.pop_front());
                 }
                 Ok(routed) => {
@@ -474,7 +475,9 @@ impl Forwarder {
                     return add_missing(&mut self.missing_bodies, self.held.iter());
                 }
             };
-            if let Some(routed) = routed.filter(|routed| routed.targets.len() > 1) {
+            if let Some(routed) =
+                routed.filter(|routed| routed.needs_admission(cx, &source.spec.vhost))
+            {
                 let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
                 let is_sending = lanes.any(|lane| !lane.is_empty());
                 let admission = self.admission.get_or_insert_default();

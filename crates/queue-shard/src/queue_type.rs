@@ -59,6 +59,11 @@ pub trait QueueType: fmt::Debug + Send {
     /// The statistics of a queue, or `None` if it is not among [`QueueType::queue_ids`].
     fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView>;
 
+    /// See [`ShardView::deleted`](crate::view::ShardView::deleted).
+    fn deleted_views(&self, _: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
+        Vec::new()
+    }
+
     /// The highest sequence number that each queue may have delivered, for queues that need it to
     /// set the `redelivered` flag after a clean restart.
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)>;

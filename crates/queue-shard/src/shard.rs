@@ -296,7 +296,8 @@ impl Shard {
         let mut queues = Vec::with_capacity(ids.len());
         let view = |id| self.types[self.type_index(id)].view(&self.cx, id);
         queues.extend(ids.into_iter().filter_map(view));
-        ShardView { queues }
+        let deleted = self.types.iter().flat_map(|queues| queues.deleted_views(&self.cx));
+        ShardView { queues, deleted: deleted.collect() }
     }
 
     /// Ticks the queues whose deadlines have passed.

@@ -151,4 +151,6 @@ pub struct ConsumerView {
 #[derive(Debug, Clone)]
 pub struct ShardView {
     pub queues: Vec<QueueView>,
+    /// Deleted queues that are still forwarding dead letters, with their virtual hosts.
+    pub deleted: Vec<(std::sync::Arc<str>, QueueView)>,
 }

@@ -10,9 +10,8 @@ use cluster::storage_alarms::BytesByVhost;
 use journal::size::{PageSizes, SizeReader};
 use metadata::objects::Name;
 use metadata::objects::limit::VhostLimit;
-use metadata::state::State;
 use model::id::KeyspaceId;
-use queue_shard::view::QueueView;
+use queue_shard::view::{QueueView, ShardView};
 use tokio::task::JoinSet;
 
 use crate::node::Node;
@@ -46,9 +45,15 @@ pub(crate) async fn run(node: Arc<Node>) {
         let limits: BytesByVhost = state.vhosts().filter_map(|vhost| limit(&vhost.name)).collect();
         if std::mem::replace(&mut had_limits, !limits.is_empty()) || had_limits {
             let ids = limits.keys().flat_map(|vhost| state.queues(vhost)).map(|queue| queue.id);
-            let views = node.local_queue_views(Some(ids.collect())).await;
-            let queues =
-                views.iter().filter_map(|view| served_queue(&node, &state, view)).collect();
+            let ShardView { queues: views, deleted } = node.local_view(Some(ids.collect())).await;
+            let existing = views.iter().filter_map(|view| {
+                let queue = state.queue_by_id(view.id)?;
+                served_queue(&node, &queue.vhost, queue.keyspace(node.cluster.local.node)?, view)
+            });
+            let deleted = deleted
+                .iter()
+                .filter_map(|(vhost, view)| served_queue(&node, vhost, view.id.into(), view));
+            let queues = existing.chain(deleted).collect();
             let mut readers = node.subsystems.pairs.journals.size_readers();
             readers.push(node.journal.size_reader());
             let task = runtime::task::spawn_blocking(move || measure(queues, &readers, sizes));
@@ -89,14 +94,17 @@ async fn compact_logs(node: Arc<Node>, views: Vec<QueueView>) {
     }
 }
 
-fn served_queue(node: &Node, state: &State, view: &QueueView) -> Option<ServedQueue> {
+fn served_queue(
+    node: &Node,
+    vhost: &Name,
+    keyspace: KeyspaceId,
+    view: &QueueView,
+) -> Option<ServedQueue> {
     let items = view.stream.map_or(view.messages(), |stream| stream.tracked_offsets);
-    let is_counted = view.messages() + items > 0 && !view.is_leaderless;
-    let queue = state.queue_by_id(view.id).filter(|_| is_counted)?;
     let log = node.cluster.host.status(view.id.into());
-    Some(ServedQueue {
-        vhost: Name::clone(&queue.vhost),
-        keyspace: queue.keyspace(node.cluster.local.node)?,
+    (view.messages() + items > 0 && !view.is_leaderless).then(|| ServedQueue {
+        vhost: Name::clone(vhost),
+        keyspace,
         unstored_bytes: view.memory_only_bytes + items * OVERHEAD_BYTES,
         consumed_bytes: log.map_or(0, |log| log.log_bytes.saturating_sub(log.body_bytes)),
     })

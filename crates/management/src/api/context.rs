@@ -12,6 +12,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use metadata::command::Command;
 use metadata::objects::Name;
+use metadata::objects::limit::VhostLimit;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{qualified_node_name, short_node_name};
@@ -248,6 +249,11 @@ async fn handle<N: AdminApi>(
     cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
     let name = Arc::clone(&cx.user.name);
+    // A publish mostly waits for its confirm, and its body is counted already. However, each one that
+    // is in progress can exceed a storage limit.
+    let storage_limit = |vhost| cx.state.vhost_limit(vhost, VhostLimit::MaxStorageBytes);
+    let takes_turn =
+        options.body != BodyKind::Message || cx.param("vhost").and_then(storage_limit).is_some();
     let handler = async move {
         // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
         // its lease.
@@ -264,8 +270,7 @@ async fn handle<N: AdminApi>(
             .account_for(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)
             .await
     };
-    // A publish mostly waits for its confirm, and its body is counted already.
-    match tenants.filter(|_| options.body != BodyKind::Message) {
+    match tenants.filter(|_| takes_turn) {
         Some(tenants) => tenants.take_turn(&name, handler).await,
         None => handler.await,
     }

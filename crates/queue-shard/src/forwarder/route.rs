@@ -74,6 +74,21 @@ impl RoutedLetter {
         }
     }
 
+    /// Whether forwarding takes more space than an alarm allows. Each queue adds to `x-death`, so a
+    /// long chain multiplies a small message too. It is stopped late, because it may be the only way
+    /// to the consumers that can end the alarm.
+    pub(super) fn needs_admission(&self, cx: &ShardContext, vhost: &str) -> bool {
+        const SHORT_CHAIN: usize = 2;
+        match self.targets.len() {
+            0 => false,
+            1 => {
+                dead_letter::death_count(self.content.message()) > SHORT_CHAIN
+                    && cx.cluster.is_overfull(vhost)
+            }
+            _ => true,
+        }
+    }
+
     /// The memory that one copy occupies on its way to a target.
     pub(super) fn bytes(&self) -> u64 {
         (self.content.message().encoded_len() + Enqueue::OVERHEAD) as u64

@@ -53,6 +53,10 @@ impl ClusterStatus for StubCluster {
         self.has_alarm
     }
 
+    fn is_overfull(&self, _: &str) -> bool {
+        self.has_alarm
+    }
+
     fn has_current_metadata(&self) -> bool {
         true
     }
