@@ -61,7 +61,7 @@ pub enum JournalCommand {
         confirmation: Confirmation,
     },
     /// Replaces a node's copy with a saved copy and activates it. All messages confirmed since it
-    /// was saved are lost.
+    /// was last in sync are lost.
     #[command(alias = "restore-copy")]
     #[command(arg = short_node_option())]
     RestoreCopy {

@@ -429,7 +429,7 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let mut risks = risks_of_promoting(&info, member, &view, &force);
     risks.push(match saved_copy {
         Some(saved_copy) => format!(
-            "all messages confirmed after copy {} ({} bytes) was saved will be lost",
+            "all messages confirmed after copy {} ({} bytes) was last in sync will be lost",
             saved_copy.name, saved_copy.bytes
         ),
         None => format!("all messages confirmed after sequence {to} will be lost"),
