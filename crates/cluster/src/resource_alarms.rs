@@ -18,6 +18,8 @@ pub struct Blocked {
     pub all: Option<&'static str>,
     /// The virtual hosts that have reached their storage limit.
     pub vhosts: BTreeSet<Name>,
+    /// See [`ResourceAlarms::is_overfull`].
+    overfull: BTreeSet<Name>,
 }
 
 impl Blocked {
@@ -66,9 +68,10 @@ impl ResourceAlarms {
         self.blocked.borrow().reason(vhost).is_some()
     }
 
-    /// Returns whether `vhost` uses at least twice its storage limit.
+    /// Returns whether `vhost` is so far over its storage limit that its dead letters and delayed
+    /// messages must not multiply.
     pub fn is_overfull(&self, vhost: &str) -> bool {
-        self.sources.lock().storage.has_reached(vhost, 200)
+        self.blocked.borrow().overfull.contains(vhost)
     }
 
     /// Returns the virtual hosts that have reached their storage limit.
@@ -125,7 +128,7 @@ impl ResourceAlarms {
 
     /// Records the storage limits, and the size of the queues that this node serves.
     pub(crate) fn set_local_storage(&self, limits: BytesByVhost, used: BytesByVhost) {
-        self.update(|sources| (sources.storage.limits, sources.storage.local) = (limits, used));
+        self.update(|sources| sources.storage.set_local(limits, used));
     }
 
     /// Records the size of the queues that a peer serves.
@@ -157,7 +160,8 @@ impl ResourceAlarms {
         update(&mut sources);
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
         let (local, all) = (sources.local(), sources.combined().reason());
-        let new = Blocked { all, vhosts: sources.storage.update().clone() };
+        let (vhosts, overfull) = sources.storage.update();
+        let new = Blocked { all, vhosts, overfull };
         self.blocked.send_if_modified(|old| std::mem::replace(old, new) != *old);
         self.local.send_if_modified(|old| std::mem::replace(old, local) != local);
     }

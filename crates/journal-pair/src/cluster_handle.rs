@@ -65,8 +65,8 @@ impl PairClusterHandle {
 }
 
 impl ClusterStatus for PairClusterHandle {
-    fn has_alarm(&self, vhost: &str) -> bool {
-        self.inner.has_alarm(vhost)
+    fn has_alarm(&self) -> bool {
+        self.inner.has_alarm()
     }
 
     fn is_overfull(&self, vhost: &str) -> bool {

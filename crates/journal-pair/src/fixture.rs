@@ -119,7 +119,7 @@ impl MetadataObserver for NoopObserver {
 struct NoPeers(NodeBoot);
 
 impl ClusterStatus for NoPeers {
-    fn has_alarm(&self, _: &str) -> bool {
+    fn has_alarm(&self) -> bool {
         false
     }
 

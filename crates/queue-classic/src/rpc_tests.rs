@@ -46,7 +46,7 @@ struct Link {
 struct Endpoint(NodeBoot, Arc<Link>);
 
 impl ClusterStatus for Endpoint {
-    fn has_alarm(&self, _: &str) -> bool {
+    fn has_alarm(&self) -> bool {
         false
     }
 

@@ -72,7 +72,7 @@ impl ShardStorage for NoopBackend {
 pub(super) struct RecordingTransport(pub(super) parking_lot::Mutex<Vec<u64>>);
 
 impl ClusterStatus for RecordingTransport {
-    fn has_alarm(&self, _: &str) -> bool {
+    fn has_alarm(&self) -> bool {
         false
     }
 

@@ -79,8 +79,8 @@ impl fmt::Debug for NodeClusterHandle {
 }
 
 impl ClusterStatus for NodeClusterHandle {
-    fn has_alarm(&self, vhost: &str) -> bool {
-        self.cluster.alarms.blocks(vhost)
+    fn has_alarm(&self) -> bool {
+        self.cluster.alarms.blocks_all()
     }
 
     fn is_overfull(&self, vhost: &str) -> bool {

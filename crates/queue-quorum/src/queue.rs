@@ -448,7 +448,7 @@ impl QuorumQueue {
 
     /// Publishes wait for disk space as long as their publishers are blocked.
     fn restart_publish_timeout(&mut self, cx: &ShardContext) {
-        if cx.cluster.has_alarm(&self.proxy.spec.vhost) && self.lacks_space() {
+        if cx.cluster.has_alarm() && self.lacks_space() {
             self.proxy.client.on_disk_full(cx.now);
         }
     }

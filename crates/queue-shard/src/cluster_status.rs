@@ -6,10 +6,10 @@ use crate::spec::QueueSpec;
 
 /// Alarms and permissions as known to this node. No method blocks.
 pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
-    /// Whether an alarm blocks the publishers of `vhost`.
-    fn has_alarm(&self, vhost: &str) -> bool;
+    /// Whether any node of the cluster has a memory or disk alarm.
+    fn has_alarm(&self) -> bool;
 
-    /// Whether `vhost` uses at least twice its storage limit.
+    /// Whether `vhost` is so far over its storage limit that its messages must not multiply.
     fn is_overfull(&self, _vhost: &str) -> bool {
         false
     }

@@ -32,7 +32,7 @@ use tokio::sync::oneshot;
 
 pub use self::admission::Admission;
 use self::lane::Lane;
-use self::route::{RoutedLetter, RoutingVersion};
+use self::route::{Restrictions, RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
 use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
@@ -405,7 +405,9 @@ impl Forwarder {
     fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
         let now = cx.now;
         self.keeps_unroutable = route::keeps_unroutable(cx, source);
-        let has_alarm = cx.cluster.has_alarm(&source.spec.vhost);
+        let (has_alarm, is_overfull) =
+            (cx.cluster.has_alarm(), cx.cluster.is_overfull(&source.spec.vhost));
+        let restrictions = Restrictions { has_alarm, is_overfull };
         let mut pass = SendPass::default();
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
@@ -424,8 +426,8 @@ impl Forwarder {
                 let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
                 // The last copy replaces the message in the source, and so needs no more space.
                 let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
-                if let Some(routed) = routed.filter(|_| has_alarm && is_copy)
-                    && !lane.admit(cx, target, routed.bytes())
+                if let Some(routed) = routed.filter(|_| is_copy)
+                    && (is_overfull || has_alarm && !lane.admit(cx, target, routed.bytes()))
                 {
                     self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                     break;
@@ -440,8 +442,8 @@ impl Forwarder {
                 }
             }
         }
-        if has_alarm {
-            self.send_held(cx, source, &mut pass);
+        if has_alarm || is_overfull {
+            self.send_held(cx, source, restrictions, &mut pass);
         } else if !self.held.is_empty() {
             self.held.append(&mut self.unrouted);
             (self.unrouted, self.admission) = (std::mem::take(&mut self.held), None);
@@ -450,7 +452,7 @@ impl Forwarder {
             && !self.lanes.values().any(|lane| lane.is_congested(now))
         {
             match self.route(cx, source, letter, &mut pass) {
-                Ok(Some(routed)) if has_alarm && routed.needs_admission(cx, &source.spec.vhost) => {
+                Ok(Some(routed)) if routed.is_restricted(restrictions) => {
                     self.held.extend(self.unrouted.pop_front());
                 }
                 Ok(routed) => {
@@ -466,7 +468,13 @@ impl Forwarder {
     }
 
     /// Sends the fan-outs that are admitted during an alarm.
-    fn send_held(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, pass: &mut SendPass) {
+    fn send_held(
+        &mut self,
+        cx: &mut ShardContext,
+        source: SourceQueue<'_>,
+        restrictions: Restrictions,
+        pass: &mut SendPass,
+    ) {
         while let Some(&letter) = self.held.front() {
             let routed = match self.route(cx, source, letter, pass) {
                 Ok(routed) => routed,
@@ -475,9 +483,10 @@ impl Forwarder {
                     return add_missing(&mut self.missing_bodies, self.held.iter());
                 }
             };
-            if let Some(routed) =
-                routed.filter(|routed| routed.needs_admission(cx, &source.spec.vhost))
-            {
+            if let Some(routed) = routed.filter(|routed| routed.is_restricted(restrictions)) {
+                if restrictions.is_overfull {
+                    return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
+                }
                 let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
                 let is_sending = lanes.any(|lane| !lane.is_empty());
                 let admission = self.admission.get_or_insert_default();

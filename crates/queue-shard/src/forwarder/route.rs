@@ -18,6 +18,15 @@ use crate::spec::{DeadLetterTarget, QueueSpec};
 /// Maximum copies of one message in one round of a fan-out loop; see [`exceeds_loop_copy_limit`].
 const MAX_LOOP_COPIES: usize = 1_000;
 
+/// The conditions that restrict forwarding which takes more space.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Restrictions {
+    /// During a memory or disk alarm, a fan-out needs an [`Admission`](super::admission::Admission).
+    pub(super) has_alarm: bool,
+    /// Far over the storage limit of its virtual host, it waits.
+    pub(super) is_overfull: bool,
+}
+
 /// A dead letter that is ready to be published.
 #[derive(Debug)]
 pub(super) struct RoutedLetter {
@@ -74,18 +83,17 @@ impl RoutedLetter {
         }
     }
 
-    /// Whether forwarding takes more space than an alarm allows. Each queue adds to `x-death`, so a
-    /// long chain multiplies a small message too. It is stopped late, because it may be the only way
-    /// to the consumers that can end the alarm.
-    pub(super) fn needs_admission(&self, cx: &ShardContext, vhost: &str) -> bool {
+    /// Whether forwarding must wait or be admitted.
+    pub(super) fn is_restricted(
+        &self,
+        Restrictions { has_alarm, is_overfull }: Restrictions,
+    ) -> bool {
         const SHORT_CHAIN: usize = 2;
         match self.targets.len() {
             0 => false,
-            1 => {
-                dead_letter::death_count(self.content.message()) > SHORT_CHAIN
-                    && cx.cluster.is_overfull(vhost)
-            }
-            _ => true,
+            // Each queue adds to `x-death`, so a long chain multiplies a small message too.
+            1 => is_overfull && dead_letter::death_count(self.content.message()) > SHORT_CHAIN,
+            _ => is_overfull || has_alarm,
         }
     }
 

@@ -330,17 +330,17 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
 }
 
 #[test]
-fn far_beyond_a_storage_limit_a_long_chain_needs_admission() {
+fn far_beyond_a_storage_limit_a_long_chain_waits() {
     let mut fixture = Fixture::new(false);
     fixture.declare("a");
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    let restrictions = Restrictions { has_alarm: false, is_overfull: true };
     let mut message = Message::from_parts("", "", &[0, 0], b"");
     let exchange = fixture.spec.dead_letter.as_ref().unwrap().exchange.clone();
     for (queue, expected) in [("x", false), ("y", false), ("z", true)] {
         let spec = QueueSpec { name: queue.into(), ..QueueSpec::clone(&fixture.spec) };
         let letter = PendingLetter { seq: Seq(1), cause: EXPIRED };
         let routed = RoutedLetter::new(&fixture.cx, &spec, &exchange, letter, &message);
-        assert_eq!(routed.needs_admission(&fixture.cx, "/"), expected, "{queue}");
+        assert_eq!(routed.is_restricted(restrictions), expected, "{queue}");
         message = routed.content.message().clone();
     }
 }

@@ -180,7 +180,7 @@ impl std::fmt::Debug for TestClusterHandle {
 }
 
 impl ClusterStatus for TestClusterHandle {
-    fn has_alarm(&self, _: &str) -> bool {
+    fn has_alarm(&self) -> bool {
         !self.full_journals().is_empty()
     }
 

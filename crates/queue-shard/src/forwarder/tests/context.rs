@@ -49,11 +49,7 @@ pub(super) struct StubCluster {
 }
 
 impl ClusterStatus for StubCluster {
-    fn has_alarm(&self, _: &str) -> bool {
-        self.has_alarm
-    }
-
-    fn is_overfull(&self, _: &str) -> bool {
+    fn has_alarm(&self) -> bool {
         self.has_alarm
     }
 
