@@ -305,10 +305,10 @@ impl ImportPlan {
             commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
         let (mut parts, mut draft) = (Vec::new(), None);
-        let needs_targets = may_dead_letter(&node.state(), &commands[atomic.clone()]);
+        let dead_lettering = dead_lettering_vhosts(&node.state(), &commands[atomic.clone()]);
         for (index, mut command) in commands.into_iter().enumerate() {
             let object = command.object_name();
-            let skipped_refusals = skipped_refusals(&node.state(), &command, needs_targets);
+            let skipped_refusals = skipped_refusals(&node.state(), &command, &dead_lettering);
             let is_atomic = matches!(command, Command::Atomic(_));
             let result = if atomic.contains(&index) {
                 tokio::task::coop::consume_budget().await;
@@ -367,35 +367,42 @@ fn find_atomic_range(state: &State, commands: &[Command]) -> Range<usize> {
     start..last.unwrap_or(start) + 1
 }
 
-/// Whether the policies among `commands` may make existing queues dead-letter messages.
-fn may_dead_letter(state: &State, commands: &[Command]) -> bool {
+/// The virtual hosts in which the policies among `commands` may make queues dead-letter messages.
+fn dead_lettering_vhosts(state: &State, commands: &[Command]) -> BTreeSet<Name> {
     let has_exchange = |policy: &Policy| policy.definition.contains_key("dead-letter-exchange");
-    let policies = commands.iter().filter_map(|command| match command {
-        Command::PutPolicy(it) | Command::PutOperatorPolicy(it) => Some(it),
-        _ => None,
+    let mut vhosts = BTreeMap::<&Name, bool>::new();
+    for command in commands {
+        if let Command::PutPolicy(it) | Command::PutOperatorPolicy(it) = command {
+            *vhosts.entry(&it.vhost).or_default() |= has_exchange(it);
+        }
+    }
+    vhosts.retain(|vhost, adds_exchange| {
+        *adds_exchange
+            || state.policies(vhost).any(has_exchange)
+            || state.queues(vhost).any(|it| it.arguments.contains_key("x-dead-letter-exchange"))
     });
-    let vhosts: BTreeSet<&Name> = policies.clone().map(|policy| &policy.vhost).collect();
-    policies.into_iter().any(has_exchange)
-        || vhosts.into_iter().any(|vhost| {
-            state.policies(vhost).any(has_exchange)
-                || state.queues(vhost).any(|it| it.arguments.contains_key("x-dead-letter-exchange"))
-        })
+    vhosts.into_keys().cloned().collect()
 }
 
-/// The refusals of `command` after which every import continues. With `needs_targets`, any declaration
-/// may be part of a dead letter route, so only a queue that already exists is skipped.
+/// The refusals of `command` after which every import continues. In `dead_lettering` virtual hosts, any
+/// declaration may be part of a dead letter route, so only a queue that already exists is skipped.
 fn skipped_refusals(
     state: &State,
     command: &Command,
-    needs_targets: bool,
+    dead_lettering: &BTreeSet<Name>,
 ) -> &'static [RefusalKind] {
     match command {
         Command::DeclareQueue(it)
-            if needs_targets && state.queue(&it.vhost, &it.name).is_none() =>
+            if dead_lettering.contains(&it.vhost) && state.queue(&it.vhost, &it.name).is_none() =>
         {
             &[]
         }
-        Command::DeclareExchange(_) | Command::Bind(_) if needs_targets => &[],
+        Command::DeclareExchange(DeclareExchange { vhost, .. })
+        | Command::Bind(Binding { vhost, .. })
+            if dead_lettering.contains(vhost) =>
+        {
+            &[]
+        }
         _ if is_declaration(command) => &[RefusalKind::Precondition, RefusalKind::NotFound],
         Command::PutParameter(_) => {
             &[RefusalKind::Precondition, RefusalKind::NotFound, RefusalKind::LimitReached]

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::file::{Definitions, DefinitionsForm};
-use super::{ImportPlan, find_atomic_range, may_dead_letter, plan_request, skipped_refusals};
+use super::{ImportPlan, dead_lettering_vhosts, find_atomic_range, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -54,9 +54,10 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         });
     }
     let mut state = State::clone(&cx.state);
-    let needs_targets = may_dead_letter(&state, &commands[find_atomic_range(&state, &commands)]);
+    let dead_lettering =
+        dead_lettering_vhosts(&state, &commands[find_atomic_range(&state, &commands)]);
     for command in commands {
-        let skipped = skipped_refusals(&state, &command, needs_targets);
+        let skipped = skipped_refusals(&state, &command, &dead_lettering);
         let is_skipped = |kind| skips_invalid || skipped.contains(&kind);
         objects.push(apply(&*cx.node, &mut state, &command, is_skipped));
         // A large import must not block the other requests on this thread.
