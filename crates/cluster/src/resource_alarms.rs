@@ -18,8 +18,8 @@ pub struct Blocked {
     pub all: Option<&'static str>,
     /// The virtual hosts that have reached their storage limit.
     pub vhosts: BTreeSet<Name>,
-    /// See [`ResourceAlarms::is_overfull`].
-    overfull: BTreeSet<Name>,
+    /// See [`ResourceAlarms::pauses_copies`].
+    paused: BTreeSet<Name>,
 }
 
 impl Blocked {
@@ -68,10 +68,9 @@ impl ResourceAlarms {
         self.blocked.borrow().reason(vhost).is_some()
     }
 
-    /// Returns whether `vhost` is so far over its storage limit that its dead letters and delayed
-    /// messages must not multiply.
-    pub fn is_overfull(&self, vhost: &str) -> bool {
-        self.blocked.borrow().overfull.contains(vhost)
+    /// Returns whether the storage limit of `vhost` pauses the forwarding that multiplies messages.
+    pub fn pauses_copies(&self, vhost: &str) -> bool {
+        self.blocked.borrow().paused.contains(vhost)
     }
 
     /// Returns the virtual hosts that have reached their storage limit.
@@ -160,8 +159,8 @@ impl ResourceAlarms {
         update(&mut sources);
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
         let (local, all) = (sources.local(), sources.combined().reason());
-        let (vhosts, overfull) = sources.storage.update();
-        let new = Blocked { all, vhosts, overfull };
+        let (vhosts, paused) = sources.storage.update();
+        let new = Blocked { all, vhosts, paused };
         self.blocked.send_if_modified(|old| std::mem::replace(old, new) != *old);
         self.local.send_if_modified(|old| std::mem::replace(old, local) != local);
     }

@@ -48,7 +48,7 @@ impl StorageAlarms {
     /// Raises and clears alarms. Returns the virtual hosts that have one, and those among them whose
     /// messages must not multiply.
     pub(crate) fn update(&mut self) -> (BTreeSet<Name>, BTreeSet<Name>) {
-        let mut overfull = BTreeSet::new();
+        let mut paused = BTreeSet::new();
         for (vhost, &limit) in &self.limits {
             let reports = self.remote.values().chain([&self.local]);
             let used =
@@ -65,10 +65,10 @@ impl StorageAlarms {
                 alarm.ceiling = alarm.ceiling.max(used.saturating_add(limit));
             }
             if is_settling || used > alarm.ceiling {
-                overfull.insert(Name::clone(vhost));
+                paused.insert(Name::clone(vhost));
             }
         }
-        (self.raised.keys().cloned().collect(), overfull)
+        (self.raised.keys().cloned().collect(), paused)
     }
 }
 
@@ -76,13 +76,13 @@ impl StorageAlarms {
 mod tests {
     use super::*;
 
-    /// Measures a virtual host with a limit of 100, and returns whether it is full and overfull.
+    /// Measures a virtual host with a limit of 100, and returns whether it has an alarm and pauses copies.
     fn measure(alarms: &mut StorageAlarms, local: u64, remote: u64) -> (bool, bool) {
         let bytes = |bytes| BytesByVhost::from([("a".into(), bytes), ("unlimited".into(), 500)]);
         alarms.set_local([("a".into(), 100)].into(), bytes(local));
         alarms.remote.insert(NodeId(2), bytes(remote));
-        let (full, overfull) = alarms.update();
-        (!full.is_empty(), !overfull.is_empty())
+        let (full, paused) = alarms.update();
+        (!full.is_empty(), !paused.is_empty())
     }
 
     #[test]
@@ -97,7 +97,7 @@ mod tests {
     fn forwarding_may_add_the_limit_to_what_publishers_have_stored() {
         let mut alarms = StorageAlarms::default();
         let sizes = [100, 250, 300, 300, 300, 400, 401, 400];
-        let overfull = sizes.map(|size| measure(&mut alarms, size, 0).1);
-        assert_eq!(overfull, [true, true, true, true, false, false, true, false]);
+        let paused = sizes.map(|size| measure(&mut alarms, size, 0).1);
+        assert_eq!(paused, [true, true, true, true, false, false, true, false]);
     }
 }

@@ -69,8 +69,8 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_alarm()
     }
 
-    fn is_overfull(&self, vhost: &str) -> bool {
-        self.inner.is_overfull(vhost)
+    fn pauses_copies(&self, vhost: &str) -> bool {
+        self.inner.pauses_copies(vhost)
     }
 
     fn has_current_metadata(&self) -> bool {

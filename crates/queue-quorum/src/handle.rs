@@ -83,8 +83,8 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.alarms.blocks_all()
     }
 
-    fn is_overfull(&self, vhost: &str) -> bool {
-        self.cluster.alarms.is_overfull(vhost)
+    fn pauses_copies(&self, vhost: &str) -> bool {
+        self.cluster.alarms.pauses_copies(vhost)
     }
 
     fn has_current_metadata(&self) -> bool {

@@ -9,8 +9,8 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool;
 
-    /// Whether `vhost` is so far over its storage limit that its messages must not multiply.
-    fn is_overfull(&self, _vhost: &str) -> bool {
+    /// Whether the storage limit of `vhost` pauses the forwarding that multiplies messages.
+    fn pauses_copies(&self, _vhost: &str) -> bool {
         false
     }
 

@@ -405,9 +405,9 @@ impl Forwarder {
     fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
         let now = cx.now;
         self.keeps_unroutable = route::keeps_unroutable(cx, source);
-        let (has_alarm, is_overfull) =
-            (cx.cluster.has_alarm(), cx.cluster.is_overfull(&source.spec.vhost));
-        let restrictions = Restrictions { has_alarm, is_overfull };
+        let (has_alarm, pauses_copies) =
+            (cx.cluster.has_alarm(), cx.cluster.pauses_copies(&source.spec.vhost));
+        let restrictions = Restrictions { has_alarm, pauses_copies };
         let mut pass = SendPass::default();
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
@@ -426,8 +426,8 @@ impl Forwarder {
                 let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
                 // The last copy replaces the message in the source, and so needs no more space.
                 let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
-                if let Some(routed) = routed.filter(|_| is_copy)
-                    && (is_overfull || has_alarm && !lane.admit(cx, target, routed.bytes()))
+                if let Some(routed) = routed.filter(|it| is_copy && it.targets.contains(&target))
+                    && (pauses_copies || has_alarm && !lane.admit(cx, target, routed.bytes()))
                 {
                     self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                     break;
@@ -442,7 +442,7 @@ impl Forwarder {
                 }
             }
         }
-        if has_alarm || is_overfull {
+        if has_alarm || pauses_copies {
             self.send_held(cx, source, restrictions, &mut pass);
         } else if !self.held.is_empty() {
             self.held.append(&mut self.unrouted);
@@ -484,7 +484,7 @@ impl Forwarder {
                 }
             };
             if let Some(routed) = routed.filter(|routed| routed.is_restricted(restrictions)) {
-                if restrictions.is_overfull {
+                if restrictions.pauses_copies {
                     return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                 }
                 let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));

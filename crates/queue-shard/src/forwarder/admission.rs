@@ -28,6 +28,7 @@ pub struct Admission {
     targets: Vec<QueueId>,
     allowance: u64,
     checks: Vec<oneshot::Receiver<Reply>>,
+    /// The last time at which a response was still outstanding.
     checked_at: Timestamp,
     backoff_ms: u64,
     retry_at: Timestamp,
@@ -78,7 +79,10 @@ impl Admission {
                 Ok(Reply::Counted(QueueCounts { is_draining: true, .. })) => {
                     self.checks.pop();
                 }
-                Err(TryRecvError::Empty) => return Err(now + POLL_INTERVAL),
+                Err(TryRecvError::Empty) => {
+                    self.checked_at = now;
+                    return Err(now + POLL_INTERVAL);
+                }
                 Ok(_) | Err(TryRecvError::Closed) => {
                     self.checks.clear();
                     self.backoff_ms = (self.backoff_ms * 2).clamp(POLL_INTERVAL.0, MAX_BACKOFF_MS);

@@ -23,8 +23,8 @@ const MAX_LOOP_COPIES: usize = 1_000;
 pub(super) struct Restrictions {
     /// During a memory or disk alarm, a fan-out needs an [`Admission`](super::admission::Admission).
     pub(super) has_alarm: bool,
-    /// Far over the storage limit of its virtual host, it waits.
-    pub(super) is_overfull: bool,
+    /// The storage limit of its virtual host makes it wait.
+    pub(super) pauses_copies: bool,
 }
 
 /// A dead letter that is ready to be published.
@@ -86,14 +86,14 @@ impl RoutedLetter {
     /// Whether forwarding must wait or be admitted.
     pub(super) fn is_restricted(
         &self,
-        Restrictions { has_alarm, is_overfull }: Restrictions,
+        Restrictions { has_alarm, pauses_copies }: Restrictions,
     ) -> bool {
         const SHORT_CHAIN: usize = 2;
         match self.targets.len() {
             0 => false,
             // Each queue adds to `x-death`, so a long chain multiplies a small message too.
-            1 => is_overfull && dead_letter::death_count(self.content.message()) > SHORT_CHAIN,
-            _ => is_overfull || has_alarm,
+            1 => pauses_copies && dead_letter::death_count(self.content.message()) > SHORT_CHAIN,
+            _ => pauses_copies || has_alarm,
         }
     }
 

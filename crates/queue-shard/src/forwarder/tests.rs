@@ -331,9 +331,9 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
 
 #[test]
 fn far_beyond_a_storage_limit_a_long_chain_waits() {
-    let mut fixture = Fixture::new(false);
+    let fixture = Fixture::new(false);
     fixture.declare("a");
-    let restrictions = Restrictions { has_alarm: false, is_overfull: true };
+    let restrictions = Restrictions { has_alarm: false, pauses_copies: true };
     let mut message = Message::from_parts("", "", &[0, 0], b"");
     let exchange = fixture.spec.dead_letter.as_ref().unwrap().exchange.clone();
     for (queue, expected) in [("x", false), ("y", false), ("z", true)] {
