@@ -334,7 +334,7 @@ fn far_beyond_a_storage_limit_a_long_chain_waits() {
     let fixture = Fixture::new(false);
     fixture.declare("a");
     let restrictions = Restrictions { has_alarm: false, pauses_copies: true };
-    let mut message = Message::from_parts("", "", &[0, 0], b"");
+    let mut message = Message::from_parts("", "a", &[0, 0], b"");
     let exchange = fixture.spec.dead_letter.as_ref().unwrap().exchange.clone();
     for (queue, expected) in [("x", false), ("y", false), ("z", true)] {
         let spec = QueueSpec { name: queue.into(), ..QueueSpec::clone(&fixture.spec) };
