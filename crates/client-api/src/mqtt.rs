@@ -54,6 +54,8 @@ pub struct StoredSession {
     pub subscriptions: Vec<StoredSubscription>,
     /// The [`CloseSession::state`] of the previous connection; empty if that is lost.
     pub state: Bytes,
+    /// Whether an earlier session of the client ID may have ended without the client's knowledge.
+    pub follows_lost_session: bool,
 }
 
 /// A binding from the MQTT exchange to a queue of the session, or to that of a shared subscription.

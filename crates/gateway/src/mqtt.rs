@@ -168,6 +168,7 @@ impl Gateway {
         let queues = self.session_queues(&client_id)?;
         let VhostSession { state: metadata, vhost, .. } = self.session()?;
         let bindings = subscriptions(metadata, vhost, &self.cx.config.mqtt_exchange, &client_id);
+        let follows_lost_session = metadata.may_have_lost_session(vhost, &client_id);
         if let Some(connection) = unresponsive {
             // Other queues drop the consumers of a disconnected node at once.
             let bound =
@@ -191,7 +192,8 @@ impl Gateway {
             state.clone_from(&session.state);
         }
         let subscriptions = bindings.into_iter().map(stored).collect();
-        Ok(Reply::Session(Box::new(StoredSession { has_queues, subscriptions, state })))
+        let stored = StoredSession { has_queues, subscriptions, state, follows_lost_session };
+        Ok(Reply::Session(Box::new(stored)))
     }
 
     /// The claim of an MQTT connection to its client ID.

@@ -31,7 +31,11 @@ impl State {
     /// Returns the refusal to send to the client. A refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Outcome> {
         let mut outcome = Outcome::default();
+        let is_from_session = matches!(command, Command::Fenced { .. });
         self.apply_into(command, &mut outcome)?;
+        if !is_from_session {
+            self.record_lost_sessions(&mut outcome);
+        }
         Ok(outcome)
     }
 

@@ -70,11 +70,20 @@ struct Client {
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
     publishes_will: bool,
-    /// Whether the client has asked to resume a session that does not exist. It may keep the state of
-    /// an expired one until it reads the `CONNACK`, for which it need not wait.
-    expects_session: bool,
+    old_ids: OldIds,
     /// When the `CONNACK` was written.
     accepted_at: u64,
+}
+
+/// The packet IDs that a client may hold although its session is new. It discards them when it reads
+/// the `CONNACK`, for which it need not wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OldIds {
+    None,
+    /// No session of the client ID was lost here, so they can only be those of another broker.
+    Foreign,
+    /// Those of a session that has expired or was deleted.
+    Lost,
 }
 
 #[derive(Debug)]
@@ -131,7 +140,7 @@ impl Session {
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
                 publishes_will: true,
-                expects_session: false,
+                old_ids: OldIds::None,
                 accepted_at: 0,
             },
             has_channel: false,
@@ -174,7 +183,9 @@ impl Session {
             self.version = packet::version(header, input)?;
         }
         let packet = packet::decode(self.version, header, input, self.core.limits.frame_size)?;
-        self.client.expects_session = self.client.expects_session && !self.follows_connack(&packet);
+        if self.client.old_ids != OldIds::None && self.follows_connack(&packet) {
+            self.client.old_ids = OldIds::None;
+        }
         match packet {
             Packet::Connect(connect) if self.phase == Phase::Opening => {
                 self.on_connect(*connect)?;

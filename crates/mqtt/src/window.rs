@@ -67,7 +67,12 @@ pub(crate) struct Progress {
 impl Progress {
     /// The progress of a session whose previous connection has left none.
     pub(crate) fn unknown() -> Self {
-        Self { doubtful: Blocks::ALL, ..Self::default() }
+        Self::default().doubt_all()
+    }
+
+    /// Makes every ID doubtful whose progress is not known.
+    pub(crate) fn doubt_all(self) -> Self {
+        Self { doubtful: Blocks::ALL, ..self }
     }
 }
 
@@ -128,11 +133,6 @@ pub(crate) struct Window {
 impl Window {
     pub(crate) fn inherit(&mut self, Progress { unfinished, doubtful, reaction }: Progress) {
         (self.inherited, self.doubtful, self.reaction) = (unfinished, doubtful, reaction);
-    }
-
-    /// Makes every ID doubtful whose progress is not known.
-    pub(crate) fn doubt_all(&mut self) {
-        self.doubtful = Blocks::ALL;
     }
 
     /// Chooses the ID of a message, and lowers its QoS if the client could take it for another.

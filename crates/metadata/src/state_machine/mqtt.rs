@@ -77,6 +77,23 @@ impl State {
         }
     }
 
+    /// Whether a persistent session of the client ID may have ended without its client asking for
+    /// that, for example by expiring. There are false positives, but no false negatives.
+    pub fn may_have_lost_session(&self, vhost: &str, client_id: &str) -> bool {
+        let [_, queue] = session_queues(client_id);
+        self.lost_sessions.contains(&session_hash(vhost, &queue))
+    }
+
+    pub(super) fn record_lost_sessions(&mut self, out: &mut Outcome) {
+        let queues = out.queues_deleted.iter().filter(|queue| queue.exclusive_owner.is_none());
+        let queues = queues.filter(|queue| is_subscription_queue(&queue.name));
+        for hash in queues.map(|it| session_hash(&it.vhost, &it.name)).collect::<Vec<_>>() {
+            if self.lost_sessions.insert(hash).is_none() {
+                out.put_record(Record::LostSession(hash));
+            }
+        }
+    }
+
     /// The claims of the connections of a node.
     pub(super) fn claims_of(&self, node: &Node) -> impl Iterator<Item = &Arc<ClientClaim>> {
         let claims = self.vhosts.values().flat_map(|vhost| vhost.client_claims.values());
@@ -127,6 +144,11 @@ impl State {
             self.drop_queue(&queue, out);
         }
     }
+}
+
+fn session_hash(vhost: &str, queue: &str) -> u16 {
+    let [low, high, ..] = crc32fast::hash(format!("{vhost}/{queue}").as_bytes()).to_le_bytes();
+    u16::from_le_bytes([low, high])
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use rmqtt_codec::types;
 use rmqtt_codec::v5::{self, ConnectAckReason as Refusal, DisconnectReasonCode, Packet};
 
 use super::publish::{MAX_TOPIC_ALIAS, RECEIVE_MAXIMUM};
-use super::{Action, Handover, Session};
+use super::{Action, Handover, OldIds, Session};
 use crate::message;
 use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
@@ -60,7 +60,7 @@ impl Session {
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
-        self.client.expects_session = !connect.clean_start;
+        self.client.old_ids = if connect.clean_start { OldIds::None } else { OldIds::Foreign };
         self.client.max_topic_alias = connect.topic_alias_max.min(MAX_TOPIC_ALIAS);
         self.window.limit =
             connect.receive_max.map_or(u16::MAX, u16::from).min(self.config.prefetch);
@@ -132,7 +132,7 @@ impl Session {
 
     /// Resumes the stored session, or starts one.
     pub(super) fn on_session_opened(&mut self, stored: StoredSession) {
-        let StoredSession { has_queues, subscriptions, state } = stored;
+        let StoredSession { has_queues, subscriptions, state, follows_lost_session } = stored;
         let is_present = has_queues.contains(&true);
         if let Some(Action::Accept(ack)) = self.actions.front_mut() {
             ack.session_present = is_present;
@@ -175,9 +175,14 @@ impl Session {
             self.subscriptions.insert(filter, subscription);
         }
         self.run_first(actions);
-        self.client.expects_session &= !is_present;
+        if is_present {
+            self.client.old_ids = OldIds::None;
+        } else if follows_lost_session && self.client.old_ids == OldIds::Foreign {
+            self.client.old_ids = OldIds::Lost;
+        }
         // The `CONNACK` of MQTT 3.1 cannot tell the client that its session is new.
-        let has_ids = is_present || (self.client.expects_session && self.version == Version::V3_1);
+        let has_ids =
+            is_present || (self.client.old_ids != OldIds::None && self.version == Version::V3_1);
         let handover = model::codec::decode(&state).unwrap_or_else(|_| Handover {
             sent: if has_ids && self.window.derives_ids {
                 Progress::unknown()
@@ -210,12 +215,15 @@ impl Session {
         }
     }
 
-    /// Whether `packet` shows that the client has read the `CONNACK`.
+    /// Whether `packet` shows that the client has read the `CONNACK`. Only an acknowledgement proves
+    /// it. Weaker signs suffice for a client that can hold no IDs of this cluster, because most new
+    /// sessions would otherwise begin with unknown `PUBREL`s, which some clients do not tolerate.
     pub(super) fn follows_connack(&self, packet: &Packet) -> bool {
         match packet {
             Packet::PublishAck(ack) | Packet::PublishReceived(ack) => {
                 self.window.in_flight.contains_key(&ack.packet_id)
             }
+            _ if self.client.old_ids == OldIds::Lost => false,
             Packet::Disconnect(_) => true,
             _ => self.core.timers.now() >= self.client.accepted_at + CONNACK_TRANSIT_MS,
         }
@@ -240,16 +248,19 @@ impl Session {
         if !std::mem::take(&mut self.client.has_session) {
             return;
         }
-        if self.client.expects_session {
-            self.window.doubt_all();
-        }
+        let sent = match self.client.old_ids {
+            OldIds::None => self.window.progress(),
+            OldIds::Foreign => self.window.progress().doubt_all(),
+            // The client may also hold the IDs in flight for other messages.
+            OldIds::Lost => Progress::unknown(),
+        };
         let unacknowledged = self.window.in_flight.values().filter_map(|it| match &it.origin {
             Origin::Retained(filter) if it.stage == Stage::Sent => Some(filter.clone()),
             _ => None,
         });
         let mut handover = Handover {
             received: self.publishes.awaiting_release(),
-            sent: self.window.progress(),
+            sent,
             retained: self.backlog.retained_filters().chain(unacknowledged).collect(),
         };
         let mut state = model::codec::encode(&handover);

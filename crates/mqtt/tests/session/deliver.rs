@@ -153,31 +153,47 @@ fn a_release_leaves_out_the_ids_whose_progress_is_known() {
 
 #[test]
 fn ids_are_released_if_the_client_may_have_missed_that_its_session_is_new() {
+    // Whether they are released for a new client ID, and for one whose session was lost.
     for (step, is_released) in [
-        ("nothing", true),
-        ("ping", true),
-        ("stray PUBACK", true),
-        ("late ping", false),
-        ("PUBACK", false),
-        ("DISCONNECT", false),
+        ("nothing", [true, true]),
+        ("ping", [true, true]),
+        ("stray PUBACK", [true, true]),
+        ("late ping", [false, true]),
+        ("DISCONNECT", [false, true]),
+        ("PUBACK", [false, false]),
     ] {
-        let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
-        match step {
-            "nothing" => {}
-            "ping" => _ = harness.write(b"\xc0\0"),
-            "stray PUBACK" => _ = harness.ack("PUBACK", 1),
-            "late ping" => _ = harness.after_connack().write(b"\xc0\0"),
-            "PUBACK" => _ = harness.deliver(QOS_1, 1, &message("a", 1, "x")).ack("PUBACK", 1),
-            _ => _ = harness.write(b"\xe0\0"),
+        for is_lost in [false, true] {
+            let mut harness = new_session(is_lost);
+            match step {
+                "nothing" => {}
+                "ping" => _ = harness.write(b"\xc0\0"),
+                "stray PUBACK" => _ = harness.ack("PUBACK", 1),
+                "late ping" => _ = harness.after_connack().write(b"\xc0\0"),
+                "PUBACK" => _ = harness.deliver(QOS_1, 1, &message("a", 1, "x")).ack("PUBACK", 1),
+                _ => _ = harness.write(b"\xe0\0"),
+            }
+            harness.reconnect().responses();
+            let is_released = is_released[usize::from(is_lost)];
+            let expected = if is_released { releases(1..128) } else { "a=x q2 #2".to_owned() };
+            let responses = harness.deliver(QOS_1, 2, &message("a", 2, "x")).responses();
+            assert_eq!(responses, expected, "{step} {is_lost}");
         }
-        harness.reconnect().responses();
-        let expected = if is_released { releases(1..128) } else { "a=x q2 #2".to_owned() };
-        assert_eq!(
-            harness.deliver(QOS_1, 2, &message("a", 2, "x")).responses(),
-            expected,
-            "{step}"
-        );
     }
+}
+
+#[test]
+fn an_unanswered_id_is_released_if_the_client_may_hold_it_from_a_lost_session() {
+    let (mut harness, message) = (new_session(true), message("a", 2, "x"));
+    harness.deliver(QOS_1, 1, &message).reconnect().responses();
+    assert_eq!(harness.redeliver(1, &message).responses(), releases(1..128));
+    assert_eq!(harness.ack("PUBCOMP", 127).responses(), "a=x q2 #1 dup");
+}
+
+fn new_session(follows_lost_session: bool) -> Harness {
+    let mut harness = Harness::new(5, mqtt::Config::default());
+    harness.stored.follows_lost_session = follows_lost_session;
+    harness.log_in(PERSISTENT).responses();
+    harness.with_subscription("a", 2)
 }
 
 fn with_retained(properties: &[u8], qos: u8) -> Harness {

@@ -212,7 +212,8 @@ impl Harness {
             binding_key: routing_key,
             arguments,
         };
-        let StoredSession { has_queues, subscriptions, state } = &mut self.stored;
+        let StoredSession { has_queues, subscriptions, state, follows_lost_session } =
+            &mut self.stored;
         match request {
             Request::Authenticate { .. } => return Reply::Authenticated { user: "u".into() },
             Request::OpenSession(open) => {
@@ -221,6 +222,7 @@ impl Harness {
                     has_queues: *has_queues,
                     subscriptions: subscriptions.clone(),
                     state: std::mem::take(state),
+                    follows_lost_session: *follows_lost_session,
                 }));
             }
             Request::QueueDeclare(declare) => {

@@ -97,6 +97,28 @@ fn the_state_of_a_session_goes_to_the_next_claim_and_ends_with_its_queue() {
 }
 
 #[test]
+fn a_session_is_lost_unless_its_own_connection_deletes_it() {
+    let [_, name] = session_queues("c");
+    let delete = || {
+        let (vhost, name) = ("/".into(), name.as_str().into());
+        Command::DeleteQueue { vhost, name, id: None, term: None }
+    };
+    for (command, is_lost) in [
+        (delete(), true),
+        (Command::DeleteVhost { name: "/".into() }, true),
+        (Command::Fenced { claim: claim("c", 1), command: Box::new(delete()) }, false),
+    ] {
+        let (mut state, context) = (two_nodes(), format!("{command:?}"));
+        apply(&mut state, Command::ClaimClientId(claim("c", 1)));
+        apply(&mut state, Command::DeclareQueue(queue(&name)));
+        apply(&mut state, command);
+        let state = reloaded(&state);
+        let lost = ["c", "d"].map(|client_id| state.may_have_lost_session("/", client_id));
+        assert_eq!(lost, [is_lost, false], "{context}");
+    }
+}
+
+#[test]
 fn claims_end_with_their_boot_or_their_vhost() {
     for (command, remaining) in [
         (put_node(7, "a", 1), [true, true]),
