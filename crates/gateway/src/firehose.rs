@@ -84,7 +84,13 @@ impl Gateway {
         // With its prefix, a long name can exceed the 255 bytes of a routing key.
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
         self.routes.clear();
-        routes.route(&exchange, key, &MessageContent::new(&properties), &mut self.routes);
+        // Like alarms, the routing budget cannot hold up the deliveries that cause traces.
+        if self.routes_at.is_some() {
+            return;
+        }
+        let content = MessageContent::new(&properties);
+        let routed = routes.route(&exchange, key, &content, &mut self.routes);
+        self.charge_routing(routed.steps);
         let targets = self.routes.targets().to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.

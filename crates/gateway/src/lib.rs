@@ -72,6 +72,7 @@ use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
@@ -160,6 +161,8 @@ pub struct Gateway {
     paced: PacedCommands,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
+    /// The end of the pause that the [routing budget](queue_shard::routing_budget) has demanded.
+    routes_at: Option<Instant>,
     /// Consumers and fetched messages of closed channels. Collected before staging, so that all
     /// channels of a closing connection reach each queue as one command.
     detached: BTreeMap<QueueId, Detach>,
@@ -249,6 +252,7 @@ impl Gateway {
             copied_bytes: 0,
             paced: PacedCommands::default(),
             routing_steps: 0,
+            routes_at: None,
             detached: BTreeMap::new(),
             unsubscribed: BTreeSet::new(),
             used_queues: BTreeSet::new(),
@@ -361,6 +365,19 @@ impl Gateway {
             Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
             None => has_room.await,
         }
+    }
+
+    async fn wait_for_routing_budget(&mut self) {
+        if let Some(until) = self.routes_at {
+            tokio::time::sleep_until(until).await;
+            self.routes_at = None;
+        }
+    }
+
+    fn charge_routing(&mut self, steps: usize) {
+        self.routing_steps += steps;
+        let charge = |session: &VhostSession| self.cx.router.budget.charge(&session.vhost, steps);
+        self.routes_at = self.session.as_ref().and_then(charge).or(self.routes_at);
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
@@ -632,6 +649,7 @@ impl ClientSession for Gateway {
 
     fn end_of_batch(&mut self) {
         self.routing_steps = 0;
+        self.routes_at.take_if(|at| *at <= Instant::now());
         self.flush();
     }
 
@@ -703,9 +721,13 @@ impl ClientSession for Gateway {
         self.handle.in_flight.bytes() + self.staged_bytes < self.cx.config.publish_window
             && self.paced.is_empty()
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
+            && self.routes_at.is_none()
     }
 
     fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
+        if self.routes_at.is_some() && self.paced.is_empty() {
+            return Box::pin(self.wait_for_routing_budget());
+        }
         Box::pin(self.wait_for_window())
     }
 

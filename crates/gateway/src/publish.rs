@@ -297,7 +297,7 @@ impl Gateway {
 
     /// Fails if routing has stopped early, so that some queues may be missing.
     fn account_routing(&mut self, routed: &RouteResult, exchange: &str) -> Result<(), Error> {
-        self.routing_steps += routed.steps;
+        self.charge_routing(routed.steps);
         if routed.is_too_expensive() {
             return Err(Error::precondition(format!(
                 "routing the message takes too many steps in exchange '{exchange}'; use fewer CC and \
@@ -532,6 +532,7 @@ impl Gateway {
 
     /// Publishes a mandatory message and waits until its queues have accepted or rejected it.
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
+        self.cx.router.budget.wait(&self.session()?.vhost).await;
         self.complete_publish(Publish {
             channel: 0,
             confirm: None,
@@ -595,6 +596,7 @@ impl Gateway {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
+            self.wait_for_routing_budget().await;
             // Remote checks can take minutes in total, during which no events are read.
             let remote_access = if self.record.force_closed.load(Ordering::Relaxed) {
                 Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"))

@@ -22,6 +22,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
@@ -29,6 +30,7 @@ use queue_core::queue::Queue;
 use runtime::memory::Reservation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 pub use self::admission::Admission;
 use self::lane::Lane;
@@ -46,9 +48,6 @@ use crate::view::MessageTotals;
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
 const MAX_BATCH_MESSAGES: usize = 512;
-/// The routing cost (such as bindings visited) that counts as one more message towards a pump's
-/// limit, so that expensive routing cannot stall the shard.
-const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
 /// Milliseconds between checks for stalled lanes and routing changes while dead letters are
@@ -247,6 +246,8 @@ pub struct Forwarder {
     /// See [`route::keeps_unroutable`]. Evaluated before the routing to which it applies.
     keeps_unroutable: bool,
     reroute_at: Timestamp,
+    /// The end of the pause that the [routing budget](crate::routing_budget) has demanded.
+    routes_at: Timestamp,
     missing_bodies: Vec<Seq>,
     progress: ForwardProgress,
     deadline: Option<Timestamp>,
@@ -396,8 +397,8 @@ impl Forwarder {
         let count =
             (self.unrouted.len() + self.held.len() + self.unroutable.len() + routed.len()) as u64;
         cx.discard(source.spec, reason, count);
-        let Self { warn_pending_at, warn_dropped_at, .. } = *self;
-        *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
+        let Self { routes_at, warn_pending_at, warn_dropped_at, .. } = *self;
+        *self = Self { routes_at, warn_pending_at, warn_dropped_at, ..Self::default() };
         count
     }
 
@@ -519,9 +520,16 @@ impl Forwarder {
         // Only waits for free capacity: each copy is charged when it is published.
         drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
+            if cx.now < self.routes_at {
+                self.deadline = Some(self.routes_at);
+                return Err(SendBlocked::Throttled);
+            }
             let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
             let routed = RoutedLetter::new(cx, source.spec, exchange, letter, &body.message);
-            pass.steps += routed.routing_steps / ROUTING_STEPS_PER_MESSAGE;
+            if let Some(until) = cx.router.budget.charge(&source.spec.vhost, routed.routing_steps) {
+                let pause = until.saturating_duration_since(Instant::now()).as_millis();
+                self.routes_at = cx.now + Millis(1 + u64::try_from(pause).unwrap_or_default());
+            }
             pass.routed = Some(routed);
         }
         pass.steps += 1;
@@ -563,12 +571,14 @@ impl Forwarder {
         // What an earlier leader has delivered does not make up for routes that may be outdated.
         let is_unroutable = routed.is_some_and(|routed| routed.targets.is_empty())
             && (fanout.targets.is_empty() || obsolete.is_none());
+        // Such a message may well have targets.
+        let is_too_expensive = routed.is_some_and(|it| it.routing_steps > RouteResult::MAX_STEPS);
         if fanout.unsettled > 0 {
             if fanout.targets.len() > 1 {
                 self.fanouts.insert(letter.seq, fanout);
             }
-        } else if is_unroutable && self.keeps_unroutable {
-            self.routing.keeps_unroutable = true;
+        } else if is_too_expensive || is_unroutable && self.keeps_unroutable {
+            self.routing.keeps_unroutable |= self.keeps_unroutable;
             self.unroutable.push(letter);
             if !fanout.targets.is_empty() {
                 self.fanouts.insert(letter.seq, fanout);
@@ -658,7 +668,11 @@ impl Forwarder {
             let cause = format!("target queue '{}' is unavailable or full", target.name);
             self.warn_pending(cx, source, &cause);
         } else if !self.unroutable.is_empty() {
-            self.warn_pending(cx, source, "they are unroutable or would form a cycle");
+            self.warn_pending(
+                cx,
+                source,
+                "they are unroutable, would form a cycle or take too many routing steps",
+            );
         }
     }
 

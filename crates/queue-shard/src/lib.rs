@@ -37,6 +37,7 @@ pub mod outboxes;
 pub mod queue_type;
 pub mod read_retry;
 pub mod router;
+pub mod routing_budget;
 pub mod rpc;
 pub mod settings;
 mod shard;

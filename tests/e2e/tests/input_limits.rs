@@ -65,8 +65,8 @@ fn oversized_consumer_arguments_and_expensive_routing_close_only_the_channel() {
     client.bind(2, "q", "amq.topic", &format!("#{}", ".a".repeat(100)), &table! {}).unwrap();
     let key = ["a"; 127].join(".");
     let with_cc = |count| Properties::with_headers(table! { "CC" => vec![key.as_str(); count] });
-    // Each of these makes the connection yield, and it must then resume by itself.
-    (0..3).for_each(|_| client.publish(2, "amq.topic", "", &with_cc(20), "m").unwrap());
+    // These make the connection yield or pause, and it must then resume by itself.
+    (0..3).for_each(|_| client.publish(2, "amq.topic", "", &with_cc(100), "m").unwrap());
     assert_eq!(client.drain_queue(2, "q").unwrap().len(), 3);
     client.publish(2, "amq.topic", "", &with_cc(400), "m").unwrap();
     assert_eq!(client.await_failure(2).reply().unwrap().0, 406);

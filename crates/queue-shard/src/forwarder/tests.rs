@@ -3,6 +3,7 @@ mod context;
 use amq_protocol_types::FieldTable;
 use amqp_codec::properties::Properties;
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use metadata::objects::binding::{Binding, Destination};
 use model::id::NodeId;
 use model::message::Message;
 use model::settings::Overflow;
@@ -65,7 +66,6 @@ impl Fixture {
     }
 
     fn declare(&self, name: &str) -> QueueId {
-        let mut state = (*self.cx.router.state()).clone();
         let declare = DeclareQueue {
             vhost: "/".into(),
             name: name.into(),
@@ -79,15 +79,37 @@ impl Fixture {
             members: Vec::new(),
             offline_members: Vec::new(),
         };
-        state.apply(MetadataCommand::DeclareQueue(declare)).unwrap();
-        let id = state.queue("/", name).unwrap().id;
+        self.apply(MetadataCommand::DeclareQueue(declare));
+        self.cx.router.state().queue("/", name).unwrap().id
+    }
+
+    fn apply(&self, command: MetadataCommand) {
+        let mut state = (*self.cx.router.state()).clone();
+        state.apply(command).unwrap();
         self.cx.router.state.store(state.into());
-        id
+    }
+
+    /// Also makes `amq.topic` the dead letter exchange.
+    fn bind_to_topic(&mut self, queue: &str, key: &str) -> Binding {
+        let exchange = "amq.topic".into();
+        self.spec.dead_letter = Some(DeadLetterTarget { exchange, routing_key: None });
+        let binding = Binding {
+            vhost: "/".into(),
+            source: "amq.topic".into(),
+            destination: Destination::Queue(queue.into()),
+            routing_key: key.into(),
+            arguments: FieldTable::default(),
+        };
+        self.apply(MetadataCommand::Bind(binding.clone()));
+        binding
     }
 
     /// Adds dead letters that are routed to the queues `a` and `b`, if declared.
     fn expire(&mut self, count: u64, bytes: u32) {
-        let headers = b"\x02CCA\0\0\0\x06S\0\0\0\x01b";
+        self.expire_with_headers(count, bytes, b"\x02CCA\0\0\0\x06S\0\0\0\x01b");
+    }
+
+    fn expire_with_headers(&mut self, count: u64, bytes: u32, headers: &[u8]) {
         let properties = Properties { headers: Some(headers), ..Properties::default() }.encode();
         let message = Message::from_parts("", "a", &properties, &vec![0; bytes as usize]);
         for _ in 0..count {
@@ -188,6 +210,26 @@ fn an_unavailable_target_is_probed_with_one_message_and_then_gets_all_in_order()
         assert_eq!(fixture.cx.memory.budget.dead_letters.used(), 0);
         assert!(fixture.serve(a, Some(true)).into_iter().eq(1..=600));
         assert_eq!((fixture.queue.dead_letter_count(), fixture.forwarder.deadline()), (0, None));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn expensive_routing_pauses_and_too_expensive_routing_drops_nothing() {
+    for (keys, is_routable) in [(100, true), (400, false)] {
+        let mut fixture = Fixture::new(false);
+        let target = fixture.declare("a");
+        let wildcard = fixture.bind_to_topic("a", &format!("#{}", ".a".repeat(100)));
+        fixture.bind_to_topic("a", "a");
+        let key = [&b"S\0\0\0\xfd"[..], ["a"; 127].join(".").as_bytes()].concat().repeat(keys);
+        let headers = [&b"\x02CCA"[..], &(key.len() as u32).to_be_bytes(), &key].concat();
+        fixture.expire_with_headers(3, 1, &headers);
+        fixture.run_batch(0);
+        assert!(fixture.pending_receipts.len() < 3 && !fixture.forwarder.is_caught_up());
+        let mut received = fixture.serve(target, Some(true));
+        assert_eq!(received.is_empty(), !is_routable);
+        fixture.apply(MetadataCommand::Unbind(wildcard));
+        received.extend(fixture.serve(target, Some(true)));
+        assert_eq!(received, [1, 2, 3]);
     }
 }
 
