@@ -134,9 +134,9 @@ pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
 }
 
-/// The number of entries in the `x-death` header.
-pub(crate) fn death_count(message: &Message) -> usize {
-    death_entries(message.headers().unwrap_or_default()).count()
+/// The size of the entries in the `x-death` header.
+pub(crate) fn death_bytes(message: &Message) -> usize {
+    death_entries(message.headers().unwrap_or_default()).map(<[u8]>::len).sum()
 }
 
 /// Whether cycle detection considers an `x-death` entry, and continues with the older ones.

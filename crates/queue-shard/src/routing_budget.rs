@@ -19,7 +19,7 @@ const TIME_PER_STEP: Duration = Duration::from_nanos(100);
 /// The debt that causes no pause.
 const BURST: Duration = Duration::from_millis(100);
 /// The longest pause, so that a virtual host recovers soon after its load has ended.
-const MAX_DEBT: Duration = Duration::from_secs(60);
+const MAX_DEBT: Duration = Duration::from_mins(1);
 
 /// When each virtual host will have paid for its routing on this node.
 #[derive(Debug, Default)]

@@ -88,11 +88,16 @@ impl RoutedLetter {
         &self,
         Restrictions { has_alarm, pauses_copies }: Restrictions,
     ) -> bool {
-        const SHORT_CHAIN: usize = 2;
+        /// Room for a retry loop of about a dozen queues.
+        const FREE_DEATH_BYTES: usize = 2048;
+        let message = self.content.message();
         match self.targets.len() {
             0 => false,
             // Each queue adds to `x-death`, so a long chain multiplies a small message too.
-            1 => pauses_copies && dead_letter::death_count(self.content.message()) > SHORT_CHAIN,
+            1 => {
+                pauses_copies
+                    && dead_letter::death_bytes(message) > FREE_DEATH_BYTES + message.body().len()
+            }
             _ => pauses_copies || has_alarm,
         }
     }

@@ -221,7 +221,8 @@ async fn expensive_routing_pauses_and_too_expensive_routing_drops_nothing() {
         let wildcard = fixture.bind_to_topic("a", &format!("#{}", ".a".repeat(100)));
         fixture.bind_to_topic("a", "a");
         let key = [&b"S\0\0\0\xfd"[..], ["a"; 127].join(".").as_bytes()].concat().repeat(keys);
-        let headers = [&b"\x02CCA"[..], &(key.len() as u32).to_be_bytes(), &key].concat();
+        let headers =
+            [&b"\x02CCA"[..], &u32::try_from(key.len()).unwrap().to_be_bytes(), &key].concat();
         fixture.expire_with_headers(3, 1, &headers);
         fixture.run_batch(0);
         assert!(fixture.pending_receipts.len() < 3 && !fixture.forwarder.is_caught_up());
@@ -372,19 +373,24 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
 }
 
 #[test]
-fn far_beyond_a_storage_limit_a_long_chain_waits() {
+fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
     let fixture = Fixture::new(false);
     fixture.declare("a");
     let restrictions = Restrictions { has_alarm: false, pauses_copies: true };
     let mut message = Message::from_parts("", "a", &[0, 0], b"");
     let exchange = fixture.spec.dead_letter.as_ref().unwrap().exchange.clone();
-    for (queue, expected) in [("x", false), ("y", false), ("z", true)] {
-        let spec = QueueSpec { name: queue.into(), ..QueueSpec::clone(&fixture.spec) };
+    let mut hops = 0;
+    loop {
+        let name = format!("orders.retry.{hops}").into();
+        let spec = QueueSpec { name, ..QueueSpec::clone(&fixture.spec) };
         let letter = PendingLetter { seq: Seq(1), cause: EXPIRED };
         let routed = RoutedLetter::new(&fixture.cx, &spec, &exchange, letter, &message);
-        assert_eq!(routed.is_restricted(restrictions), expected, "{queue}");
-        message = routed.content.message().clone();
+        if routed.is_restricted(restrictions) || hops == 100 {
+            break;
+        }
+        (message, hops) = (routed.content.message().clone(), hops + 1);
     }
+    assert!((12..20).contains(&hops), "{hops}");
 }
 
 #[test]
