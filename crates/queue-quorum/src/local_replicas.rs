@@ -24,6 +24,7 @@ use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 use raft::host::{FailureDetection, Host, StartError};
+use raft::offline::LogEnd;
 use raft::recovered::RecoveredLog;
 use raft::salvage::StoredLog;
 use tokio::sync::oneshot;
@@ -225,9 +226,9 @@ impl LocalReplicas {
         self.0.salvageable.lock().contains_key(&queue)
     }
 
-    /// Returns the last log index of a lost replica that has records.
-    pub fn stored_last_index(&self, queue: QueueId) -> Option<u64> {
-        self.0.salvageable.lock().get(&queue)?.log.last_index()
+    /// Returns the last log entry of a lost replica that has records.
+    pub fn stored_end(&self, queue: QueueId) -> Option<LogEnd> {
+        self.0.salvageable.lock().get(&queue)?.log.end()
     }
 
     /// Durably copies the records that the local replica cannot read from `sources`.

@@ -162,10 +162,11 @@ impl StoredLog {
         self.recovered.first_index()
     }
 
-    /// The index of the last entry that is stored or that the snapshot covers.
-    pub fn last_index(&self) -> Option<u64> {
-        let last_entry = self.recovered.last_entry().map(|entry| entry.id.index);
-        last_entry.max(self.recovered.snapshot.map(|(id, _)| id.index))
+    /// The last entry that is stored or that the snapshot covers.
+    pub fn end(&self) -> Option<LogEnd> {
+        let last_entry = self.recovered.last_entry().map(|entry| entry.id);
+        let last = last_entry.max(self.recovered.snapshot.map(|(id, _)| id))?;
+        Some(LogEnd { term: last.leader_id.term, index: last.index })
     }
 
     /// See [`Host::find_entry`].

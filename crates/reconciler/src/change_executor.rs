@@ -212,6 +212,14 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Ok(MemberChangeOutcome { changed: false, size: 1 });
         };
         let queue = self.queue(id)?;
+        if let Some(node) = self.backend.find_newer_replica(&queue).await {
+            let name = self.backend.state().node(node).map(|node| node.name.to_string());
+            return Err(MemberError::Failed(format!(
+                "the member on node '{}' has a more recent log, whose messages would be lost; \
+                 shrink the queue to that member",
+                name.unwrap_or_else(|| node.to_string())
+            )));
+        }
         let (last, committed) =
             self.backend.status(id).map_or((None, None), |status| (status.last, status.committed));
         tracing::warn!(

@@ -13,7 +13,7 @@ use admin_api::view::raft::{RaftMember, RaftRole};
 use cluster::metadata_store::MetadataStore;
 use cluster::{Cluster, channel};
 use metadata::command::Command;
-use metadata::objects::member::Member;
+use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
@@ -24,6 +24,7 @@ use queue_quorum::restore::RestoreSources;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 use raft::host::GroupError;
+use raft::offline::LogEnd;
 use raft::status::GroupStatus;
 
 /// Timeout for fetching the status of a peer's replica.
@@ -82,6 +83,10 @@ pub trait MembershipBackend: Send + Sync + 'static {
     fn restore_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
         std::future::ready(Ok(()))
     }
+
+    /// Returns the reachable member with the most recent log that a forced shrink can use, if that
+    /// log is more recent than the local one.
+    fn find_newer_replica(&self, queue: &Queue) -> impl Future<Output = Option<NodeId>> + Send;
 
     /// Reads the whole local replica of a queue.
     fn verify_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
@@ -195,6 +200,21 @@ impl MembershipBackend for NodeBackend {
         }
         let cluster = Arc::clone(&self.cluster);
         self.replicas.restore(RestoreSources { cluster, queue, members }).await
+    }
+
+    async fn find_newer_replica(&self, queue: &Queue) -> Option<NodeId> {
+        let others = fetch_members(&self.cluster, queue.id, queue.nodes().collect()).await;
+        let running = self
+            .status(queue.id)
+            .map(|status| LogEnd { term: status.last_term, index: status.last.unwrap_or(0) });
+        let local = self.replicas.stored_end(queue.id).or(running).unwrap_or_default();
+        let usable = others.into_iter().filter(|(node, other)| {
+            let is_lost = queue.member(*node).is_some_and(|it| it.stage == MemberStage::Lost);
+            other.role == RaftRole::Lost || (other.role.is_voting() && !is_lost)
+        });
+        let ends =
+            usable.map(|(node, it)| (LogEnd { term: it.last_term, index: it.last_index }, node));
+        ends.max().filter(|(end, _)| *end > local).map(|(_, node)| node)
     }
 
     async fn verify_replica(&self, queue: QueueId) -> io::Result<()> {

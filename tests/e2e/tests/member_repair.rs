@@ -283,7 +283,8 @@ fn force_shrink_restores_a_running_survivor_from_a_lost_member() {
     for node in 1..3 {
         corrupt(&cluster, node, "the second message");
     }
-    for node in 0..3 {
+    // The leader stops last, so that no log is more recent.
+    for node in (0..3).rev() {
         cluster.node(node).stop();
     }
     (0..3).for_each(|node| cluster.spawn(node));
@@ -292,6 +293,29 @@ fn force_shrink_restores_a_running_survivor_from_a_lost_member() {
     corrupt(&cluster, 0, BODY);
     force_shrink_to_first_node(&cluster);
     assert_eq!(cluster.channel(0).await_get(1, "q").text(), BODY);
+}
+
+#[test]
+fn force_shrink_refuses_an_intact_survivor_that_is_behind_a_lost_member() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    cluster.await_replicated(0, "q");
+    cluster.node(2).stop();
+    let bodies = [BODY, "damaged on n0", "damaged on n1"];
+    publish_each(&cluster, 0, &bodies[1..]);
+    (0..2).for_each(|node| corrupt(&cluster, node, bodies[node + 1]));
+    (0..2).for_each(|node| _ = cluster.node(node).stop());
+    (0..3).for_each(|node| cluster.spawn(node));
+    cluster.await_formed();
+    for node in &cluster.nodes[..2] {
+        until("the member is lost", || node.log().contains("quorum queue member is lost"));
+    }
+    let output = leveretctl(&cluster.api(2), &["force_shrink", "q", "leveret@n2", "--force"]);
+    assert!(output.error.contains("has a more recent log"), "{output:?}");
+    force_shrink_to_first_node(&cluster);
+    let mut client = cluster.channel(0);
+    for body in bodies {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ pub struct RaftMember {
     pub has_leader: bool,
     pub term: u64,
     pub last_index: u64,
-    /// The term of the entry at `last_index`; 0 for a lost member.
+    /// The term of the entry at `last_index`.
     pub last_term: u64,
     pub commit_index: u64,
     pub applied_index: u64,

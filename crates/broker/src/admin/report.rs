@@ -165,13 +165,14 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         return Some(raft_member(node.cluster.local.node, queue, &status));
     }
     let replicas = &node.subsystems.queues.replicas;
+    let end = replicas.stored_end(queue).unwrap_or_default();
     replicas.lost_reason(queue).map(|_| RaftMember {
         queue,
         role: RaftRole::Lost,
         has_leader: false,
         term: 0,
-        last_index: replicas.stored_last_index(queue).unwrap_or(0),
-        last_term: 0,
+        last_index: end.index,
+        last_term: end.term,
         commit_index: 0,
         applied_index: 0,
         snapshot_index: 0,

@@ -294,6 +294,10 @@ impl MembershipBackend for FakeBackend {
         Ok(())
     }
 
+    async fn find_newer_replica(&self, _: &Queue) -> Option<NodeId> {
+        None
+    }
+
     async fn verify_replica(&self, _: QueueId) -> std::io::Result<()> {
         let fixture = self.fixture.lock();
         if fixture.damaged.contains(&fixture.leader) {
