@@ -93,6 +93,12 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         term: Option<u64>,
     },
+    /// Replaces a queue whose messages are lost with an empty one on `node` alone, which keeps its
+    /// bindings. A no-op for an unknown queue, and for one in a named journal.
+    RecreateQueue {
+        queue: QueueId,
+        node: u64,
+    },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
         owner: ConnectionId,

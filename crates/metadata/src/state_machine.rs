@@ -66,6 +66,7 @@ impl State {
             Command::DeleteQueue { vhost, name, id, term } => {
                 self.delete_queue(&vhost, &name, id, term, out)?;
             }
+            Command::RecreateQueue { queue, node } => self.recreate_queue(queue, NodeId(node), out),
             Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
             Command::SetQueueExpiry { queue, expires_ms } => {
                 self.set_queue_expiry(queue, expires_ms, out);

@@ -162,7 +162,14 @@ fn single_node_recovers_from_permanent_majority_loss() {
     client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).unwrap();
     client.bind(1, "q", "x", "k", &table! {}).unwrap();
     client.declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
+    let single = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
+    client.declare_queue(1, "single", DURABLE, &single).unwrap();
+    for queue in ["theirs", "single"] {
+        client.bind(1, queue, "x", "k", &table! {}).unwrap();
+    }
     drop(client);
+    fill(&cluster, 1, "theirs", 5);
+    fill(&cluster, 1, "single", 5);
     cluster.channel(0).declare_queue(1, "mine", DURABLE, &table! {}).unwrap();
     fill(&cluster, 1, "q", 100);
     fill(&cluster, 0, "mine", 5);
@@ -199,12 +206,12 @@ fn single_node_recovers_from_permanent_majority_loss() {
     cluster.await_depth(0, "q", 100);
     cluster.await_depth(0, "mine", 5);
     let mut client = cluster.channel(0);
-    assert!(client.get(1, "theirs", true).is_err(), "the classic queue of n1 must be deleted");
-    let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
     let message = e2e::content::Properties::persistent();
     client.publish(1, "x", "k", &message, "after").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.await_depth(0, "theirs", 1);
+    cluster.await_depth(0, "single", 1);
 
     // Former members are refused, even though they would form a majority together.
     cluster.spawn(1);

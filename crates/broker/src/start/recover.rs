@@ -60,7 +60,7 @@ struct RecoveryPlan {
     forgotten_nodes: Vec<Arc<Node>>,
     /// Quorum queues that continue with the local member as their only member.
     kept: Vec<Arc<Queue>>,
-    /// Queues to delete, each with the reason.
+    /// Queues that lose their messages, each with the reason.
     lost: Vec<(Arc<Queue>, String)>,
 }
 
@@ -244,6 +244,12 @@ fn is_remote(state: &State, queue: &Queue, local_id: NodeId) -> bool {
     }
 }
 
+/// Whether an empty queue replaces a lost one, so that the delayed messages, dead letters and
+/// publishes that are still to come have a target. A journal's queue would lose its backup unnoticed.
+fn is_recreated(queue: &Queue) -> bool {
+    queue.durable && queue.journal.is_none()
+}
+
 impl RecoveryPlan {
     /// Plans a recovery. `usable` checks that the local member of a quorum queue can be kept.
     fn new(
@@ -291,11 +297,12 @@ impl RecoveryPlan {
             commands.push(Command::MembersStarted(local));
             commands.extend(survivor.map(Command::ForceShrink));
         }
-        commands.extend(self.lost.iter().map(|(queue, _)| Command::DeleteQueue {
-            vhost: Arc::clone(&queue.vhost),
-            name: Arc::clone(&queue.name),
-            id: Some(queue.id),
-            term: None,
+        commands.extend(self.lost.iter().map(|(queue, _)| {
+            if is_recreated(queue) {
+                return Command::RecreateQueue { queue: queue.id, node: local_id };
+            }
+            let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
+            Command::DeleteQueue { vhost, name, id: Some(queue.id), term: None }
         }));
         commands
             .extend(self.forgotten_nodes.iter().map(|node| Command::ForgetNode { id: node.id.0 }));
@@ -349,14 +356,17 @@ impl RecoveryPlan {
             };
             print(&format!("Journal '{}' with {queues} queues {outcome}.", journal.name));
         }
-        print(&format!("Queues to delete, with all their messages: {}.", self.lost.len()));
+        print(&format!("Queues that lose all their messages: {}.", self.lost.len()));
         for (queue, reason) in self.lost.iter().take(MAX_LISTED_QUEUES) {
-            print(&format!("  queue '{}' in vhost '{}': {reason}", queue.name, queue.vhost));
-            if let Some(exchange) = &queue.delayed_exchange {
-                print(&format!(
-                    "    with its delayed exchange '{exchange}' and the bindings of that"
-                ));
-            }
+            let fate = if is_recreated(queue) {
+                "it starts empty on this node"
+            } else {
+                "it is deleted, so later dead letters and delayed messages for it are dropped"
+            };
+            print(&format!(
+                "  queue '{}' in vhost '{}': {reason}; {fate}",
+                queue.name, queue.vhost
+            ));
         }
         if self.lost.len() > MAX_LISTED_QUEUES {
             print(&format!("  … and {} more", self.lost.len() - MAX_LISTED_QUEUES));
@@ -431,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_keeps_local_queues_and_deletes_the_rest() {
+    fn recovery_keeps_local_queues_and_replaces_or_deletes_the_rest() {
         let mut state = State::new();
         state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
         for node in [A, B, C] {
@@ -461,23 +471,26 @@ mod tests {
         });
         let lost: Vec<&str> = plan.lost.iter().map(|(queue, _)| &*queue.name).collect();
         assert_eq!(lost.len(), 4, "{lost:?}");
+        let before = state.clone();
         for command in plan.commands(put_node(A, 5, &[1, 7]), 99) {
             state.apply(command).expect("apply recovery command");
         }
         assert_eq!(state.cluster_id(), 99);
         let nodes: Vec<(NodeId, u64)> = state.nodes().map(|node| (node.id, node.boot)).collect();
         assert_eq!(nodes, [(A, 5)]);
-        for (name, exists) in [
+        for (name, is_kept) in [
             ("mine", true),
             ("shared", true),
             ("theirs", false),
             ("damaged", false),
             ("elsewhere", false),
             ("in-pair", true),
-            ("in-far", false),
         ] {
-            assert_eq!(id(&state, name).is_some(), exists, "{name}");
+            let queue = state.queue("/", name).expect("the queue exists");
+            assert_eq!(Some(queue.id) == id(&before, name), is_kept, "{name}");
+            assert!(is_kept || queue.is_local_to(A) || queue.nodes().eq([A]), "{name}");
         }
+        assert_eq!(id(&state, "in-far"), None);
         let journal = state.journal("pair").expect("this node has a copy");
         assert_eq!((journal.node, journal.backup, journal.paired), (A, NodeId(0), true));
         // The register belonged to the previous cluster ID, so the copy is blocked.

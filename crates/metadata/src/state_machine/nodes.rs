@@ -99,7 +99,10 @@ impl State {
         let wiped = self.nodes().filter(|node| node.lost && *node.name == *name);
         for old in wiped.map(|node| node.id).collect::<Vec<_>>() {
             self.reassign_copies(old, id, out);
-            self.recreate_classic_queues(old, id, out);
+            let queues = self.all_queues().filter(|queue| queue.is_local_to(old));
+            for queue in queues.map(|queue| queue.id).collect::<Vec<_>>() {
+                self.recreate_queue(queue, id, out);
+            }
         }
     }
 

@@ -80,38 +80,34 @@ impl State {
         Ok(())
     }
 
-    /// Replaces the queues that were stored only on node `lost` with empty queues on `home`. They
-    /// keep their bindings, and get new IDs because their sequence numbers start again.
-    pub(super) fn recreate_classic_queues(
-        &mut self,
-        lost: NodeId,
-        home: NodeId,
-        out: &mut Outcome,
-    ) {
-        let queues = self.all_queues().filter(|queue| queue.is_local_to(lost));
-        for old in queues.cloned().collect::<Vec<_>>() {
-            let destination = Destination::Queue(Arc::clone(&old.name));
-            let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
-            let id = QueueId(self.last_queue_id + 1);
-            let queue = Arc::new(Queue { id, home, ..Queue::clone(&old) });
-            let routes = self.routes.vhost_mut(&old.vhost);
-            for binding in &bindings {
-                routes.unbind(binding);
-            }
-            routes.remove_queue(&old.name);
-            routes.add_queue(&queue);
-            for binding in &bindings {
-                routes.bind(binding);
-            }
-            self.last_queue_id = id.0;
-            self.queues_by_id.remove(&old.id.0);
-            self.replace_queue(Arc::clone(&queue));
-            out.routes_changed = true;
-            out.put_record(Record::LastQueue(id));
-            out.put_record(Record::Queue(&queue));
-            out.queues_deleted.push(old);
-            out.queues_created.push(queue);
+    /// Replaces a queue with an empty one on `home`. It keeps its bindings, and gets a new ID because
+    /// its sequence numbers start again.
+    pub(super) fn recreate_queue(&mut self, id: QueueId, home: NodeId, out: &mut Outcome) {
+        let Some(old) = self.queue_by_id(id).filter(|it| it.journal.is_none()).cloned() else {
+            return;
+        };
+        let destination = Destination::Queue(Arc::clone(&old.name));
+        let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
+        let id = QueueId(self.last_queue_id + 1);
+        let members = old.has_raft_group().then(|| Member::initial(id, home)).into_iter().collect();
+        let queue = Arc::new(Queue { id, home, members, ..Queue::clone(&old) });
+        let routes = self.routes.vhost_mut(&old.vhost);
+        for binding in &bindings {
+            routes.unbind(binding);
         }
+        routes.remove_queue(&old.name);
+        routes.add_queue(&queue);
+        for binding in &bindings {
+            routes.bind(binding);
+        }
+        self.last_queue_id = id.0;
+        self.queues_by_id.remove(&old.id.0);
+        self.replace_queue(Arc::clone(&queue));
+        out.routes_changed = true;
+        out.put_record(Record::LastQueue(id));
+        out.put_record(Record::Queue(&queue));
+        out.queues_deleted.push(old);
+        out.queues_created.push(queue);
     }
 
     pub(super) fn delete_queue(
