@@ -155,11 +155,13 @@ fn queue_declared_while_a_node_was_down_is_available_on_any_two() {
 }
 
 #[test]
-fn add_member_replaces_lost_member_of_wiped_node() {
+fn add_member_and_grow_to_count_replace_lost_member_of_wiped_node() {
     let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    fill(&mut client, "q", 0, 10);
+    for queue in ["q", "grown"] {
+        client.declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
+        fill(&mut client, queue, 0, 10);
+    }
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
@@ -168,9 +170,13 @@ fn add_member_replaces_lost_member_of_wiped_node() {
         members(&cluster, 0, "q").as_array().unwrap().contains(&lost)
     });
     assert_status(&add_member(&cluster, 1, "q", NODE_NAMES[2]), 204);
-    until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
-        members(&cluster, 2, "q")
-    });
+    let output = e2e::ctl::leveretctl(&cluster.api(2), &["grow_to_count", "3", "all"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    for queue in ["q", "grown"] {
+        until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
+            members(&cluster, 2, queue)
+        });
+    }
     cluster.kill(1);
     fill(&mut client, "q", 10, 10);
     cluster.await_depth(2, "q", 20);

@@ -12,6 +12,7 @@ use admin_api::members::{MemberChangeResult, MemberError};
 use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
+use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
@@ -95,7 +96,9 @@ async fn add_members<N: AdminApi>(
 ) -> QueueResult {
     let mut result: MemberChangeResult = Err(MemberError::NotStable);
     for node in nodes {
-        result = if is_stable(cx, queue).await {
+        // A queue with a lost member never becomes stable by itself.
+        let is_repair = !queue.nodes().all(|node| has_copy(cx, queue, node));
+        result = if is_repair || is_stable(cx, queue).await {
             cx.node.add_member(queue.id, node).await
         } else {
             Err(MemberError::NotStable)
@@ -105,6 +108,12 @@ async fn add_members<N: AdminApi>(
         }
     }
     result_row(queue, &result)
+}
+
+/// Whether `node` has a member that is not known to have lost its data.
+fn has_copy<N: AdminApi>(cx: &RequestContext<N>, queue: &Queue, node: NodeId) -> bool {
+    queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost)
+        && cx.state.node(node).is_some_and(|node| !node.lost)
 }
 
 /// Removes members one at a time, stopping at the first error.
@@ -147,14 +156,14 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         .collect();
     let mut tasks: Vec<QueueTask<'_>> = Vec::new();
     for queue in matching_queues(&cx, &request.queues)? {
-        let size = queue.members.len();
+        let size = queue.nodes().filter(|node| has_copy(&cx, queue, *node)).count();
         if size >= count || (even_only && !size.is_multiple_of(2)) {
             continue;
         }
         // Choose the nodes up front, so that placement does not depend on which changes finish
         // first.
         load.sort_unstable();
-        let candidates = load.iter_mut().filter(|(_, node)| queue.member(*node).is_none());
+        let candidates = load.iter_mut().filter(|(_, node)| !has_copy(&cx, queue, *node));
         let chosen: Vec<NodeId> = candidates
             .take(count - size)
             .map(|(load, node)| {
