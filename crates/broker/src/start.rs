@@ -507,6 +507,7 @@ impl OpenedStorage {
             login_throttle: gateway::login::Throttle::default(),
             connections: gateway::connections::Connections::default(),
             consumer_ids: gateway::id_generator::IdGenerator::default(),
+            routing_time: gateway::routing_time::RoutingTime::default(),
             sizes: gateway::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),
             stopping: AtomicBool::new(false),

@@ -29,6 +29,7 @@ use crate::message_sizes::SizeHistogram;
 use crate::mqtt::client_ids::ClientIds;
 use crate::mqtt::retained::RetainedReader;
 use crate::reply_to::ReplyToRegistry;
+use crate::routing_time::RoutingTime;
 
 /// The limits of a node that can change at runtime. `None` means unlimited.
 #[derive(Debug, Clone, Copy)]
@@ -87,6 +88,7 @@ pub struct GatewayContext {
     pub login_throttle: Throttle,
     pub connections: Connections,
     pub consumer_ids: IdGenerator,
+    pub routing_time: RoutingTime,
     pub sizes: SizeHistogram,
     /// Number of channels that have published.
     pub publishers: AtomicU64,

@@ -84,13 +84,13 @@ impl Gateway {
         // With its prefix, a long name can exceed the 255 bytes of a routing key.
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
         self.routes.clear();
-        // Like alarms, the routing budget cannot hold up the deliveries that cause traces.
+        // Like alarms, the time budget cannot hold up the deliveries that cause traces.
         if self.routes_at.is_some() {
             return;
         }
-        let content = MessageContent::new(&properties);
+        let (content, started) = (MessageContent::new(&properties), tokio::time::Instant::now());
         let routed = routes.route(&exchange, key, &content, &mut self.routes);
-        self.charge_routing(routed.steps);
+        self.charge_routing(routed.steps, started);
         let targets = self.routes.targets().to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.

@@ -36,12 +36,14 @@ mod publish;
 mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
+pub mod routing_time;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use auth::Principal;
 use client_api::request::{
@@ -137,6 +139,8 @@ struct CachedRoute {
 
 /// Routing work after which a connection yields its worker thread; about a millisecond.
 const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
+/// Up to this, routing costs no more than the rest of a publish, and never causes a pause.
+const FREE_ROUTING_STEPS: usize = 200;
 
 /// Implements [`ClientSession`] for one client connection or management request.
 #[derive(Debug)]
@@ -161,7 +165,7 @@ pub struct Gateway {
     paced: PacedCommands,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
-    /// The end of the pause that the [routing budget](queue_shard::routing_budget) has demanded.
+    /// The end of the pause that the [`routing_time`] budget has demanded.
     routes_at: Option<Instant>,
     /// Consumers and fetched messages of closed channels. Collected before staging, so that all
     /// channels of a closing connection reach each queue as one command.
@@ -374,10 +378,17 @@ impl Gateway {
         }
     }
 
-    fn charge_routing(&mut self, steps: usize) {
+    /// Charges the routing of one message, which has begun at `started`.
+    fn charge_routing(&mut self, steps: usize, started: Instant) {
         self.routing_steps += steps;
-        let charge = |session: &VhostSession| self.cx.router.budget.charge(&session.vhost, steps);
-        self.routes_at = self.session.as_ref().and_then(charge).or(self.routes_at);
+        if let Some(session) = self.session.as_ref().filter(|_| steps > FREE_ROUTING_STEPS) {
+            let pause = self.cx.routing_time.charge(&session.vhost, started.elapsed());
+            self.routes_at = pause.map(|pause| Instant::now() + pause);
+        }
+    }
+
+    fn vhost_pause(&self) -> Option<Duration> {
+        self.cx.routing_time.pause_of_all(&self.session.as_ref()?.vhost)
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
@@ -722,9 +733,12 @@ impl ClientSession for Gateway {
             && self.paced.is_empty()
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
             && self.routes_at.is_none()
+            && self.vhost_pause().is_none()
     }
 
     fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
+        self.routes_at =
+            self.routes_at.or_else(|| self.vhost_pause().map(|it| Instant::now() + it));
         if self.routes_at.is_some() && self.paced.is_empty() {
             return Box::pin(self.wait_for_routing_budget());
         }

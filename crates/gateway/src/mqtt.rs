@@ -244,7 +244,7 @@ impl Gateway {
             && (will.is_some() || !client_id.state.is_empty() || has_ended)
         {
             let user = principal.clone();
-            let closed = ClosedSession { client_id, user, will, expiry, has_ended };
+            let closed = ClosedSession { client_id, user, will, expiry, has_ended, memory: None };
             runtime::task::spawn(closed.run());
         }
     }

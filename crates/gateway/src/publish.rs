@@ -25,6 +25,7 @@ use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use runtime::{clock, lease_clock};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::pacing::PacedCommands;
 use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
@@ -227,6 +228,7 @@ impl Gateway {
         let (routes, state) = (Arc::clone(&session.routes), Arc::clone(&session.state));
         let content =
             MessageContent::new(&properties).published_on(self.cx.cluster.local.node, &state);
+        let started = Instant::now();
         let routed = if extra_keys.is_empty() {
             routes.route(&exchange, message.routing_key(), &content, &mut self.routes)
         } else {
@@ -235,7 +237,7 @@ impl Gateway {
                 .collect();
             routes.route_keys(&exchange, &keys, &content, &mut self.routes)
         };
-        self.account_routing(&routed, name)?;
+        self.account_routing(&routed, started, name)?;
         let mut targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.depends_only_on_keys
             && extra_keys.is_empty()
@@ -256,8 +258,9 @@ impl Gateway {
             if !extra.alternative_keys.is_empty() {
                 let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
                 self.routes.clear();
+                let started = Instant::now();
                 let routed = routes.route_keys(&exchange, &keys, &content, &mut self.routes);
-                self.account_routing(&routed, name)?;
+                self.account_routing(&routed, started, name)?;
                 targets.extend(self.routes.targets().iter().filter(|target| {
                     state
                         .queue_by_id(target.id)
@@ -296,8 +299,13 @@ impl Gateway {
     }
 
     /// Fails if routing has stopped early, so that some queues may be missing.
-    fn account_routing(&mut self, routed: &RouteResult, exchange: &str) -> Result<(), Error> {
-        self.charge_routing(routed.steps);
+    fn account_routing(
+        &mut self,
+        routed: &RouteResult,
+        started: Instant,
+        exchange: &str,
+    ) -> Result<(), Error> {
+        self.charge_routing(routed.steps, started);
         if routed.is_too_expensive() {
             return Err(Error::precondition(format!(
                 "routing the message takes too many steps in exchange '{exchange}'; use fewer CC and \
@@ -532,26 +540,27 @@ impl Gateway {
 
     /// Publishes a mandatory message and waits until its queues have accepted or rejected it.
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
-        self.cx.router.budget.wait(&self.session()?.vhost).await;
-        self.complete_publish(Publish {
-            channel: 0,
-            confirm: None,
-            mandatory: true,
-            message,
-            options: None,
-        })
-        .await
+        let publish =
+            Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
+        self.complete_publish(publish, true).await
     }
 
     /// Like [`Self::publish_and_wait`]. A message that is not mandatory always counts as routed.
+    ///
+    /// No pause can follow a single message, so one that `may_wait` waits for the time budget first.
     pub(crate) async fn complete_publish(
         &mut self,
         publish: Publish,
+        may_wait: bool,
     ) -> Result<PublishOutcome, Error> {
         let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
         let remote_access = self.authorize_remotely(&publish.message).await?;
         self.prepare_retained(&publish).await?;
+        while may_wait && let Some(pause) = self.cx.routing_time.pause(&self.session()?.vhost) {
+            tokio::time::sleep(pause).await;
+            self.refresh_metadata();
+        }
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
         let is_returned = self.events[earlier_events..]
             .iter()

@@ -22,6 +22,7 @@ use crate::outboxes::Outboxes;
 use crate::router::Router;
 use crate::shards::Shards;
 use crate::storage::ShardStorage;
+use crate::time_budget::TimeBudget;
 use crate::totals::{Counters, Totals};
 
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
@@ -77,6 +78,7 @@ pub struct ShardContext {
     pub durable_lsn: Lsn,
     /// Whether bodies were read from the journal, which may have overfilled the cache.
     pub bodies_loaded: bool,
+    pub(super) forwarding_time: TimeBudget,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -129,6 +131,7 @@ impl ShardContext {
             batch_confirms: Vec::new(),
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
+            forwarding_time: TimeBudget::default(),
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }

@@ -21,6 +21,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
@@ -30,7 +31,6 @@ use queue_core::queue::Queue;
 use runtime::memory::Reservation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 pub use self::admission::Admission;
 use self::lane::Lane;
@@ -48,6 +48,10 @@ use crate::view::MessageTotals;
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
 const MAX_BATCH_MESSAGES: usize = 512;
+/// The time after which a pump starts no further message.
+const TIME_SLICE: Millis = Millis(5);
+/// The same before a purge or deletion, which drops the remaining messages.
+const LAST_TIME_SLICE: Millis = Millis(50);
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
 /// Milliseconds between checks for stalled lanes and routing changes while dead letters are
@@ -214,6 +218,7 @@ struct Fanout {
 /// The state of one call to [`Forwarder::send`].
 #[derive(Debug, Default)]
 struct SendPass {
+    ends_at: Timestamp,
     steps: usize,
     /// The last message built, which the next lane often needs too.
     routed: Option<RoutedLetter>,
@@ -246,7 +251,7 @@ pub struct Forwarder {
     /// See [`route::keeps_unroutable`]. Evaluated before the routing to which it applies.
     keeps_unroutable: bool,
     reroute_at: Timestamp,
-    /// The end of the pause that the [routing budget](crate::routing_budget) has demanded.
+    /// The end of the pause that the [time budget](crate::time_budget) has demanded.
     routes_at: Timestamp,
     missing_bodies: Vec<Seq>,
     progress: ForwardProgress,
@@ -310,7 +315,7 @@ impl Forwarder {
         self.retry_unroutable(cx, source);
         // A leader that cannot commit must not run ahead: the next leader would repeat everything.
         if self.progress.len() < MAX_BATCH_MESSAGES {
-            self.send(cx, source);
+            self.send(cx, source, TIME_SLICE);
         }
         if !self.unreported.is_empty() && self.lanes.values().any(|lane| lane.is_lagging(cx.now)) {
             self.progress.confirmed.extend(std::mem::take(&mut self.unreported));
@@ -391,25 +396,46 @@ impl Forwarder {
         source: SourceQueue<'_>,
         reason: DiscardReason,
     ) -> u64 {
-        self.send(cx, source);
+        self.send(cx, source, LAST_TIME_SLICE);
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
         let count =
             (self.unrouted.len() + self.held.len() + self.unroutable.len() + routed.len()) as u64;
         cx.discard(source.spec, reason, count);
-        let Self { routes_at, warn_pending_at, warn_dropped_at, .. } = *self;
-        *self = Self { routes_at, warn_pending_at, warn_dropped_at, ..Self::default() };
+        let Self { warn_pending_at, warn_dropped_at, .. } = *self;
+        *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
         count
     }
 
+    /// Runs one pass if the virtual host has time left, and charges its duration.
+    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, slice: Millis) {
+        let vhost = &source.spec.vhost;
+        if cx.now >= self.routes_at
+            && let Some(pause) = cx.forwarding_time.pause(vhost, cx.now)
+        {
+            // The random delay gives each waiting queue the same chance of the next turn.
+            self.routes_at = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
+        }
+        if cx.now < self.routes_at {
+            self.deadline = Some(self.routes_at);
+            return;
+        }
+        let started_at = cx.journal.now();
+        self.run_pass(cx, source, SendPass { ends_at: started_at + slice, ..SendPass::default() });
+        let now = cx.journal.now();
+        let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
+        if !spent.is_zero() {
+            cx.forwarding_time.charge(vhost, now, spent);
+        }
+    }
+
     /// Works through the backlogs of the lanes, then through the unrouted dead letters.
-    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
+    fn run_pass(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, mut pass: SendPass) {
         let now = cx.now;
         self.keeps_unroutable = route::keeps_unroutable(cx, source);
         let (has_alarm, pauses_copies) =
             (cx.cluster.has_alarm(), cx.cluster.pauses_copies(&source.spec.vhost));
         let restrictions = Restrictions { has_alarm, pauses_copies };
-        let mut pass = SendPass::default();
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
             while let Some(letter) = self.lanes[&target].peek_sendable(now) {
@@ -509,7 +535,8 @@ impl Forwarder {
         letter: PendingLetter,
         pass: &'p mut SendPass,
     ) -> Result<Option<&'p RoutedLetter>, SendBlocked> {
-        if pass.steps >= MAX_BATCH_MESSAGES {
+        let is_late = pass.steps > 0 && cx.journal.now() >= pass.ends_at;
+        if is_late || pass.steps >= MAX_BATCH_MESSAGES {
             self.deadline = Some(cx.now + Millis(1));
             return Err(SendBlocked::Throttled);
         }
@@ -520,16 +547,8 @@ impl Forwarder {
         // Only waits for free capacity: each copy is charged when it is published.
         drop(cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).ok_or(SendBlocked::Throttled)?);
         if pass.routed.as_ref().is_none_or(|routed| routed.seq != letter.seq) {
-            if cx.now < self.routes_at {
-                self.deadline = Some(self.routes_at);
-                return Err(SendBlocked::Throttled);
-            }
             let body = source.bodies.get(letter.seq).ok_or(SendBlocked::MissingBody)?;
             let routed = RoutedLetter::new(cx, source.spec, exchange, letter, &body.message);
-            if let Some(until) = cx.router.budget.charge(&source.spec.vhost, routed.routing_steps) {
-                let pause = until.saturating_duration_since(Instant::now()).as_millis();
-                self.routes_at = cx.now + Millis(1 + u64::try_from(pause).unwrap_or_default());
-            }
             pass.routed = Some(routed);
         }
         pass.steps += 1;

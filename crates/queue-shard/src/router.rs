@@ -17,14 +17,12 @@ use model::message::Message;
 use model::time::Millis;
 
 use crate::dead_letter::DeadLetter;
-use crate::routing_budget::RoutingBudget;
 
 /// Holds the current metadata snapshot, which is read without locks and replaced atomically.
 #[derive(Debug)]
 pub struct Router {
     /// Shared with the metadata store, which publishes each new state here.
     pub state: Arc<ArcSwap<State>>,
-    pub budget: RoutingBudget,
 }
 
 /// The message properties that affect how a queue stores and delivers a message.
@@ -37,7 +35,7 @@ pub struct DeliveryOptions {
 
 impl Router {
     pub fn new(state: State) -> Self {
-        Self { state: Arc::new(ArcSwap::from_pointee(state)), budget: RoutingBudget::default() }
+        Self { state: Arc::new(ArcSwap::from_pointee(state)) }
     }
 
     /// Returns the current snapshot.

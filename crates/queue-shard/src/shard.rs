@@ -8,6 +8,7 @@ use std::time::Duration;
 use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
+use model::time::Millis;
 use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -24,6 +25,8 @@ use crate::view::ShardView;
 
 /// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
 const MAX_BATCH_COMMANDS: usize = 8192;
+/// The shard also yields after a batch that took this long, as few commands can cause much work.
+const SLOW_BATCH: Millis = Millis(3);
 
 /// How long restored queues wait for current metadata. The other queues of their shard wait too,
 /// and may have a majority even if the metadata has none.
@@ -97,7 +100,8 @@ impl Shard {
                 return;
             }
             // Keeps a busy shard from starving connections on the same thread.
-            if processed >= MAX_BATCH_COMMANDS {
+            if processed >= MAX_BATCH_COMMANDS || self.cx.journal.now() >= self.cx.now + SLOW_BATCH
+            {
                 processed = 0;
                 tokio::task::yield_now().await;
             } else {

@@ -10,6 +10,7 @@ use client_api::request::{Publish, PublishOutcome};
 use futures_util::FutureExt as _;
 use metadata::objects::client_claim::ClientClaim;
 use runtime::clock;
+use runtime::memory::Reservation;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::Gateway;
@@ -30,6 +31,8 @@ pub(super) struct ClosedSession {
     pub(super) expiry: SessionExpiry,
     /// Whether the next owner must delete the queues, because its claim came first.
     pub(super) has_ended: bool,
+    /// Only a will with a reservation may wait.
+    pub(super) memory: Option<Reservation>,
 }
 
 impl ClosedSession {
@@ -60,8 +63,9 @@ impl ClosedSession {
         let cx = Arc::clone(&self.client_id.cx);
         let bytes =
             OVERHEAD_BYTES + will.publish.message.encoded_len() + self.client_id.state.len();
-        let memory =
+        self.memory =
             cx.memory.mqtt_sessions.share(&self.client_id.claim.vhost).try_reserve(bytes as u64);
+        let may_wait = self.memory.is_some();
         let mut will_at = Instant::now() + delay;
         let mut is_stopping = cx.client_ids.is_stopping.subscribe();
         loop {
@@ -69,7 +73,7 @@ impl ClosedSession {
             let is_last = tokio::select! {
                 biased;
                 () = self.client_id.wait_for_takeover() => return,
-                () = is_stopping.wait_for(|is_stopping| *is_stopping || memory.is_none()).map(drop) => true,
+                () = is_stopping.wait_for(|is_stopping| *is_stopping || !may_wait).map(drop) => true,
                 () = sleep_until(will_at) => false,
             };
             // A late will could overwrite what the client has published on a newer connection.
@@ -91,10 +95,11 @@ impl ClosedSession {
             return;
         };
         let (user, claim) = (self.user.clone(), self.client_id.claim.clone());
+        let memory = self.memory.take();
         let task = runtime::task::spawn(async move {
             let result = async {
                 let mut gateway = Box::new(Gateway::for_admin(cx, &user, &claim.vhost).await?);
-                gateway.complete_publish(restart_expiry(publish)).await
+                gateway.complete_publish(restart_expiry(publish), memory.is_some()).await
             };
             match result.await {
                 Ok(PublishOutcome::Rejected) => report_lost_will(&claim, "a queue has refused it"),

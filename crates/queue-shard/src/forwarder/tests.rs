@@ -213,25 +213,31 @@ fn an_unavailable_target_is_probed_with_one_message_and_then_gets_all_in_order()
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn expensive_routing_pauses_and_too_expensive_routing_drops_nothing() {
-    for (keys, is_routable) in [(100, true), (400, false)] {
-        let mut fixture = Fixture::new(false);
-        let target = fixture.declare("a");
-        let wildcard = fixture.bind_to_topic("a", &format!("#{}", ".a".repeat(100)));
-        fixture.bind_to_topic("a", "a");
-        let key = [&b"S\0\0\0\xfd"[..], ["a"; 127].join(".").as_bytes()].concat().repeat(keys);
-        let headers =
-            [&b"\x02CCA"[..], &u32::try_from(key.len()).unwrap().to_be_bytes(), &key].concat();
-        fixture.expire_with_headers(3, 1, &headers);
-        fixture.run_batch(0);
-        assert!(fixture.pending_receipts.len() < 3 && !fixture.forwarder.is_caught_up());
-        let mut received = fixture.serve(target, Some(true));
-        assert_eq!(received.is_empty(), !is_routable);
-        fixture.apply(MetadataCommand::Unbind(wildcard));
-        received.extend(fixture.serve(target, Some(true)));
-        assert_eq!(received, [1, 2, 3]);
+#[test]
+fn slow_forwarding_pauses() {
+    let mut fixture = Fixture::new(false);
+    fixture.cx.journal = Arc::new(context::NoopBackend { tick: 100, ..Default::default() });
+    let target = fixture.declare("a");
+    fixture.expire(3, 1);
+    for _ in 0..3 {
+        fixture.run_batch(1);
+        assert_eq!(fixture.pending_receipts.len(), 1);
     }
+    assert_eq!(fixture.serve(target, Some(true)), [1, 2, 3]);
+}
+
+#[test]
+fn a_message_that_takes_too_many_routing_steps_is_kept() {
+    let mut fixture = Fixture::new(false);
+    let target = fixture.declare("a");
+    let wildcard = fixture.bind_to_topic("a", &format!("#{}", ".a".repeat(100)));
+    fixture.bind_to_topic("a", "a");
+    let keys = [&b"S\0\0\0\xfd"[..], ["a"; 127].join(".").as_bytes()].concat().repeat(400);
+    let length = u32::try_from(keys.len()).unwrap().to_be_bytes();
+    fixture.expire_with_headers(1, 1, &[&b"\x02CCA"[..], &length, &keys].concat());
+    assert!(fixture.serve(target, Some(true)).is_empty());
+    fixture.apply(MetadataCommand::Unbind(wildcard));
+    assert_eq!(fixture.serve(target, Some(true)), [1]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! A shard context with a stub journal and cluster.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use journal::error::ReadError;
@@ -20,8 +21,12 @@ use crate::shards::Shards;
 use crate::spec::QueueSpec;
 use crate::storage::ShardStorage;
 
-#[derive(Debug)]
-struct NoopBackend;
+#[derive(Debug, Default)]
+pub(super) struct NoopBackend {
+    /// The milliseconds that pass with each reading of the clock.
+    pub(super) tick: u64,
+    pub(super) elapsed: AtomicU64,
+}
 
 impl JournalHandle for NoopBackend {
     fn submit(&self, _: Vec<Op>) -> Lsn {
@@ -39,7 +44,7 @@ impl ShardStorage for NoopBackend {
     }
 
     fn now(&self) -> Timestamp {
-        Timestamp(1000)
+        Timestamp(1000 + self.elapsed.fetch_add(self.tick, Ordering::Relaxed))
     }
 }
 
@@ -81,7 +86,7 @@ pub(super) fn test_context() -> ShardContext {
         resident_messages: 1024,
         consumer_window: 0,
         memory: runtime::memory::MemoryBudget::default(),
-        journal: Arc::new(NoopBackend),
+        journal: Arc::new(NoopBackend::default()),
         inbox,
         shards,
         router: Arc::new(Router::new(state)),
