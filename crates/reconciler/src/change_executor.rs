@@ -212,13 +212,16 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Ok(MemberChangeOutcome { changed: false, size: 1 });
         };
         let queue = self.queue(id)?;
-        if let Some(node) = self.backend.find_newer_replica(&queue).await {
+        let newer = self.backend.find_newer_replica(&queue).await;
+        if let Ok(Some(node)) | Err(node) = newer {
             let name = self.backend.state().node(node).map(|node| node.name.to_string());
-            return Err(MemberError::Failed(format!(
-                "the member on node '{}' has a more recent log, whose messages would be lost; \
-                 shrink the queue to that member",
-                name.unwrap_or_else(|| node.to_string())
-            )));
+            let reason = if newer.is_ok() {
+                "has a more recent log, whose messages would be lost; shrink the queue to that member"
+            } else {
+                "has not responded, and may have a more recent log; try again, or stop that node"
+            };
+            let name = name.unwrap_or_else(|| node.to_string());
+            return Err(MemberError::Failed(format!("the member on node '{name}' {reason}")));
         }
         let (last, committed) =
             self.backend.status(id).map_or((None, None), |status| (status.last, status.committed));

@@ -86,7 +86,13 @@ pub trait MembershipBackend: Send + Sync + 'static {
 
     /// Returns the reachable member with the most recent log that a forced shrink can use, if that
     /// log is more recent than the local one.
-    fn find_newer_replica(&self, queue: &Queue) -> impl Future<Output = Option<NodeId>> + Send;
+    ///
+    /// # Errors
+    /// Returns a connected node that has not responded.
+    fn find_newer_replica(
+        &self,
+        queue: &Queue,
+    ) -> impl Future<Output = Result<Option<NodeId>, NodeId>> + Send;
 
     /// Reads the whole local replica of a queue.
     fn verify_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
@@ -202,8 +208,13 @@ impl MembershipBackend for NodeBackend {
         self.replicas.restore(RestoreSources { cluster, queue, members }).await
     }
 
-    async fn find_newer_replica(&self, queue: &Queue) -> Option<NodeId> {
-        let others = fetch_members(&self.cluster, queue.id, queue.nodes().collect()).await;
+    async fn find_newer_replica(&self, queue: &Queue) -> Result<Option<NodeId>, NodeId> {
+        let mut others = Vec::new();
+        for node in queue.nodes().filter(|node| *node != self.local_id() && self.is_up(*node)) {
+            let request = MemberStatus { queue: queue.id };
+            let reply = request_peer(&self.cluster, node, request, STATUS_TIMEOUT).await;
+            others.extend(reply.ok_or(node)?.map(|member| (node, member)));
+        }
         let running = self
             .status(queue.id)
             .map(|status| LogEnd { term: status.last_term, index: status.last.unwrap_or(0) });
@@ -214,7 +225,7 @@ impl MembershipBackend for NodeBackend {
         });
         let ends =
             usable.map(|(node, it)| (LogEnd { term: it.last_term, index: it.last_index }, node));
-        ends.max().filter(|(end, _)| *end > local).map(|(_, node)| node)
+        Ok(ends.max().filter(|(end, _)| *end > local).map(|(_, node)| node))
     }
 
     async fn verify_replica(&self, queue: QueueId) -> io::Result<()> {

@@ -294,8 +294,8 @@ impl MembershipBackend for FakeBackend {
         Ok(())
     }
 
-    async fn find_newer_replica(&self, _: &Queue) -> Option<NodeId> {
-        None
+    async fn find_newer_replica(&self, _: &Queue) -> Result<Option<NodeId>, NodeId> {
+        Ok(None)
     }
 
     async fn verify_replica(&self, _: QueueId) -> std::io::Result<()> {
