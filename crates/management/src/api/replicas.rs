@@ -162,7 +162,10 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         }
         // Choose the nodes up front, so that placement does not depend on which changes finish
         // first.
-        load.sort_unstable();
+        let name = |node: NodeId| state.node(node).map(|node| &node.name);
+        // A new member replaces a lost one only on the node of that name.
+        let is_new = |node: NodeId| queue.nodes().all(|member| name(member) != name(node));
+        load.sort_unstable_by_key(|&(load, node)| (is_new(node), load, node));
         let candidates = load.iter_mut().filter(|(_, node)| !has_copy(&cx, queue, *node));
         let chosen: Vec<NodeId> = candidates
             .take(count - size)
