@@ -85,7 +85,7 @@ impl Gateway {
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
         self.routes.clear();
         // Like alarms, the time budget cannot hold up the deliveries that cause traces.
-        if self.routes_at.is_some() {
+        if self.paused_until.is_some() {
             return;
         }
         let (content, started) = (MessageContent::new(&properties), tokio::time::Instant::now());

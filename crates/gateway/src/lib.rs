@@ -166,7 +166,7 @@ pub struct Gateway {
     /// Routing work since the end of the last batch.
     routing_steps: usize,
     /// The end of the pause that the [`routing_time`] budget has demanded.
-    routes_at: Option<Instant>,
+    paused_until: Option<Instant>,
     /// Consumers and fetched messages of closed channels. Collected before staging, so that all
     /// channels of a closing connection reach each queue as one command.
     detached: BTreeMap<QueueId, Detach>,
@@ -256,7 +256,7 @@ impl Gateway {
             copied_bytes: 0,
             paced: PacedCommands::default(),
             routing_steps: 0,
-            routes_at: None,
+            paused_until: None,
             detached: BTreeMap::new(),
             unsubscribed: BTreeSet::new(),
             used_queues: BTreeSet::new(),
@@ -372,9 +372,9 @@ impl Gateway {
     }
 
     async fn wait_for_routing_budget(&mut self) {
-        if let Some(until) = self.routes_at {
+        if let Some(until) = self.paused_until {
             tokio::time::sleep_until(until).await;
-            self.routes_at = None;
+            self.paused_until = None;
         }
     }
 
@@ -383,7 +383,7 @@ impl Gateway {
         self.routing_steps += steps;
         if let Some(session) = self.session.as_ref().filter(|_| steps > FREE_ROUTING_STEPS) {
             let pause = self.cx.routing_time.charge(&session.vhost, started.elapsed());
-            self.routes_at = pause.map(|pause| Instant::now() + pause);
+            self.paused_until = pause.map(|pause| Instant::now() + pause);
         }
     }
 
@@ -660,7 +660,7 @@ impl ClientSession for Gateway {
 
     fn end_of_batch(&mut self) {
         self.routing_steps = 0;
-        self.routes_at.take_if(|at| *at <= Instant::now());
+        self.paused_until.take_if(|at| *at <= Instant::now());
         self.flush();
     }
 
@@ -732,14 +732,14 @@ impl ClientSession for Gateway {
         self.handle.in_flight.bytes() + self.staged_bytes < self.cx.config.publish_window
             && self.paced.is_empty()
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
-            && self.routes_at.is_none()
+            && self.paused_until.is_none()
             && self.vhost_pause().is_none()
     }
 
     fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
-        self.routes_at =
-            self.routes_at.or_else(|| self.vhost_pause().map(|it| Instant::now() + it));
-        if self.routes_at.is_some() && self.paced.is_empty() {
+        self.paused_until =
+            self.paused_until.or_else(|| self.vhost_pause().map(|it| Instant::now() + it));
+        if self.paused_until.is_some() && self.paced.is_empty() {
             return Box::pin(self.wait_for_routing_budget());
         }
         Box::pin(self.wait_for_window())

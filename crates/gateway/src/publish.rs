@@ -542,25 +542,19 @@ impl Gateway {
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
         let publish =
             Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
-        self.complete_publish(publish, true).await
+        self.cx.routing_time.wait(&self.session()?.vhost).await;
+        self.complete_publish(publish).await
     }
 
     /// Like [`Self::publish_and_wait`]. A message that is not mandatory always counts as routed.
-    ///
-    /// No pause can follow a single message, so one that `may_wait` waits for the time budget first.
     pub(crate) async fn complete_publish(
         &mut self,
         publish: Publish,
-        may_wait: bool,
     ) -> Result<PublishOutcome, Error> {
         let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
         let remote_access = self.authorize_remotely(&publish.message).await?;
         self.prepare_retained(&publish).await?;
-        while may_wait && let Some(pause) = self.cx.routing_time.pause(&self.session()?.vhost) {
-            tokio::time::sleep(pause).await;
-            self.refresh_metadata();
-        }
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
         let is_returned = self.events[earlier_events..]
             .iter()

@@ -8,10 +8,8 @@ use std::time::Duration;
 
 use metadata::objects::Name;
 use parking_lot::Mutex;
-use queue_shard::time_budget::TimeBudget;
+use queue_shard::time_budget::{LARGE_DEBT, TimeBudget};
 use runtime::clock;
-
-const LARGE_DEBT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct RoutingTime {
@@ -25,13 +23,19 @@ impl RoutingTime {
     pub(crate) fn charge(&self, vhost: &Name, spent: Duration) -> Option<Duration> {
         let (now, mut budget) = (clock::now(), self.budget.lock());
         budget.charge(vhost, now, spent);
-        let pause = budget.pause(vhost, now);
-        self.has_large_debt.fetch_or(pause > Some(LARGE_DEBT), Ordering::Relaxed);
-        pause
+        self.has_large_debt.store(budget.has_debt(now + LARGE_DEBT), Ordering::Relaxed);
+        budget.pause(vhost, now)
     }
 
-    pub(crate) fn pause(&self, vhost: &str) -> Option<Duration> {
-        self.budget.lock().pause(vhost, clock::now())
+    /// Waits out a large debt before a single message, which no pause of its own can follow. Returns
+    /// whether there was one.
+    pub(crate) async fn wait(&self, vhost: &str) -> bool {
+        let mut has_waited = false;
+        while let Some(pause) = self.pause_of_all(vhost) {
+            tokio::time::sleep(pause).await;
+            has_waited = true;
+        }
+        has_waited
     }
 
     /// How long every connection of the virtual host must pause. Normally takes no lock.
@@ -41,8 +45,8 @@ impl RoutingTime {
             return None;
         }
         let (now, budget) = (clock::now(), self.budget.lock());
-        self.has_large_debt.store(budget.has_debt(now + LARGE_DEBT.into()), Ordering::Relaxed);
-        budget.pause(vhost, now + LARGE_DEBT.into())
+        self.has_large_debt.store(budget.has_debt(now + LARGE_DEBT), Ordering::Relaxed);
+        budget.pause(vhost, now + LARGE_DEBT)
     }
 }
 

@@ -43,6 +43,7 @@ use crate::inbox::Inbox;
 use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
+use crate::time_budget::LARGE_DEBT;
 use crate::view::MessageTotals;
 
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
@@ -252,7 +253,7 @@ pub struct Forwarder {
     keeps_unroutable: bool,
     reroute_at: Timestamp,
     /// The end of the pause that the [time budget](crate::time_budget) has demanded.
-    routes_at: Timestamp,
+    paused_until: Timestamp,
     missing_bodies: Vec<Seq>,
     progress: ForwardProgress,
     deadline: Option<Timestamp>,
@@ -314,7 +315,7 @@ impl Forwarder {
         }
         self.retry_unroutable(cx, source);
         // A leader that cannot commit must not run ahead: the next leader would repeat everything.
-        if self.progress.len() < MAX_BATCH_MESSAGES {
+        if self.progress.len() < MAX_BATCH_MESSAGES && self.has_turn(cx, &source.spec.vhost) {
             self.send(cx, source, TIME_SLICE);
         }
         if !self.unreported.is_empty() && self.lanes.values().any(|lane| lane.is_lagging(cx.now)) {
@@ -396,7 +397,9 @@ impl Forwarder {
         source: SourceQueue<'_>,
         reason: DiscardReason,
     ) -> u64 {
-        self.send(cx, source, LAST_TIME_SLICE);
+        if cx.forwarding_time.pause(&source.spec.vhost, cx.now + LARGE_DEBT).is_none() {
+            self.send(cx, source, LAST_TIME_SLICE);
+        }
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
         let count =
@@ -407,25 +410,26 @@ impl Forwarder {
         count
     }
 
-    /// Runs one pass if the virtual host has time left, and charges its duration.
-    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, slice: Millis) {
-        let vhost = &source.spec.vhost;
-        if cx.now >= self.routes_at
+    /// Whether the virtual host has time left. If not, sets the deadline.
+    fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
+        if cx.now >= self.paused_until
             && let Some(pause) = cx.forwarding_time.pause(vhost, cx.now)
         {
             // The random delay gives each waiting queue the same chance of the next turn.
-            self.routes_at = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
+            self.paused_until = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
         }
-        if cx.now < self.routes_at {
-            self.deadline = Some(self.routes_at);
-            return;
-        }
+        self.deadline = Some(self.paused_until).filter(|until| cx.now < *until);
+        self.deadline.is_none()
+    }
+
+    /// Runs one pass, and charges its duration.
+    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, slice: Millis) {
         let started_at = cx.journal.now();
         self.run_pass(cx, source, SendPass { ends_at: started_at + slice, ..SendPass::default() });
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
         if !spent.is_zero() {
-            cx.forwarding_time.charge(vhost, now, spent);
+            cx.forwarding_time.charge(&source.spec.vhost, now, spent);
         }
     }
 

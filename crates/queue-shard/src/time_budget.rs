@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::objects::Name;
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 
+/// A debt that a steady load does not reach, but only very expensive messages do.
+pub const LARGE_DEBT: Millis = Millis(1000);
 /// The debt that causes no pause.
 const BURST: Duration = Duration::from_millis(100);
 /// Work that seems to take longer was probably suspended.

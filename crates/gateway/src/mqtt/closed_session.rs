@@ -97,9 +97,17 @@ impl ClosedSession {
         let (user, claim) = (self.user.clone(), self.client_id.claim.clone());
         let memory = self.memory.take();
         let task = runtime::task::spawn(async move {
+            if memory.is_some()
+                && cx.routing_time.wait(&claim.vhost).await
+                && let Some(current) =
+                    cx.router.state().client_claim(&claim.vhost, &claim.client_id)
+                && current.owner != claim.owner
+            {
+                return report_lost_will(&claim, "the client reconnected while routing was paused");
+            }
             let result = async {
                 let mut gateway = Box::new(Gateway::for_admin(cx, &user, &claim.vhost).await?);
-                gateway.complete_publish(restart_expiry(publish), memory.is_some()).await
+                gateway.complete_publish(restart_expiry(publish)).await
             };
             match result.await {
                 Ok(PublishOutcome::Rejected) => report_lost_will(&claim, "a queue has refused it"),
