@@ -157,6 +157,8 @@ pub(crate) struct Consumers {
     cached_slot: ConsumerSlot,
     /// Highest priority first.
     groups: Vec<PriorityGroup>,
+    /// The priorities of the groups whose ring is not empty.
+    ready_priorities: BTreeSet<i32>,
     /// Number of consumers that are not cancelled.
     live_count: usize,
     next_join_order: u64,
@@ -300,7 +302,7 @@ impl Consumers {
 
     /// The consumer that receives the next message.
     pub(crate) fn next(&self) -> Option<ConsumerSlot> {
-        self.groups.iter().find_map(|group| group.ring.front().copied())
+        self.groups[self.group_index(*self.ready_priorities.last()?)].ring.front().copied()
     }
 
     /// The consumer to assign a message to beyond its window: by priority, then least loaded.
@@ -321,11 +323,15 @@ impl Consumers {
     /// Advances the rotation after a message was assigned to [`Consumers::next`].
     pub(crate) fn on_served(&mut self, slot: ConsumerSlot) {
         let can_receive = self.can_receive(slot);
-        let group = self.groups.iter_mut().find(|group| !group.ring.is_empty());
-        let ring = &mut group.expect("the served consumer is in the rotation").ring;
+        let priority = self.at(slot).subscription.priority;
+        let index = self.group_index(priority);
+        let ring = &mut self.groups[index].ring;
         debug_assert_eq!(ring.front(), Some(&slot));
         if !can_receive {
             ring.pop_front();
+            if ring.is_empty() {
+                self.ready_priorities.remove(&priority);
+            }
             self.at_mut(slot).in_rotation = false;
             self.no_full_window &= !self.at(slot).is_window_full();
         } else if ring.len() > 1 {
@@ -346,8 +352,12 @@ impl Consumers {
         let ring = &mut self.groups[index].ring;
         if can_receive {
             ring.push_back(slot);
+            self.ready_priorities.insert(priority);
         } else {
             ring.retain(|other| *other != slot);
+            if ring.is_empty() {
+                self.ready_priorities.remove(&priority);
+            }
         }
     }
 
@@ -472,8 +482,7 @@ impl Consumers {
 
     fn group_index(&self, priority: i32) -> usize {
         self.groups
-            .iter()
-            .position(|group| group.priority == priority)
+            .binary_search_by(|group| priority.cmp(&group.priority))
             .expect("the group of a live consumer exists")
     }
 }

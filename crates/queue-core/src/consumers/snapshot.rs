@@ -103,6 +103,7 @@ impl Consumers {
                 }
                 consumer.in_rotation = true;
                 consumers.groups[index].ring.push_back(slot);
+                consumers.ready_priorities.insert(priority);
             }
         }
         let flags = reader.flags(ACTIVE | DRAINING)?;
