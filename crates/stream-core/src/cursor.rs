@@ -113,6 +113,10 @@ impl Cursor {
         unfinished.min().unwrap_or(self.position)
     }
 
+    pub fn has_filter(&self) -> bool {
+        self.filter.is_some()
+    }
+
     pub fn has_unsettled(&self) -> bool {
         !self.unsettled.is_empty()
     }

@@ -27,6 +27,8 @@ const LOG_INTERVAL: Millis = Millis(10_000);
 /// How long deliveries wait for current metadata. It does not come while a majority is unreachable.
 const METADATA_TIMEOUT: Millis = Millis(5000);
 const METADATA_POLL_INTERVAL: Millis = Millis(50);
+/// How long one dispatch may filter messages. No window bounds the messages that a filter skips.
+const FILTER_TIME_SLICE: Millis = Millis(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -87,6 +89,8 @@ pub(crate) struct Consumers {
     next_wait_order: u64,
     /// Set until permissions have been checked again. Deliveries continue at this time regardless.
     paused_until: Option<Timestamp>,
+    /// The filtering consumer with which the next dispatch continues, if the last has left one out.
+    next_filtering: Option<ConsumerId>,
 }
 
 impl Consumers {
@@ -234,10 +238,11 @@ impl Consumers {
         }
     }
 
-    /// When [`Self::report_if_due`] and [`Self::check_access`] must be called next.
+    /// When [`Self::report_if_due`], [`Self::check_access`] and [`Self::dispatch`] must be called next.
     pub(crate) fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
         let poll_at = self.is_paused(now).then(|| now + METADATA_POLL_INTERVAL);
-        self.report_at.into_iter().chain(poll_at).min()
+        let continue_at = self.next_filtering.map(|_| now + Millis(1));
+        self.report_at.into_iter().chain(poll_at).chain(continue_at).min()
     }
 
     /// Pauses deliveries, because the node may be about to catch up on messages and on revocations.
@@ -290,6 +295,8 @@ impl Consumers {
     ) -> Vec<u64> {
         let (client, queue, mut waiting) = (&proxy.client, proxy.spec.id, Vec::new());
         let is_paused = self.is_paused(cx.now);
+        let (first, mut ends_at) = (self.next_filtering.take(), None);
+        let (mut skipped, mut interrupted) = (None, None);
         self.by_id.retain(|&id, consumer| {
             if !client.is_active(id) {
                 consumer.phase = Phase::Cancelled;
@@ -308,6 +315,19 @@ impl Consumers {
                     break;
                 };
                 consumer.wait_order = None;
+                if consumer.cursor.has_filter() {
+                    if Some(id) < first {
+                        skipped.get_or_insert(id);
+                        break;
+                    }
+                    let now = cx.journal.now();
+                    if now >= *ends_at.get_or_insert(now + FILTER_TIME_SLICE) {
+                        // A consumer that has used a whole slice lets the others go first.
+                        let next = if Some(id) == first { ConsumerId(id.0 + 1) } else { id };
+                        interrupted.get_or_insert(next);
+                        break;
+                    }
+                }
                 self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);
                 if let count @ 1.. = consumer.cursor.missed_before(chunk) {
                     consumer.on_missed(cx, &proxy.spec, count);
@@ -331,6 +351,7 @@ impl Consumers {
             }
             !is_finished
         });
+        self.next_filtering = interrupted.or(skipped);
         waiting.sort_unstable();
         waiting.into_iter().map(|(_, offset)| offset).collect()
     }

@@ -134,6 +134,24 @@ fn filters_select_exactly_the_matching_messages() {
     }
 }
 
+/// The filtering takes many time slices.
+#[test]
+fn every_one_of_many_filtering_consumers_gets_its_message() {
+    let cluster = start_single(table! {});
+    let mut client = cluster.channel(0);
+    client.qos(1, 1, false).unwrap();
+    for tag in (0..200).map(|index| index.to_string()) {
+        let arguments = table! { "x-stream-filter" => "last", "x-stream-offset" => "first" };
+        client.consume_with(1, STREAM, &tag, 0, &arguments).unwrap();
+    }
+    let messages = (0..=5000_u64).map(|offset| {
+        let value = if offset == 5000 { "last" } else { "other" };
+        (Properties::with_headers(table! { "x-stream-filter-value" => value }), body(offset))
+    });
+    publish_all(&mut cluster.channel(0), messages);
+    assert_eq!(offsets_of(&client.await_deliveries(1, 200).unwrap()), [5000; 200]);
+}
+
 #[test]
 fn every_settlement_returns_prefetch_capacity_without_a_redelivery() {
     let cluster = start_single(table! {});
