@@ -183,7 +183,8 @@ fn a_damaged_log_is_repaired_from_the_store_and_can_be_replicated() {
 fn definitions_survive_the_loss_of_the_journal_but_not_of_both_copies() {
     let mut cluster = start_single();
     let dir = cluster.node(0).directory.clone();
-    cluster.kill(0);
+    // The metadata store is written in the background, so a kill can leave it behind.
+    cluster.node(0).stop();
     fs::remove_dir_all(dir.join("journal")).unwrap();
     cluster.node(0).start();
     fill(&cluster, 0, "classic", 1);
