@@ -22,7 +22,7 @@ impl RoutingTime {
     /// Charges the routing of a message, and returns how long its connection must pause.
     pub(crate) fn charge(&self, vhost: &Name, spent: Duration) -> Option<Duration> {
         let (now, mut budget) = (clock::now(), self.budget.lock());
-        budget.charge(vhost, now, spent);
+        budget.charge(vhost, now, spent, Duration::ZERO);
         self.has_large_debt.store(budget.has_debt(now + LARGE_DEBT), Ordering::Relaxed);
         budget.pause(vhost, now)
     }

@@ -53,6 +53,8 @@ const MAX_BATCH_MESSAGES: usize = 512;
 const TIME_SLICE: Millis = Millis(5);
 /// The same before a purge or deletion, which drops the remaining messages.
 const LAST_TIME_SLICE: Millis = Millis(50);
+/// Only an expensive message makes a pass take longer than this.
+const ORDINARY_PASS: Duration = Duration::from_millis(TIME_SLICE.0 + 1);
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
 /// Milliseconds between checks for stalled lanes and routing changes while dead letters are
@@ -429,7 +431,7 @@ impl Forwarder {
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
         if !spent.is_zero() {
-            cx.forwarding_time.charge(&source.spec.vhost, now, spent);
+            cx.forwarding_time.charge(&source.spec.vhost, now, spent, ORDINARY_PASS);
         }
     }
 
