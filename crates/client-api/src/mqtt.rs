@@ -54,7 +54,7 @@ pub struct StoredSession {
     pub subscriptions: Vec<StoredSubscription>,
     /// The [`CloseSession::state`] of the previous connection; empty if that is lost.
     pub state: Bytes,
-    /// Whether an earlier session of the client ID may have ended without the client's knowledge.
+    /// Whether the client may hold packet IDs of an earlier session of its client ID.
     pub follows_lost_session: bool,
 }
 
@@ -71,6 +71,13 @@ pub struct StoredSubscription {
 pub struct CloseSession {
     pub publish_will: bool,
     pub expiry: SessionExpiry,
-    /// Opaque to the broker, which stores it for the next connection of the session.
+    /// Stored for the next connection of the session. The broker reads only the first byte: see
+    /// [`leaves_packet_ids`].
     pub state: Bytes,
+}
+
+/// Whether the client may still hold packet IDs of the connection that has left `state`. `None` if
+/// it has left none.
+pub fn leaves_packet_ids(state: &[u8]) -> Option<bool> {
+    state.first().map(|byte| *byte != 0)
 }

@@ -11,6 +11,7 @@ use cluster::proposer::no_majority;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
@@ -64,8 +65,15 @@ impl Gateway {
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable. It is refused if the connection has lost its MQTT client ID.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        let (outcome, lsn) =
-            self.cx.metadata_store.submit_unsynced(command, self.claim().cloned()).await?;
+        self.submit(command, self.claim().cloned()).await
+    }
+
+    async fn submit(
+        &mut self,
+        command: Command,
+        fence: Option<ClientClaim>,
+    ) -> Result<Outcome, Error> {
+        let (outcome, lsn) = self.cx.metadata_store.submit_unsynced(command, fence).await?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }
@@ -187,7 +195,6 @@ impl Gateway {
             members: Vec::new(),
             offline_members: Vec::new(),
         };
-        let mut delay = MIN_RETRY_DELAY;
         loop {
             let session @ VhostSession { state, .. } = self.session()?;
             let existing =
@@ -209,28 +216,37 @@ impl Gateway {
                 }
                 queue
             };
-            if let Some(reply) = self.fetch_declare_ok(&queue).await? {
+            if let Some(reply) = self.touch_queue(&queue).await? {
                 return Ok(reply);
+            }
+        }
+    }
+
+    /// Marks an existing queue as used and builds its `declare-ok`. If the queue is being deleted,
+    /// returns `None` once it has left the metadata of this connection.
+    pub(super) async fn touch_queue(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
+        let mut delay = MIN_RETRY_DELAY;
+        loop {
+            if let Some(reply) = self.fetch_declare_ok(queue).await? {
+                return Ok(Some(reply));
             }
             self.refresh_metadata();
             if self.session()?.state.queue_by_id(queue.id).is_none() {
-                continue;
+                return Ok(None);
             }
-            if self.cx.is_remote_classic(&queue) {
-                if delay > MAX_RETRY_DELAY || self.is_home_down(&queue) {
-                    return Err(self.home_down_error(&queue));
-                }
-                // The home node is deleting the queue, has not created it yet, or has just
-                // reconnected. These look the same from here, so the queue must not be deleted.
-                tokio::time::sleep(delay).await;
-                delay *= 2;
+            if !self.cx.is_remote_classic(queue) {
+                // The queue has stopped. Its deletion is not this client's, so it has no fence.
+                self.submit(delete_command(queue, None), None).await?;
                 self.refresh_metadata();
-                continue;
+                return Ok(None);
             }
-            // A concurrent deletion has already removed the queue from its shard. Complete that
-            // deletion, then declare a new queue.
-            self.change_metadata(delete_command(&queue, None)).await?;
-            self.refresh_metadata();
+            if delay > MAX_RETRY_DELAY || self.is_home_down(queue) {
+                return Err(self.home_down_error(queue));
+            }
+            // The home node is deleting the queue, has not created it yet, or has just reconnected.
+            // These look the same from here, so the queue must not be deleted.
+            tokio::time::sleep(delay).await;
+            delay *= 2;
         }
     }
 

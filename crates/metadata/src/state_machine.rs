@@ -18,6 +18,7 @@ pub(crate) mod users;
 mod vhosts;
 
 use model::id::NodeId;
+use model::mqtt::session_queues;
 
 use crate::command::Command;
 use crate::outcome::Outcome;
@@ -77,6 +78,9 @@ impl State {
             }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
             Command::ReleaseClientId { claim, state } => self.release_client_id(&claim, state, out),
+            Command::RecordLostSession { vhost, client_id } => {
+                self.record_lost_session(&vhost, &session_queues(&client_id)[1], out);
+            }
             Command::Bind(binding) => self.bind(binding, out)?,
             Command::Unbind(binding) => self.unbind(binding, out),
             Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,

@@ -70,6 +70,8 @@ struct Client {
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
     publishes_will: bool,
+    /// Whether it has asked for a clean start and an expiry of zero, and so must keep no state.
+    is_clean: bool,
     old_ids: OldIds,
     /// When the `CONNACK` was written.
     accepted_at: u64,
@@ -82,7 +84,7 @@ enum OldIds {
     None,
     /// No session of the client ID was lost here, so they can only be those of another broker.
     Foreign,
-    /// Those of a session that has expired or was deleted.
+    /// Those of an earlier session, which may have ended without the client's knowledge.
     Lost,
 }
 
@@ -140,6 +142,7 @@ impl Session {
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
                 publishes_will: true,
+                is_clean: false,
                 old_ids: OldIds::None,
                 accepted_at: 0,
             },
@@ -312,6 +315,8 @@ impl Session {
 /// The state that a connection passes to the next one of its session.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Handover {
+    /// The first byte of the encoding: see [`client_api::mqtt::leaves_packet_ids`].
+    leaves_ids: bool,
     /// The IDs of the client's publishes that await `PUBREL`.
     received: Vec<NonZeroU16>,
     sent: Progress,

@@ -70,6 +70,11 @@ impl Progress {
         Self::default().doubt_all()
     }
 
+    /// Whether the client may hold any ID.
+    pub(crate) fn has_ids(&self) -> bool {
+        !self.unfinished.is_empty() || self.doubtful.0 != [0; 8]
+    }
+
     /// Makes every ID doubtful whose progress is not known.
     pub(crate) fn doubt_all(self) -> Self {
         Self { doubtful: Blocks::ALL, ..self }

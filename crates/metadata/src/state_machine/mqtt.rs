@@ -77,8 +77,8 @@ impl State {
         }
     }
 
-    /// Whether a persistent session of the client ID may have ended without its client asking for
-    /// that, for example by expiring. There are false positives, but no false negatives.
+    /// Whether a session of the client ID may have ended, for example by expiring, while its client
+    /// held packet IDs. There are false positives, but no false negatives.
     pub fn may_have_lost_session(&self, vhost: &str, client_id: &str) -> bool {
         let [_, queue] = session_queues(client_id);
         self.lost_sessions.contains(&session_hash(vhost, &queue))
@@ -87,10 +87,15 @@ impl State {
     pub(super) fn record_lost_sessions(&mut self, out: &mut Outcome) {
         let queues = out.queues_deleted.iter().filter(|queue| queue.exclusive_owner.is_none());
         let queues = queues.filter(|queue| is_subscription_queue(&queue.name));
-        for hash in queues.map(|it| session_hash(&it.vhost, &it.name)).collect::<Vec<_>>() {
-            if self.lost_sessions.insert(hash).is_none() {
-                out.put_record(Record::LostSession(hash));
-            }
+        for queue in queues.cloned().collect::<Vec<_>>() {
+            self.record_lost_session(&queue.vhost, &queue.name, out);
+        }
+    }
+
+    pub(super) fn record_lost_session(&mut self, vhost: &str, queue: &str, out: &mut Outcome) {
+        let hash = session_hash(vhost, queue);
+        if self.lost_sessions.insert(hash).is_none() {
+            out.put_record(Record::LostSession(hash));
         }
     }
 

@@ -1,6 +1,5 @@
 //! The start and the end of a connection.
 
-use bytes::Bytes;
 use client_api::mqtt::{CloseSession, OpenSession, SessionExpiry, StoredSession, Will};
 use client_api::request::{Error, Request};
 use connection_driver::protocol::{CHANNEL, Phase};
@@ -60,6 +59,7 @@ impl Session {
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
+        self.client.is_clean = connect.clean_start && connect.session_expiry_interval_secs == 0;
         self.client.old_ids = if connect.clean_start { OldIds::None } else { OldIds::Foreign };
         self.client.max_topic_alias = connect.topic_alias_max.min(MAX_TOPIC_ALIAS);
         self.window.limit =
@@ -248,9 +248,11 @@ impl Session {
         if !std::mem::take(&mut self.client.has_session) {
             return;
         }
+        let progress = self.window.progress();
+        let leaves_ids = progress.has_ids() && !self.client.is_clean;
         let sent = match self.client.old_ids {
-            OldIds::None => self.window.progress(),
-            OldIds::Foreign => self.window.progress().doubt_all(),
+            OldIds::None => progress,
+            OldIds::Foreign => progress.doubt_all(),
             // The client may also hold the IDs in flight for other messages.
             OldIds::Lost => Progress::unknown(),
         };
@@ -259,6 +261,7 @@ impl Session {
             _ => None,
         });
         let mut handover = Handover {
+            leaves_ids,
             received: self.publishes.awaiting_release(),
             sent,
             retained: self.backlog.retained_filters().chain(unacknowledged).collect(),
@@ -269,7 +272,7 @@ impl Session {
             state = model::codec::encode(&handover);
         }
         if self.client.expiry == SessionExpiry::AT_CLOSE {
-            state = Bytes::new();
+            state.truncate(leaves_ids.into());
         }
         let (publish_will, expiry) = (self.client.publishes_will, self.client.expiry);
         self.core.requests.push(Request::CloseSession(CloseSession {

@@ -1,6 +1,7 @@
 //! Messages to the client: the window, QoS 2 across connections, and retained messages.
 
 use crate::harness::{Harness, PERSISTENT, QOS_0, QOS_1, message};
+use client_api::mqtt::leaves_packet_ids;
 
 const RECEIVE_MAXIMUM_2: &[u8] = b"\x21\0\x02";
 
@@ -187,6 +188,22 @@ fn an_unanswered_id_is_released_if_the_client_may_hold_it_from_a_lost_session() 
     harness.deliver(QOS_1, 1, &message).reconnect().responses();
     assert_eq!(harness.redeliver(1, &message).responses(), releases(1..128));
     assert_eq!(harness.ack("PUBCOMP", 127).responses(), "a=x q2 #1 dup");
+}
+
+#[test]
+fn the_state_of_a_connection_shows_whether_its_client_holds_ids() {
+    for properties in [PERSISTENT, &[]] {
+        for is_completed in [false, true] {
+            let mut harness = Harness::connect(5, properties).with_subscription("a", 2);
+            let responses = harness.deliver(QOS_1, 1, &message("a", 2, "x")).responses();
+            let id = responses.rsplit_once('#').unwrap().1.parse().unwrap();
+            if is_completed {
+                harness.ack("PUBREC", id).ack("PUBCOMP", id);
+            }
+            let leaves_ids = leaves_packet_ids(&harness.lose_connection().stored.state);
+            assert_eq!(leaves_ids.unwrap_or(false), !is_completed, "{properties:?}");
+        }
+    }
 }
 
 fn new_session(follows_lost_session: bool) -> Harness {

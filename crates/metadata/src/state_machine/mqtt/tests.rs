@@ -105,6 +105,7 @@ fn a_session_is_lost_unless_its_own_connection_deletes_it() {
     };
     for (command, is_lost) in [
         (delete(), true),
+        (Command::RecordLostSession { vhost: "/".into(), client_id: "c".into() }, true),
         (Command::DeleteVhost { name: "/".into() }, true),
         (Command::Fenced { claim: claim("c", 1), command: Box::new(delete()) }, false),
     ] {
