@@ -16,6 +16,7 @@ use crate::cluster_status::ClusterStatus;
 use crate::command::DeleteConditions;
 use crate::confirms::PendingConfirms;
 use crate::discards::{DiscardLog, Discards};
+use crate::forwarder::PostedLetters;
 use crate::inbox::Inbox;
 use crate::memory::ShardMemory;
 use crate::outboxes::Outboxes;
@@ -79,6 +80,7 @@ pub struct ShardContext {
     /// Whether bodies were read from the journal, which may have overfilled the cache.
     pub bodies_loaded: bool,
     pub(super) forwarding_time: TimeBudget,
+    pub(super) posted_letters: PostedLetters,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -132,6 +134,7 @@ impl ShardContext {
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
             forwarding_time: TimeBudget::default(),
+            posted_letters: PostedLetters::default(),
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use metadata::objects::Name;
 use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
@@ -49,6 +50,9 @@ use crate::view::MessageTotals;
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
 const MAX_BATCH_MESSAGES: usize = 512;
+/// Maximum number of copies that one virtual host sends from one shard and that wait in inboxes. The
+/// memory pool alone would admit millions of small ones, and many seconds of work.
+const MAX_POSTED_LETTERS: usize = 8192;
 /// The time after which a pump starts no further message.
 const TIME_SLICE: Millis = Millis(5);
 /// The same before a purge or deletion, which drops the remaining messages.
@@ -174,7 +178,7 @@ pub struct ForwardReceipt {
 
 #[derive(Debug)]
 enum Recipient {
-    Queue { inbox: Arc<Inbox>, source: QueueId, _memory: Reservation },
+    Queue { inbox: Arc<Inbox>, source: QueueId, _memory: Reservation, posted: Option<Arc<()>> },
     Task(Option<oneshot::Sender<bool>>),
 }
 
@@ -185,6 +189,13 @@ impl ForwardReceipt {
         let (sender, receiver) = oneshot::channel();
         let result = ForwardResult { seq, target, accepted: None };
         (Self { recipient: Recipient::Task(Some(sender)), result }, receiver)
+    }
+
+    /// Called when the shard of the target has taken the message from its inbox.
+    pub(crate) fn on_arrived(&mut self) {
+        if let Recipient::Queue { posted, .. } = &mut self.recipient {
+            *posted = None;
+        }
     }
 
     /// Reports the decision of the target. Without this call the target counts as unavailable.
@@ -210,6 +221,24 @@ impl Drop for ForwardReceipt {
     }
 }
 
+/// Counts the copies of each virtual host that wait in inboxes, by the references that they hold.
+#[derive(Debug, Default)]
+pub(crate) struct PostedLetters(BTreeMap<Name, Arc<()>>);
+
+impl PostedLetters {
+    fn add(&mut self, vhost: &Name) -> Arc<()> {
+        if let Some(counter) = self.0.get(vhost) {
+            return Arc::clone(counter);
+        }
+        self.0.retain(|_, counter| Arc::strong_count(counter) > 1);
+        Arc::clone(self.0.entry(Arc::clone(vhost)).or_default())
+    }
+
+    fn is_full(&self, vhost: &str) -> bool {
+        self.0.get(vhost).is_some_and(|counter| Arc::strong_count(counter) > MAX_POSTED_LETTERS)
+    }
+}
+
 /// The progress of a dead letter with several targets.
 #[derive(Debug, Default)]
 struct Fanout {
@@ -222,6 +251,8 @@ struct Fanout {
 #[derive(Debug, Default)]
 struct SendPass {
     ends_at: Timestamp,
+    /// Whether a purge or deletion follows, which drops the remaining messages.
+    is_last: bool,
     steps: usize,
     /// The last message built, which the next lane often needs too.
     routed: Option<RoutedLetter>,
@@ -318,7 +349,7 @@ impl Forwarder {
         self.retry_unroutable(cx, source);
         // A leader that cannot commit must not run ahead: the next leader would repeat everything.
         if self.progress.len() < MAX_BATCH_MESSAGES && self.has_turn(cx, &source.spec.vhost) {
-            self.send(cx, source, TIME_SLICE);
+            self.send(cx, source, false);
         }
         if !self.unreported.is_empty() && self.lanes.values().any(|lane| lane.is_lagging(cx.now)) {
             self.progress.confirmed.extend(std::mem::take(&mut self.unreported));
@@ -400,7 +431,7 @@ impl Forwarder {
         reason: DiscardReason,
     ) -> u64 {
         if cx.forwarding_time.pause(&source.spec.vhost, cx.now + LARGE_DEBT).is_none() {
-            self.send(cx, source, LAST_TIME_SLICE);
+            self.send(cx, source, true);
         }
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
@@ -412,10 +443,11 @@ impl Forwarder {
         count
     }
 
-    /// Whether the virtual host has time left. If not, sets the deadline.
+    /// Whether the virtual host has time left, and room in the inboxes. If not, sets the deadline.
     fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
         if cx.now >= self.paused_until
-            && let Some(pause) = cx.forwarding_time.pause(vhost, cx.now)
+            && let Some(pause) = (cx.forwarding_time.pause(vhost, cx.now))
+                .or_else(|| cx.posted_letters.is_full(vhost).then_some(Duration::ZERO))
         {
             // The random delay gives each waiting queue the same chance of the next turn.
             self.paused_until = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
@@ -425,9 +457,10 @@ impl Forwarder {
     }
 
     /// Runs one pass, and charges its duration.
-    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, slice: Millis) {
+    fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, is_last: bool) {
         let started_at = cx.journal.now();
-        self.run_pass(cx, source, SendPass { ends_at: started_at + slice, ..SendPass::default() });
+        let ends_at = started_at + if is_last { LAST_TIME_SLICE } else { TIME_SLICE };
+        self.run_pass(cx, source, SendPass { ends_at, is_last, ..SendPass::default() });
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
         if !spent.is_zero() {
@@ -542,7 +575,8 @@ impl Forwarder {
         pass: &'p mut SendPass,
     ) -> Result<Option<&'p RoutedLetter>, SendBlocked> {
         let is_late = pass.steps > 0 && cx.journal.now() >= pass.ends_at;
-        if is_late || pass.steps >= MAX_BATCH_MESSAGES {
+        let is_full = !pass.is_last && cx.posted_letters.is_full(&source.spec.vhost);
+        if is_late || is_full || pass.steps >= MAX_BATCH_MESSAGES {
             self.deadline = Some(cx.now + Millis(1));
             return Err(SendBlocked::Throttled);
         }
@@ -729,7 +763,7 @@ fn add_missing<'a>(
 }
 
 fn publish(
-    cx: &ShardContext,
+    cx: &mut ShardContext,
     source: SourceQueue<'_>,
     lane: &mut Lane,
     target: QueueId,
@@ -743,6 +777,7 @@ fn publish(
             inbox: Arc::clone(&cx.inbox),
             source: source.spec.id,
             _memory: cx.memory.budget.dead_letters.charge(bytes),
+            posted: Some(cx.posted_letters.add(&source.spec.vhost)),
         },
         result: ForwardResult { seq: letter.seq, target, accepted: None },
     };

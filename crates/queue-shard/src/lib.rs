@@ -38,6 +38,7 @@ pub mod queue_type;
 pub mod read_retry;
 pub mod router;
 pub mod rpc;
+mod scheduler;
 pub mod settings;
 mod shard;
 pub mod shards;

@@ -20,6 +20,7 @@ use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
+use crate::scheduler::Scheduler;
 use crate::spec::QueueSpec;
 use crate::view::ShardView;
 
@@ -86,10 +87,16 @@ impl Shard {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
         let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
-        self.wait_until_current(&mut batches).await;
+        let mut scheduler = Scheduler::default();
+        self.wait_until_current(&mut scheduler.input).await;
         loop {
             if self.stop_reply.is_none() {
-                inbox.drain_into(&mut batches);
+                inbox.drain_into(&mut scheduler.input);
+                if batches.is_empty() {
+                    let router = &self.cx.router;
+                    let vhost_of = |id| Some(Arc::clone(&router.state().queue_by_id(id)?.vhost));
+                    scheduler.schedule(MAX_BATCH_COMMANDS, vhost_of, &mut batches);
+                }
                 processed += self.process_batch(&mut batches);
             }
             if let Some(reply_tx) = self.stop_reply.take() {
@@ -107,7 +114,7 @@ impl Shard {
             } else {
                 tokio::task::consume_budget().await;
             }
-            if !batches.is_empty() {
+            if !batches.is_empty() || !scheduler.is_empty() {
                 continue;
             }
             if !self.confirms.is_empty() || self.cx.should_evict() {
@@ -212,7 +219,10 @@ impl Shard {
         let mut nacks = Vec::new();
         for command in commands {
             match command {
-                Command::Publish(enqueue) => {
+                Command::Publish(mut enqueue) => {
+                    if let ConfirmTarget::Forwarder(receipt) = &mut enqueue.confirm_target {
+                        receipt.on_arrived();
+                    }
                     let connection = pending.connection.as_ref();
                     let publisher = Publisher { connection, is_charged: bytes > 0 };
                     let index = self.type_index(enqueue.queue);

@@ -419,3 +419,18 @@ fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false });
     assert_eq!(fixture.serve(b, Some(true)), [4, 5, 6]);
 }
+
+#[test]
+fn a_virtual_host_cannot_flood_the_inboxes_with_small_copies() {
+    let mut fixture = Fixture::new(false);
+    for name in (0..32).map(|index| index.to_string()) {
+        fixture.declare(&name);
+        fixture.bind_to_topic(&name, "a");
+    }
+    fixture.expire(300, 1);
+    (0..20).for_each(|_| fixture.run_batch(25));
+    assert_eq!(fixture.pending_receipts.len(), MAX_POSTED_LETTERS);
+    fixture.pending_receipts.iter_mut().for_each(ForwardReceipt::on_arrived);
+    (0..20).for_each(|_| fixture.run_batch(25));
+    assert_eq!(fixture.pending_receipts.len(), 32 * 300);
+}
