@@ -25,10 +25,13 @@ use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use runtime::{clock, lease_clock};
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use crate::pacing::PacedCommands;
 use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
+
+const PARTIAL_COMMIT: &str = "partial tx completion";
 
 /// How the outcome of a publish is reported.
 enum ConfirmMode {
@@ -38,6 +41,8 @@ enum ConfirmMode {
     Confirm { channel: ChannelId, number: u64 },
     /// Through one receiver per routed message, which yields whether all target queues accepted it.
     Transaction(Vec<oneshot::Receiver<bool>>),
+    /// The message is only validated and routed, which has no effect.
+    DryRun,
 }
 
 impl ConfirmMode {
@@ -46,6 +51,18 @@ impl ConfirmMode {
             Some(number) => Self::Confirm { channel: publish.channel, number },
             None => Self::Disabled,
         }
+    }
+
+    /// Removes the outcomes that a transaction has so far, and returns whether any is a refusal.
+    fn take_refusal(&mut self) -> bool {
+        let Self::Transaction(receivers) = self else { return false };
+        let mut is_refused = false;
+        receivers.retain_mut(|receiver| {
+            let outcome = receiver.try_recv();
+            is_refused |= matches!(outcome, Ok(false) | Err(TryRecvError::Closed));
+            outcome == Err(TryRecvError::Empty)
+        });
+        is_refused
     }
 }
 
@@ -146,7 +163,9 @@ impl Gateway {
                 self.cx.publishers.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.count_received(&publish);
+        if !matches!(mode, ConfirmMode::DryRun) {
+            self.count_received(&publish);
+        }
         if self.interceptors.are_enabled() {
             publish.message = self.intercept(&publish.message)?;
         }
@@ -220,7 +239,9 @@ impl Gateway {
 
         let options = delivery_options(&properties, ttl);
         if name.is_empty() && message.routing_key().starts_with(reply_to::ADDRESS_PREFIX) {
-            self.send_direct_reply(&publish, mode);
+            if !matches!(mode, ConfirmMode::DryRun) {
+                self.send_direct_reply(&publish, mode);
+            }
             return Ok(());
         }
         self.routes.clear();
@@ -397,6 +418,9 @@ impl Gateway {
         if targets.len() > 1 {
             self.account_copies(publish.message.encoded_len() * (targets.len() - 1))?;
         }
+        if matches!(mode, ConfirmMode::DryRun) {
+            return Ok(());
+        }
         self.exchange_meter.count_publish(targets);
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
@@ -488,7 +512,7 @@ impl Gateway {
         requires_queue: bool,
     ) -> ConfirmTarget {
         let on_complete = match *mode {
-            ConfirmMode::Disabled => return ConfirmTarget::None,
+            ConfirmMode::Disabled | ConfirmMode::DryRun => return ConfirmTarget::None,
             ConfirmMode::Confirm { channel, number } => {
                 if targets == 1 {
                     let requires_queue = requires_queue || self.has_outdated_routes();
@@ -521,7 +545,7 @@ impl Gateway {
     /// publisher takes no confirms.
     fn refuse_unrouted(&mut self, mode: &mut ConfirmMode) -> bool {
         match mode {
-            ConfirmMode::Disabled => return false,
+            ConfirmMode::Disabled | ConfirmMode::DryRun => return false,
             &mut ConfirmMode::Confirm { channel, number } => {
                 self.events.push(Event::Confirmed { channel, number, accepted: false });
             }
@@ -594,36 +618,68 @@ impl Gateway {
 
     async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
         let mut mode = ConfirmMode::Transaction(Vec::new());
-        for publish in publishes {
-            if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
-                self.routing_steps = 0;
-                tokio::task::yield_now().await;
-            }
-            self.wait_for_routing_budget().await;
-            // Remote checks can take minutes in total, during which no events are read.
-            let remote_access = if self.record.force_closed.load(Ordering::Relaxed) {
-                Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"))
-            } else {
-                self.authorize_remotely(&publish.message).await
-            };
-            let result = remote_access.and_then(|remote_access| {
-                self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)
-            });
-            if let Err(error) = result {
-                // Roll back; nothing has been flushed yet.
-                self.staged.fill_with(StagedCommands::default);
-                (self.staged_bytes, self.copied_bytes) = (0, 0);
-                self.paced = PacedCommands::default();
-                self.events.clear();
-                return Err(error);
-            }
+        if let Err(error) = self.stage_transaction(publishes, &mut mode).await {
+            // Roll back what has not been posted.
+            self.staged.fill_with(StagedCommands::default);
+            (self.staged_bytes, self.copied_bytes) = (0, 0);
+            self.paced = PacedCommands::default();
+            self.events.clear();
+            return Err(error);
         }
         self.flush_all().await;
         if wait_all_accepted(mode).await {
             Ok(())
         } else {
-            Err(Error::precondition("partial tx completion"))
+            Err(Error::precondition(PARTIAL_COMMIT))
         }
+    }
+
+    /// A transaction that exceeds the publish window is posted in parts, because all its copies
+    /// could exhaust the memory. Nothing is posted before every message has been validated.
+    async fn stage_transaction(
+        &mut self,
+        publishes: Vec<Publish>,
+        mode: &mut ConfirmMode,
+    ) -> Result<(), Error> {
+        let (mut publishes, mut is_validated) = (publishes.into_iter(), false);
+        while let Some(publish) = publishes.next() {
+            self.publish_in_transaction(publish, mode).await?;
+            if self.staged_bytes >= self.cx.config.publish_window || !self.paced.is_empty() {
+                let copied_bytes = self.copied_bytes;
+                if !std::mem::replace(&mut is_validated, true) {
+                    for publish in publishes.as_slice() {
+                        self.publish_in_transaction(publish.clone(), &mut ConfirmMode::DryRun)
+                            .await?;
+                    }
+                }
+                self.flush_all().await;
+                self.wait_for_window().await;
+                // The limit is for the whole transaction, also if bindings are added meanwhile.
+                self.copied_bytes = copied_bytes;
+                if mode.take_refusal() {
+                    return Err(Error::precondition(PARTIAL_COMMIT));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn publish_in_transaction(
+        &mut self,
+        publish: Publish,
+        mode: &mut ConfirmMode,
+    ) -> Result<(), Error> {
+        if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
+            self.routing_steps = 0;
+            tokio::task::yield_now().await;
+        }
+        self.wait_for_routing_budget().await;
+        // Remote checks can take minutes in total, during which no events are read.
+        if self.record.force_closed.load(Ordering::Relaxed) {
+            return Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"));
+        }
+        let remote_access = self.authorize_remotely(&publish.message).await?;
+        self.publish_with_mode(publish, remote_access.as_ref(), mode)
     }
 }
 

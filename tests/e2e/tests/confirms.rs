@@ -204,6 +204,22 @@ fn transactions_defer_publishes_and_acks_until_commit() {
 }
 
 #[test]
+fn a_transaction_beyond_the_publish_window_is_validated_before_any_part_is_enqueued() {
+    let broker = Broker::start();
+    let (mut client, body) = (broker.channel(), "x".repeat(1 << 20));
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    for is_valid in [false, true] {
+        client.open_channel(2).unwrap();
+        client.tx_select(2).unwrap();
+        (0..10).for_each(|_| client.publish_to_queue(2, "q", &body).unwrap());
+        let exchange = if is_valid { "amq.direct" } else { "missing" };
+        client.publish(2, exchange, "k", &Properties::default(), "x").unwrap();
+        assert_eq!(client.tx_commit(2).is_ok(), is_valid);
+        assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 10 * u32::from(is_valid));
+    }
+}
+
+#[test]
 fn a_failed_commit_does_not_acknowledge() {
     let Some(broker) = Broker::start_local(e2e::node::NodeBuilder::new()) else { return };
     let mut client = broker.channel();
