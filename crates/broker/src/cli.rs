@@ -205,7 +205,7 @@ pub fn recover_metadata(arguments: &RecoverMetadataArgs) -> ExitCode {
                 None => "confirmation is required".to_owned(),
             };
             let hint = format!("To proceed, pass --confirm {cluster}");
-            fail(EXIT_USAGE, &format!("{error}; nothing was changed. {hint}"))
+            fail(EXIT_USAGE, &format!("{error}; the plan was not executed. {hint}"))
         }
         Err(error) => fail(EXIT_DATA, &error.to_string()),
     }

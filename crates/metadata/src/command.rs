@@ -94,7 +94,7 @@ pub enum Command {
         term: Option<u64>,
     },
     /// Replaces a queue whose messages are lost with an empty one on `node` alone, which keeps its
-    /// bindings. A no-op for an unknown queue, and for one in a named journal.
+    /// bindings but not its named journal. A no-op for an unknown queue.
     RecreateQueue {
         queue: QueueId,
         node: u64,

@@ -188,7 +188,10 @@ fn single_node_recovers_from_permanent_majority_loss() {
         let unconfirmed = recover(invalid_args);
         assert_eq!(unconfirmed.status.code(), Some(64), "{}", output_text(&unconfirmed));
         let text = output_text(&unconfirmed);
-        assert!(text.contains("nothing was changed. To proceed, pass --confirm shop"), "{text}");
+        assert!(
+            text.contains("the plan was not executed. To proceed, pass --confirm shop"),
+            "{text}"
+        );
         assert!(text.contains("queue 'theirs' in vhost '/': hosted on node 'n1'"), "{text}");
     }
     // Verify that the unconfirmed attempts changed nothing.

@@ -244,12 +244,6 @@ fn is_remote(state: &State, queue: &Queue, local_id: NodeId) -> bool {
     }
 }
 
-/// Whether an empty queue replaces a lost one, so that the delayed messages, dead letters and
-/// publishes that are still to come have a target. A journal's queue would lose its backup unnoticed.
-fn is_recreated(queue: &Queue) -> bool {
-    queue.durable && queue.journal.is_none()
-}
-
 impl RecoveryPlan {
     /// Plans a recovery. `usable` checks that the local member of a quorum queue can be kept.
     fn new(
@@ -298,7 +292,8 @@ impl RecoveryPlan {
             commands.extend(survivor.map(Command::ForceShrink));
         }
         commands.extend(self.lost.iter().map(|(queue, _)| {
-            if is_recreated(queue) {
+            // The delayed messages, dead letters and publishes that are still to come need a target.
+            if queue.durable {
                 return Command::RecreateQueue { queue: queue.id, node: local_id };
             }
             let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
@@ -358,10 +353,10 @@ impl RecoveryPlan {
         }
         print(&format!("Queues that lose all their messages: {}.", self.lost.len()));
         for (queue, reason) in self.lost.iter().take(MAX_LISTED_QUEUES) {
-            let fate = if is_recreated(queue) {
-                "it starts empty on this node"
-            } else {
-                "it is deleted, so later dead letters and delayed messages for it are dropped"
+            let fate = match (queue.durable, &queue.journal) {
+                (true, None) => "it starts empty on this node",
+                (true, Some(_)) => "it starts empty in this node's own journal, without a backup",
+                (false, _) => "it is deleted",
             };
             print(&format!(
                 "  queue '{}' in vhost '{}': {reason}; {fate}",
@@ -441,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_keeps_local_queues_and_replaces_or_deletes_the_rest() {
+    fn recovery_keeps_local_queues_and_replaces_the_rest() {
         let mut state = State::new();
         state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
         for node in [A, B, C] {
@@ -485,12 +480,13 @@ mod tests {
             ("damaged", false),
             ("elsewhere", false),
             ("in-pair", true),
+            ("in-far", false),
         ] {
             let queue = state.queue("/", name).expect("the queue exists");
             assert_eq!(Some(queue.id) == id(&before, name), is_kept, "{name}");
             assert!(is_kept || queue.is_local_to(A) || queue.nodes().eq([A]), "{name}");
         }
-        assert_eq!(id(&state, "in-far"), None);
+        assert!(state.queue("/", "in-far").unwrap().arguments.inner().get("x-journal").is_none());
         let journal = state.journal("pair").expect("this node has a copy");
         assert_eq!((journal.node, journal.backup, journal.paired), (A, NodeId(0), true));
         // The register belonged to the previous cluster ID, so the copy is blocked.

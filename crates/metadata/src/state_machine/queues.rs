@@ -6,6 +6,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
+use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::binding::Destination;
 use crate::objects::member::Member;
@@ -83,14 +84,17 @@ impl State {
     /// Replaces a queue with an empty one on `home`. It keeps its bindings, and gets a new ID because
     /// its sequence numbers start again.
     pub(super) fn recreate_queue(&mut self, id: QueueId, home: NodeId, out: &mut Outcome) {
-        let Some(old) = self.queue_by_id(id).filter(|it| it.journal.is_none()).cloned() else {
-            return;
-        };
+        let Some(old) = self.queue_by_id(id).cloned() else { return };
         let destination = Destination::Queue(Arc::clone(&old.name));
         let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
         let id = QueueId(self.last_queue_id + 1);
         let members = old.has_raft_group().then(|| Member::initial(id, home)).into_iter().collect();
-        let queue = Arc::new(Queue { id, home, members, ..Queue::clone(&old) });
+        let mut arguments = old.arguments.inner().clone();
+        arguments.remove("x-journal");
+        let (arguments, journal) = (arguments.into(), None);
+        let queue = Arc::new(Queue { id, arguments, home, journal, members, ..Queue::clone(&old) });
+        let vhost = self.vhost_mut(&old.vhost).expect("a queue has a vhost");
+        vhost.footprint = vhost.footprint + queue.footprint() - old.footprint();
         let routes = self.routes.vhost_mut(&old.vhost);
         for binding in &bindings {
             routes.unbind(binding);
