@@ -98,6 +98,8 @@ const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
 /// How often the queue checks for the disk space or current metadata that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
+/// A queue that has no leader for longer than this is not merely electing one.
+const MAX_ELECTION_TIME: Millis = Millis(10_000);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
 /// On a full journal, forwarded messages may use this fraction of the send budget.
@@ -120,6 +122,7 @@ pub struct QuorumQueue {
     key_usage: KeyUsage,
     /// Nodes that exceeded their grace period and have not reconnected.
     lost_nodes: BTreeSet<NodeId>,
+    leaderless_since: Option<Timestamp>,
     /// Nodes with consumers or unsettled messages that were disconnected when this node became
     /// leader, and when the grace period of each ends.
     reconnect_deadlines: BTreeMap<NodeId, Timestamp>,
@@ -271,6 +274,18 @@ impl QuorumQueue {
         if let Some(replica) = &mut self.replica {
             replica.on_node_lost(node);
         }
+    }
+
+    /// When the consumers of this node are cancelled for lack of a leader. A leader that this node
+    /// cannot reach removes them too, and then lets the queue expire, which they must not miss.
+    fn cut_off_deadline(&self) -> Option<Timestamp> {
+        let since = self.leaderless_since.filter(|_| self.proxy.spec.settings.can_expire())?;
+        let timeout = self.host.node_loss_timeout();
+        // A new leader on a node that has timed out removes the consumers at once.
+        Some(
+            since
+                + if self.lost_nodes.is_empty() { timeout } else { timeout.min(MAX_ELECTION_TIME) },
+        )
     }
 
     /// After an election, checks whether nodes with consumers or unsettled messages have restarted
@@ -539,6 +554,7 @@ impl RpcQueue for QuorumQueue {
             learners: Vec::new(),
             capacity: ConsumerCapacity::default(),
             lost_nodes: BTreeSet::new(),
+            leaderless_since: None,
             reconnect_deadlines: BTreeMap::new(),
         };
         queue.start_replica(cx);
@@ -679,6 +695,11 @@ impl RpcQueue for QuorumQueue {
                 break;
             }
         }
+        let is_leaderless = self.proxy.client.leader().is_none();
+        self.leaderless_since = is_leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
+        if self.cut_off_deadline().is_some_and(|deadline| deadline <= cx.now) {
+            self.proxy.client.cancel_subscribed(cx.now, &mut cx.outboxes);
+        }
         // An unavailable queue must not slow down the others.
         let client = &self.proxy.client;
         let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);
@@ -696,7 +717,8 @@ impl RpcQueue for QuorumQueue {
         }
         let keys = self.replica.as_ref().map_or(0, |replica| replica.machine().window_key_count());
         self.key_usage.report(cx, self.proxy.spec.id, keys);
-        self.next_deadline(cx)
+        let cut_off_at = self.cut_off_deadline().filter(|deadline| *deadline > cx.now);
+        self.next_deadline(cx).into_iter().chain(cut_off_at).min()
     }
 
     fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {

@@ -213,6 +213,25 @@ impl QueueClient {
         self.deactivate_consumer(outboxes, consumer);
     }
 
+    /// Cancels the consumers without waiting for a leader. Subscriptions in progress continue.
+    pub fn cancel_subscribed(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
+        let active = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
+        let mut subscribed: BTreeSet<_> = active.map(|(consumer, _)| *consumer).collect();
+        if subscribed.is_empty() {
+            return;
+        }
+        let pending = self.resend_buffer.pending().map(|pending| &pending.command);
+        for command in pending.chain(self.awaiting_reply.values().map(|it| &it.command)) {
+            if let QueueCommand::Consume(spec) = command {
+                subscribed.remove(&spec.consumer);
+            }
+        }
+        for consumer in subscribed {
+            self.cancel_consumer(outboxes, consumer, CancelReason::Disconnected);
+            self.submit(now, QueueCommand::Cancel { consumer }, Waiter::None);
+        }
+    }
+
     pub fn leader(&self) -> Option<Leader> {
         self.leader
     }

@@ -150,6 +150,19 @@ async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
 }
 
 #[tokio::test]
+async fn a_client_is_disconnected_while_its_node_cannot_keep_its_session_alive() {
+    let mut cluster = ClusterBuilder::new()
+        .listeners(&["mqtt"])
+        .set("mqtt.durable_queue_type", "quorum")
+        .set("quorum_queue.consumer_disconnected_timeout", "2s")
+        .start();
+    let client = subscriber(&on(&cluster, 0, "device").session(HOUR), "t").await;
+    cluster.kill(1);
+    cluster.kill(2);
+    assert_eq!(client.closed().await.unwrap(), Some(Reason::ServerBusy));
+}
+
+#[tokio::test]
 async fn a_clean_start_does_not_need_the_node_of_the_previous_session() {
     let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
     drop(subscriber(&on(&cluster, 0, "device").session(HOUR), "jobs").await);
