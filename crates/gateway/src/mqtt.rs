@@ -203,7 +203,7 @@ impl Gateway {
         if (clean_start || !is_stored) && leaves_ids.unwrap_or(is_stored) {
             self.record_lost_session(client_id).await?;
         }
-        // The queue for QoS 1 comes first, because the session has ended if that has just expired.
+        // The queue for QoS 1 comes first, because the other ends with it.
         for queue in queues.into_iter().flatten().rev() {
             if clean_start || queue.exclusive_owner.is_some() {
                 // The messages are unwanted, so the queue's node need not agree.

@@ -35,7 +35,16 @@ impl GatewayContext {
 
     /// Deletes a queue unless its shard reports that it is in use.
     pub(crate) async fn delete_unused(&self, queue: QueueId, conditions: DeleteConditions) {
-        let (vhost, name) = self.router.state().queue_label(queue);
+        let state = self.router.state();
+        if conditions.expired
+            && state.queue_by_id(queue).is_some_and(|it| state.ends_with_session(it))
+        {
+            // It is only removed if it has already stopped.
+            let reply_rx = self.shards.request(queue, QueueCommand::Count);
+            return self.complete_deletion(queue, reply_rx).await;
+        }
+        let (vhost, name) = state.queue_label(queue);
+        drop(state);
         tracing::debug!(queue = %name, %vhost, ?conditions, "deleting unused queue");
         // A node that is cut off may have missed the removal of an `expires` policy.
         while conditions.expired

@@ -34,6 +34,7 @@ impl State {
         let mut outcome = Outcome::default();
         let is_from_session = matches!(command, Command::Fenced { .. });
         self.apply_into(command, &mut outcome)?;
+        self.drop_rest_of_sessions(&mut outcome);
         if !is_from_session {
             self.record_lost_sessions(&mut outcome);
         }

@@ -26,6 +26,12 @@ pub fn session_queues(client_id: &str) -> [String; 2] {
     [0, 1].map(|qos| format!("{SESSION_QUEUE_PREFIX}{client_id}qos{qos}"))
 }
 
+/// The inverse of [`session_queues`]: the client ID, and the index of the queue.
+pub fn parse_session_queue(name: &str) -> Option<(&str, usize)> {
+    let (client_id, index) = name.strip_prefix(SESSION_QUEUE_PREFIX)?.rsplit_once("qos")?;
+    Some((client_id, ["0", "1"].iter().position(|it| *it == index)?))
+}
+
 /// Whether MQTT subscriptions are bound to the queue.
 pub fn is_subscription_queue(name: &str) -> bool {
     name.starts_with(SESSION_QUEUE_PREFIX) || name.starts_with(SHARED_QUEUE_PREFIX)

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::{NodeId, QueueId};
-use model::mqtt::{TAKEN_OVER, is_subscription_queue, session_queues};
+use model::mqtt::{TAKEN_OVER, is_subscription_queue, parse_session_queue, session_queues};
 use model::refusal::{Refusal, code};
 
 use crate::limits::Footprint as _;
@@ -82,6 +82,26 @@ impl State {
     pub fn may_have_lost_session(&self, vhost: &str, client_id: &str) -> bool {
         let [_, queue] = session_queues(client_id);
         self.lost_sessions.contains(&session_hash(vhost, &queue))
+    }
+
+    /// Whether this is the QoS 0 queue of a stored session. It ends with the session's other queue
+    /// instead of expiring by itself, so that no client resumes half of its subscriptions.
+    pub fn ends_with_session(&self, queue: &Queue) -> bool {
+        let Some((client_id, 0)) = parse_session_queue(&queue.name) else { return false };
+        let main = self.queue(&queue.vhost, &session_queues(client_id)[1]);
+        main.is_some_and(|main| main.exclusive_owner.is_none())
+    }
+
+    /// Deletes the queues for which [`Self::ends_with_session`] held before this command.
+    pub(super) fn drop_rest_of_sessions(&mut self, out: &mut Outcome) {
+        let stored = out.queues_deleted.iter().filter(|queue| queue.exclusive_owner.is_none());
+        let rest = stored.filter_map(|main| match parse_session_queue(&main.name)? {
+            (client_id, 1) => self.queue(&main.vhost, &session_queues(client_id)[0]),
+            _ => None,
+        });
+        for queue in rest.filter(|it| !self.ends_with_session(it)).cloned().collect::<Vec<_>>() {
+            self.drop_queue(&queue, out);
+        }
     }
 
     pub(super) fn record_lost_sessions(&mut self, out: &mut Outcome) {

@@ -120,6 +120,22 @@ fn a_session_is_lost_unless_its_own_connection_deletes_it() {
 }
 
 #[test]
+fn the_queue_for_qos_0_ends_with_the_other_queue_of_its_session() {
+    let names = session_queues("qos1");
+    for (deleted, remaining) in [(0, [false, true]), (1, [false, false])] {
+        let mut state = two_nodes();
+        for name in &names {
+            apply(&mut state, Command::DeclareQueue(queue(name)));
+        }
+        let queues = names.each_ref().map(|name| state.queue("/", name).unwrap());
+        assert_eq!(queues.map(|queue| state.ends_with_session(queue)), [true, false]);
+        let (vhost, name) = ("/".into(), names[deleted].as_str().into());
+        apply(&mut state, Command::DeleteQueue { vhost, name, id: None, term: None });
+        assert_eq!(names.each_ref().map(|name| state.queue("/", name).is_some()), remaining);
+    }
+}
+
+#[test]
 fn claims_end_with_their_boot_or_their_vhost() {
     for (command, remaining) in [
         (put_node(7, "a", 1), [true, true]),
