@@ -57,6 +57,9 @@ const TRIM_INTERVAL_MS: u64 = 10_000;
 const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 /// Time allowed for writing the remaining output of a closed session.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the broker's cleanup may delay closing the socket. It can wait long for an unreachable
+/// queue, and some protocols have no other way to tell the client to connect elsewhere.
+const CLEANUP_DELAY: Duration = Duration::from_secs(1);
 /// Time allowed for the confirms that a closed session still needs.
 const FINAL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -554,14 +557,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.broker.on_transferred(self.read_total, self.socket.written_total);
         self.broker.end_of_batch();
-        self.broker.on_disconnected().await;
+        let responder = self.session.close_responder().filter(|_| self.was_open);
+        let mut cleanup = self.broker.on_disconnected();
+        if tokio::time::timeout(CLEANUP_DELAY, &mut cleanup).await.is_err() {
+            if responder.is_none() {
+                linger::shut_down(&mut self.socket.stream).await;
+            }
+            (&mut cleanup).await;
+        }
+        drop(cleanup);
         let summary = CloseSummary {
             reason: self.session.close_reason().map(str::to_owned).or(reason),
             was_open: self.was_open,
             user: self.session.core().user.clone(),
             vhost: self.session.core().vhost.clone(),
         };
-        let responder = self.session.close_responder().filter(|_| self.was_open);
         // The connection must not count against limits or appear in listings while it lingers.
         drop((self.broker, self.session));
         if let Some(responder) = responder {

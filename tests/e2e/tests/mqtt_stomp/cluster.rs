@@ -157,9 +157,13 @@ async fn a_client_is_disconnected_while_its_node_cannot_keep_its_session_alive()
         .set("quorum_queue.consumer_disconnected_timeout", "2s")
         .start();
     let client = subscriber(&on(&cluster, 0, "device").session(HOUR), "t").await;
+    // MQTT 3 has no `DISCONNECT` from the server, so its socket must not wait for the queue.
+    let options = on(&cluster, 0, "old").session(HOUR).v3().timeout(Duration::from_secs(20));
+    let old_client = subscriber(&options, "t").await;
     cluster.kill(1);
     cluster.kill(2);
     assert_eq!(client.closed().await.unwrap(), Some(Reason::ServerBusy));
+    assert_eq!(old_client.closed().await.unwrap(), None);
 }
 
 #[tokio::test]
