@@ -345,7 +345,7 @@ impl RecoveryPlan {
             let queues = state.queues_in_journal(&journal.name).count();
             let outcome = if journal.paired {
                 "is blocked until an operator runs `leveretctl journal adopt`, which loses any data \
-                 that only the other copy has"
+                 that only the other copy has: all messages, if this node was never synchronised"
             } else {
                 "is kept unchanged"
             };
