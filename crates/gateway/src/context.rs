@@ -89,6 +89,7 @@ pub struct GatewayContext {
     pub connections: Connections,
     pub consumer_ids: IdGenerator,
     pub routing_time: RoutingTime,
+    pub in_flight: queue_shard::connection_handle::InFlightTotals,
     pub sizes: SizeHistogram,
     /// Number of channels that have published.
     pub publishers: AtomicU64,

@@ -301,6 +301,7 @@ impl Gateway {
         let access = user.access(&state, vhost).await?;
         let mut gateway = Self::new(cx, record);
         gateway.meter.open(&gateway.cx.totals.traffic, vhost);
+        gateway.cx.in_flight.join(vhost, &gateway.handle.in_flight);
         gateway.internal = true;
         gateway.user = Some(Arc::clone(&access.user.name));
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
@@ -317,6 +318,11 @@ impl Gateway {
 
     fn stage(&mut self, queue: QueueId, command: QueueCommand) {
         self.stage_command(queue, 0, Command::cast(queue, command));
+    }
+
+    #[inline]
+    fn publish_window(&self) -> usize {
+        self.handle.in_flight.window(self.cx.config.publish_window)
     }
 
     /// Stages a command that counts `bytes` against the publish window.
@@ -363,7 +369,7 @@ impl Gateway {
 
     /// Waits until the publish window has room or a paced command is due.
     async fn wait_for_window(&mut self) {
-        let limit = self.paced.limit(self.cx.config.publish_window);
+        let limit = self.paced.limit(self.publish_window());
         let has_room = self.handle.in_flight.wait_below(limit);
         match self.paced.deadline() {
             Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
@@ -482,7 +488,7 @@ impl Gateway {
             self.cx.shards.inbox(index).post(Batch { connection, bytes, commands });
         }
         if !self.paced.is_empty() {
-            self.post_paced(self.cx.config.publish_window);
+            self.post_paced(self.publish_window());
         }
         if !self.events.is_empty() {
             self.handle.sink.post(&mut self.events);
@@ -729,7 +735,7 @@ impl ClientSession for Gateway {
 
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
-        self.handle.in_flight.bytes() + self.staged_bytes < self.cx.config.publish_window
+        self.handle.in_flight.bytes() + self.staged_bytes < self.publish_window()
             && self.paced.is_empty()
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
             && self.paused_until.is_none()

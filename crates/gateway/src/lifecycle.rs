@@ -134,6 +134,7 @@ impl Gateway {
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         self.session =
             Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
+        self.cx.in_flight.join(vhost, &self.handle.in_flight);
         self.pending_counters.connections_opened += 1;
         self.meter.open(&self.cx.totals.traffic, vhost);
         tracing::info!(

@@ -474,7 +474,7 @@ impl Gateway {
             let enqueue = enqueue(target.id, Content::Owned(message), confirm_target);
             return self.stage_command(target.id, bytes, Command::Publish(enqueue));
         }
-        let exceeds_window = bytes * targets.len() > self.cx.config.publish_window;
+        let exceeds_window = bytes * targets.len() > self.publish_window();
         let mut paced = Vec::new();
         let content = Content::for_targets(message, targets.len());
         for target in targets {
@@ -644,7 +644,7 @@ impl Gateway {
         let (mut publishes, mut is_validated) = (publishes.into_iter(), false);
         while let Some(publish) = publishes.next() {
             self.publish_in_transaction(publish, mode).await?;
-            if self.staged_bytes >= self.cx.config.publish_window || !self.paced.is_empty() {
+            if self.staged_bytes >= self.publish_window() || !self.paced.is_empty() {
                 let copied_bytes = self.copied_bytes;
                 if !std::mem::replace(&mut is_validated, true) {
                     for publish in publishes.as_slice() {

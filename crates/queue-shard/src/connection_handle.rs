@@ -1,7 +1,8 @@
 //! The handle through which shards confirm a connection's publishes and apply backpressure.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use client_api::request::{ChannelId, Event};
 use model::id::ConnectionId;
@@ -9,6 +10,11 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::event_sink::EventSink;
 use crate::totals::Totals;
+
+/// The number of full publish windows that a virtual host may have in flight on one node.
+const WINDOWS_PER_VHOST: usize = 4;
+/// The publish window of each connection beyond that, in bytes.
+const REDUCED_WINDOW: usize = 32 << 10;
 
 /// The part of a connection that is shared with the shards.
 #[derive(Debug)]
@@ -35,18 +41,56 @@ impl ConnectionHandle {
 #[derive(Debug, Default)]
 pub struct InFlightBytes {
     bytes: AtomicUsize,
+    /// The total of the connection's virtual host.
+    vhost_bytes: OnceLock<Arc<AtomicUsize>>,
     waiting: AtomicBool,
     released: Notify,
 }
 
+/// The total of the [`InFlightBytes`] of each virtual host on a node.
+#[derive(Debug, Default)]
+pub struct InFlightTotals(Mutex<BTreeMap<String, Arc<AtomicUsize>>>);
+
+impl InFlightTotals {
+    /// Counts a connection, which must not have published yet.
+    pub fn join(&self, vhost: &str, connection: &InFlightBytes) {
+        let mut totals = self.0.lock().expect("totals lock poisoned");
+        if !totals.contains_key(vhost) {
+            totals.retain(|_, total| Arc::strong_count(total) > 1);
+        }
+        connection.vhost_bytes.get_or_init(|| Arc::clone(totals.entry(vhost.into()).or_default()));
+    }
+}
+
+impl Drop for InFlightBytes {
+    /// A batch that a stopped shard has dropped is never released.
+    fn drop(&mut self) {
+        self.release(self.bytes());
+    }
+}
+
 impl InFlightBytes {
+    /// The current publish window. It is small while the virtual host has much in flight, so that
+    /// many connections cannot multiply the `configured` one. Each still waits only for itself.
+    #[inline]
+    pub fn window(&self, configured: usize) -> usize {
+        let total = self.vhost_bytes.get().map_or(0, |total| total.load(Ordering::Relaxed));
+        if total / WINDOWS_PER_VHOST < configured { configured } else { REDUCED_WINDOW }
+    }
+
     /// Adds bytes that were posted to a shard.
     pub fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
+        if let Some(total) = self.vhost_bytes.get() {
+            total.fetch_add(bytes, Ordering::Relaxed);
+        }
     }
 
     /// Subtracts the bytes of completed publishes and wakes the connection if it is waiting.
     pub fn release(&self, bytes: usize) {
+        if let Some(total) = self.vhost_bytes.get() {
+            total.fetch_sub(bytes, Ordering::Relaxed);
+        }
         self.bytes.fetch_sub(bytes, Ordering::SeqCst);
         if self.waiting.swap(false, Ordering::SeqCst) {
             self.released.notify_one();
@@ -78,7 +122,7 @@ pub struct FanoutConfirm {
     refused: AtomicBool,
     /// Whether a queue that has been deleted counts as a refusal.
     pub(crate) requires_queues: bool,
-    on_complete: std::sync::Mutex<Option<OnComplete>>,
+    on_complete: Mutex<Option<OnComplete>>,
 }
 
 /// The action taken when all target queues have responded.
@@ -97,7 +141,7 @@ impl FanoutConfirm {
             remaining: AtomicU32::new(count),
             refused: AtomicBool::new(false),
             requires_queues,
-            on_complete: std::sync::Mutex::new(Some(on_complete)),
+            on_complete: Mutex::new(Some(on_complete)),
         });
         if count == 0 {
             fanout.finish();
@@ -127,5 +171,28 @@ impl FanoutConfirm {
             Some(OnComplete::Wake(sender)) => drop(sender.send(accepted)),
             None => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_connections_of_a_virtual_host_share_a_few_windows() {
+        let (totals, window) = (InFlightTotals::default(), 1 << 20);
+        let [busy, idle, other] = ["a", "a", "b"].map(|vhost| {
+            let connection = InFlightBytes::default();
+            totals.join(vhost, &connection);
+            connection
+        });
+        let windows = || [idle.window(window), other.window(window)];
+        busy.add(WINDOWS_PER_VHOST * window);
+        assert_eq!(windows(), [REDUCED_WINDOW, window]);
+        busy.release(1);
+        assert_eq!(windows(), [window; 2]);
+        busy.add(1);
+        drop(busy);
+        assert_eq!(windows(), [window; 2]);
     }
 }
