@@ -293,8 +293,18 @@ impl<'a> MqttFlow<'a> {
             self.subscriber.is_stored.set(false);
             Client::connect(node, self.subscriber.client_id, true).await?;
             let mut client = self.subscriber.resume(node).await?;
+            // An acknowledgement shows that the client has read the `CONNACK`, and so holds no IDs.
+            client.subscribe("probe", QoS::AtLeastOnce).await?;
+            let probe = publish_packet("probe", QoS::AtLeastOnce, NonZeroU16::MIN, Vec::new());
+            client.send(probe.into()).await?;
+            // The message and its `PUBACK` arrive in either order.
+            for _ in 0..2 {
+                if let Packet::Publish(publish) = client.receive().await? {
+                    let packet_id = publish.packet_id.expect("the probe has QoS 1");
+                    client.send(Packet::PublishAck { packet_id }).await?;
+                }
+            }
             client.subscribe("live/#", QoS::ExactlyOnce).await?;
-            // Shows that the client has read the `CONNACK`, and so holds no packet IDs.
             client.disconnect().await
         })
         .await;
