@@ -52,6 +52,12 @@ pub struct InFlightBytes {
 pub struct InFlightTotals(Mutex<BTreeMap<String, Arc<AtomicUsize>>>);
 
 impl InFlightTotals {
+    /// The bytes that are in flight, including those of closed connections.
+    pub fn bytes(&self, vhost: &str) -> usize {
+        let totals = self.0.lock().expect("totals lock poisoned");
+        totals.get(vhost).map_or(0, |total| total.load(Ordering::Relaxed))
+    }
+
     /// Counts a connection, which must not have published yet.
     pub fn join(&self, vhost: &str, connection: &InFlightBytes) {
         let mut totals = self.0.lock().expect("totals lock poisoned");

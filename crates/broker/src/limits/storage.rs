@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::storage_alarms::BytesByVhost;
+use gateway::context::GatewayContext;
 use journal::size::{PageSizes, SizeReader};
 use metadata::objects::Name;
 use metadata::objects::limit::VhostLimit;
@@ -20,6 +21,10 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// Added for each message outside a stream, so that the limit also bounds the memory of small ones,
 /// and for each tracked offset.
 const OVERHEAD_BYTES: u64 = 1024;
+/// The publish windows that may be in flight without counting; more than a healthy load reaches.
+const FREE_WINDOWS: usize = 8;
+/// A virtual host may use this fraction of its limit in memory.
+const MEMORY_DIVISOR: u64 = 8;
 /// A smaller log is not compacted.
 const MIN_LOG_BYTES: u64 = 16 << 10;
 
@@ -57,8 +62,9 @@ pub(crate) async fn run(node: Arc<Node>) {
             let mut readers = node.subsystems.pairs.journals.size_readers();
             readers.push(node.journal.size_reader());
             let task = runtime::task::spawn_blocking(move || measure(queues, &readers, sizes));
-            let Ok((used, new_sizes)) = task.await else { return };
+            let Ok((mut used, new_sizes)) = task.await else { return };
             sizes = new_sizes;
+            add_in_flight(&node.gateway, &limits, &mut used);
             node.cluster.report_storage(limits, used);
             let before = std::mem::replace(&mut full, node.resource_alarms.full_vhosts());
             compaction.try_join_next();
@@ -78,6 +84,17 @@ pub(crate) async fn run(node: Arc<Node>) {
         }
         drop(state);
         tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+/// Counts the publishes that wait in memory for an unavailable queue. The window of a connection
+/// always admits one message, and a client can reconnect to send the next.
+fn add_in_flight(cx: &GatewayContext, limits: &BytesByVhost, used: &mut BytesByVhost) {
+    let free = cx.config.publish_window.saturating_mul(FREE_WINDOWS);
+    for vhost in limits.keys() {
+        if let Some(excess) = cx.in_flight.bytes(vhost).checked_sub(free) {
+            *used.entry(Name::clone(vhost)).or_default() += excess as u64 * MEMORY_DIVISOR;
+        }
     }
 }
 
