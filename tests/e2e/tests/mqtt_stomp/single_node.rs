@@ -126,11 +126,15 @@ async fn a_client_is_accepted_while_its_session_expires() {
     let Some((_broker, address)) = start() else { return };
     // The pauses are the input: they spread the reconnections around the moment of expiry.
     let clients = (0..200).map(|index| async move {
-        let options = Options::new(address, &format!("c{index}"));
+        let options = Options::new(address, &format!("c{index}")).session(HOUR);
         tokio::time::sleep(Duration::from_millis(index * 5)).await;
-        drop(connect(&options.clone().session(1)).await);
-        tokio::time::sleep(Duration::from_millis(997 + index % 10)).await;
-        connect(&options.session(HOUR)).await;
+        // On a busy machine, so short an expiry could pass before the first `CONNACK`.
+        let packet = v5::Disconnect { session_expiry_interval_secs: Some(1), ..Default::default() };
+        let mut client = connect(&options).await;
+        client.send(Packet::Disconnect(packet)).await.unwrap();
+        client.closed().await.unwrap();
+        tokio::time::sleep(Duration::from_millis(990 + index % 15)).await;
+        connect(&options).await;
     });
     clients.collect::<tokio::task::JoinSet<_>>().join_all().await;
 }
