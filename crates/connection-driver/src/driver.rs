@@ -548,6 +548,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.mailbox.close();
         drop(self.memory);
+        self.session.on_unread_input(&mut self.input);
         self.session.on_disconnected();
         while let Some(request) = self.session.queued_request() {
             // Skip requests whose reply can no longer be sent.

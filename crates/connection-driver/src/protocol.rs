@@ -118,6 +118,9 @@ pub trait Protocol: Send {
         false
     }
 
+    /// Shows the input that was received, but not processed, before the connection ended.
+    fn on_unread_input(&mut self, _: &mut BytesMut) {}
+
     /// Handles the loss of the socket, in any phase, and queues the last requests.
     fn handle_disconnect(&mut self);
 

@@ -17,7 +17,7 @@ const PUBREL: u8 = 6;
 const SUBSCRIBE: u8 = 8;
 const UNSUBSCRIBE: u8 = 10;
 const PINGREQ: u8 = 12;
-const DISCONNECT: u8 = 14;
+pub(crate) const DISCONNECT: u8 = 14;
 /// The largest remaining length of a packet.
 pub(crate) const MAX_LENGTH: usize = (1 << 28) - 1;
 

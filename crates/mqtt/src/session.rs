@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use bytes::BytesMut;
+use bytes::{Buf as _, BytesMut};
 use client_api::mqtt::{SessionExpiry, StoredSubscription};
 use client_api::request::{ChannelId, Delivery, Error, Event, Reply, Request};
 use client_api::status::{ChannelCounts, ChannelStatus, ConsumerStatus, SessionStatus};
@@ -490,6 +490,20 @@ impl Protocol for Session {
 
     fn awaits_confirms(&self) -> bool {
         self.client.expiry != SessionExpiry::AT_CLOSE && self.publishes.has_unconfirmed()
+    }
+
+    /// A client that reconnects at once can overtake its own `DISCONNECT`, which cancels the will.
+    fn on_unread_input(&mut self, input: &mut BytesMut) {
+        while self.core.close_reason.as_deref() == Some(model::mqtt::TAKEN_OVER)
+            && let Ok(Some(header)) = Header::peek(input)
+            && header.len <= input.len()
+        {
+            if header.kind == packet::DISCONNECT {
+                self.step(input);
+                return;
+            }
+            input.advance(header.len);
+        }
     }
 
     fn handle_disconnect(&mut self) {

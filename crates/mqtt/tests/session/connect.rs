@@ -122,6 +122,20 @@ fn a_takeover_is_reported_to_the_client() {
 }
 
 #[test]
+fn a_disconnect_that_a_takeover_has_overtaken_cancels_the_will() {
+    for (error, unread, publishes_will) in [
+        (Error::locked(model::mqtt::TAKEN_OVER), &b"\xc0\0\xe0\0"[..], false),
+        (Error::locked(model::mqtt::TAKEN_OVER), b"\xe0\x01\x04\xe0\0", true),
+        (Error::locked(model::mqtt::TAKEN_OVER), b"\xc0\0\xe0", true),
+        (Error::access_refused("revoked"), b"\xe0\0", true),
+    ] {
+        let mut harness = Harness::connect(5, PERSISTENT);
+        let requests = harness.post(Event::Close(error)).write(unread).lose_connection().requests();
+        assert_eq!(requests, format!("release []; close will={publishes_will} 60s"));
+    }
+}
+
+#[test]
 fn a_malformed_packet_closes_the_connection() {
     let (malformed, protocol_error) = (0x81, 0x82);
     // `%` stands for the empty properties of MQTT 5.

@@ -91,6 +91,7 @@ impl Harness {
     }
 
     pub(crate) fn lose_connection(&mut self) -> &mut Self {
+        self.session.on_unread_input(&mut self.input);
         self.session.on_disconnected();
         self.write(&[])
     }
