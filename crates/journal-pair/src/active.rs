@@ -263,7 +263,8 @@ impl ActiveJournal {
         for queue in &mut queues {
             queue.advance_seq_past(Seq(term << TERM_BITS));
         }
-        let queues = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired();
+        let queues =
+            ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired(&shard_cx);
         let shard = Shard::new(shard_cx, queues).with_stored_settings();
         let shard = cluster.run_under_lease(Arc::clone(&self.inbox), shard.run());
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));

@@ -104,7 +104,9 @@ impl ClassicQueues {
 
     /// Makes these the queues of a journal pair that is active on this node.
     #[must_use]
-    pub fn paired(self) -> Self {
+    pub fn paired(mut self, cx: &ShardContext) -> Self {
+        // The consumers of other nodes stay subscribed, even if they cannot reach this one.
+        self.queues.values_mut().for_each(|queue| queue.state_machine.on_node_lost(cx.now));
         Self { is_paired: true, ..self }
     }
 

@@ -321,6 +321,9 @@ impl ClassicQueues {
         let lost: Vec<_> = clients.filter(|(_, peer)| *peer == node).copied().collect();
         for (queue, _) in lost {
             self.detach_node(cx, node, queue);
+            if let Some(classic) = self.mark_dirty(cx, queue) {
+                classic.state_machine.on_node_lost(cx.now);
+            }
         }
         self.remote_clients.last_applied.retain(|(_, peer), _| peer.node != node);
     }

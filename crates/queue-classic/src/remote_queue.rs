@@ -8,6 +8,7 @@ use model::cancel::CancelReason;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
+use queue_core::command::MAX_CUT_OFF_TIME;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::client::Leader;
@@ -141,6 +142,7 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
+        let cut_off_at = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME);
         match self.journal() {
             _ if !self.proxy.client.needs_leader() => {}
             Some(_) => self.proxy.client.fail_requests(&mut cx.outboxes),
@@ -156,7 +158,7 @@ impl RpcQueue for RemoteQueue {
             }
         }
         cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
-        self.proxy.next_deadline(cx)
+        self.proxy.next_deadline(cx).into_iter().chain(cut_off_at).min()
     }
 
     fn evict(&mut self, _: &mut ShardContext, _: u64) {}

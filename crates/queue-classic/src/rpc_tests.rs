@@ -4,23 +4,26 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use client_api::mailbox::Mailbox;
-use client_api::request::Event;
+use client_api::request::{Event, Flow};
 use journal_activation::file::JournalUid;
-use model::id::{ConnectionId, NodeId, QueueId, Seq};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
+use queue_core::command::MAX_CUT_OFF_TIME;
 use queue_core::settings::{Semantics, Settings};
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
-    Batch, Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
+    Batch, Command, ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep,
+    QueueOp, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
+use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
 use queue_shard::rpc::queues::RpcQueues;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::{QueueResponse, Reply};
@@ -318,4 +321,58 @@ async fn a_publish_waits_for_new_settings_that_are_still_in_the_inbox() {
     fixture.publish(1);
     fixture.exchange();
     assert_eq!(fixture.take_confirmed(), [0; 0]);
+}
+
+#[tokio::test]
+async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
+    let mut fixture = Fixture::new(QueueId(1));
+    let settings = Settings { expires: Some(Millis(1)), ..Settings::new(Semantics::Classic) };
+    let owner = JournalOwner { journal: JournalUid(1), active_node: Some(HOME), term: 1 };
+    let placement = Placement::Paired(owner);
+    let paired = QueueSpec { placement, settings: settings.into(), ..spec(QUEUE) };
+    let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
+    home.open(cx, paired.clone());
+    remote.handle(cx, QUEUE, QueueOp::Configure(Box::new(paired)));
+    let connection = Arc::new(ConnectionHandle {
+        id: ConnectionId(1),
+        sink: EventSink::new(mailbox.clone()),
+        totals: Arc::default(),
+        in_flight: InFlightBytes::default(),
+        is_shovel: false.into(),
+    });
+    let spec = ConsumerSpec {
+        node_boot: NodeBoot { node: NodeId(2), boot: 1 },
+        connection: connection.id,
+        channel: 1,
+        consumer: ConsumerId(1),
+        tag: "tag".into(),
+        acks: AckMode::Client,
+        exclusive: false,
+        priority: 0,
+        timeout: None,
+        flow: Flow::Prefetch(1),
+        window: 0,
+        credit: 0,
+        arguments: amq_protocol_types::FieldTable::default(),
+        user: "guest".into(),
+        user_incarnation: 1,
+    };
+    let (credit, reply_to) = (BaseCredit::default(), ReplyTo::None);
+    let consume = ConsumeRequest { spec, connection, credit, reply_to };
+    remote.handle(cx, QUEUE, QueueOp::Consume(Box::new(consume)));
+    fixture.exchange();
+
+    let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
+    home.on_shard_event(cx, ShardEvent::NodeDisconnected(NodeId(2)));
+    remote.on_shard_event(cx, ShardEvent::NodeDisconnected(HOME.node));
+    for (elapsed, is_cancelled) in [(Millis(0), false), (MAX_CUT_OFF_TIME, true)] {
+        cx.now = cx.now + elapsed;
+        remote.handle(cx, QUEUE, QueueOp::Tick);
+        remote.flush(cx, QUEUE);
+        cx.outboxes.flush();
+        let mut events = Vec::new();
+        mailbox.take_events(&mut events);
+        assert_eq!(matches!(events[..], [Event::ConsumerCancelled { .. }]), is_cancelled);
+    }
+    assert!(home.queues[&QUEUE].next_deadline().unwrap() > cx.now);
 }

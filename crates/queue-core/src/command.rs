@@ -101,6 +101,11 @@ pub enum Command {
     Tick,
 }
 
+/// How long a node keeps the consumers of an expiring queue that it cannot reach.
+pub const MAX_CUT_OFF_TIME: Millis = Millis(60_000);
+/// Adds the time that a node needs to notice that it is cut off, and to close connections.
+pub const NODE_LOSS_GRACE: Millis = Millis(MAX_CUT_OFF_TIME.0 + 30_000);
+
 /// The consumers to remove and the messages to requeue in one step. Unknown entries are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {

@@ -41,7 +41,9 @@ use model::settings::Overflow;
 use model::time::Timestamp;
 
 use crate::arrivals::ArrivalIndex;
-use crate::command::{Command, Detach, NewMessage, Reply, RestoredState, Subscription};
+use crate::command::{
+    Command, Detach, NODE_LOSS_GRACE, NewMessage, Reply, RestoredState, Subscription,
+};
 use crate::consumers::{ConsumerSlot, Consumers, SingleActivePolicy};
 use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
@@ -778,8 +780,14 @@ impl Queue {
         self.expired
     }
 
+    /// An unreachable node may have consumers that the queue no longer knows. Their clients learn of
+    /// it later, so the idle period starts only after [`NODE_LOSS_GRACE`].
+    pub fn on_node_lost(&mut self, now: Timestamp) {
+        self.mark_used(now + NODE_LOSS_GRACE);
+    }
+
     fn mark_used(&mut self, now: Timestamp) {
-        self.last_used_at = now;
+        self.last_used_at = self.last_used_at.max(now);
         self.expired = false;
     }
 

@@ -201,10 +201,7 @@ impl ReplicaHost for NodeClusterHandle {
         self.led_queues.lock().insert(queue, leader);
         self.remote_leaders.lock().remove(&queue);
         self.observer.on_leadership_gained(queue);
-        let bytes = codec::encode([(queue, leader)].as_slice());
-        for peer in self.cluster.connected_peers() {
-            self.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
-        }
+        self.broadcast_leader(queue, leader);
     }
 
     fn leader_of(&self, queue: QueueId) -> Option<Leader> {
@@ -381,7 +378,15 @@ impl NodeClusterHandle {
         }
     }
 
-    /// Records the leaders announced by a peer and notifies the shards.
+    fn broadcast_leader(&self, queue: QueueId, leader: Leader) {
+        let bytes = codec::encode([(queue, leader)].as_slice());
+        for peer in self.cluster.connected_peers() {
+            self.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
+        }
+    }
+
+    /// Records the leaders announced by a peer and notifies the shards. A peer that names another
+    /// node reports its successor.
     fn on_announcements(&self, from: NodeId, message: &[u8]) {
         let Ok(announcements) = codec::decode::<Vec<(QueueId, Leader)>>(message) else {
             return tracing::warn!(
@@ -391,18 +396,15 @@ impl NodeClusterHandle {
         };
         for (queue, leader) in announcements {
             if leader.node != from {
-                let (vhost, name) =
-                    self.cluster.metadata_group.replica.metadata.state().queue_label(queue);
-                tracing::warn!(
-                    node = %self.cluster.peer_name(from), %vhost, queue = %name,
-                    "ignoring leader announcement that names a node other than the sender"
-                );
+                self.post_event(queue, QuorumEvent::LeaderReplaced { term: leader.term });
                 continue;
             }
             let mut led_queues = self.led_queues.lock();
             if led_queues.get(&queue).is_some_and(|local| local.term < leader.term) {
                 led_queues.remove(&queue);
                 self.observer.on_leadership_lost(queue);
+                // A node without a member and without a link to the new leader has no other source.
+                self.broadcast_leader(queue, leader);
             }
             drop(led_queues);
             self.record_remote_leader(queue, leader);

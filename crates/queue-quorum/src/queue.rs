@@ -47,6 +47,8 @@ pub enum QuorumEvent {
     Raft { keyspace: KeyspaceId, input: RaftEvent },
     /// A node has announced that it leads the queue.
     LeaderAnnounced { leader: Leader },
+    /// The previous leader reports that another node leads the queue in this term.
+    LeaderReplaced { term: u64 },
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
     BodiesRead { keyspace: KeyspaceId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
@@ -98,8 +100,6 @@ const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
 /// How often the queue checks for the disk space or current metadata that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
-/// A queue that has no leader for longer than this is not merely electing one.
-const MAX_ELECTION_TIME: Millis = Millis(10_000);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
 /// On a full journal, forwarded messages may use this fraction of the send budget.
@@ -122,7 +122,6 @@ pub struct QuorumQueue {
     key_usage: KeyUsage,
     /// Nodes that exceeded their grace period and have not reconnected.
     lost_nodes: BTreeSet<NodeId>,
-    leaderless_since: Option<Timestamp>,
     /// Nodes with consumers or unsettled messages that were disconnected when this node became
     /// leader, and when the grace period of each ends.
     reconnect_deadlines: BTreeMap<NodeId, Timestamp>,
@@ -274,18 +273,6 @@ impl QuorumQueue {
         if let Some(replica) = &mut self.replica {
             replica.on_node_lost(node);
         }
-    }
-
-    /// When the consumers of this node are cancelled for lack of a leader. A leader that this node
-    /// cannot reach removes them too, and then lets the queue expire, which they must not miss.
-    fn cut_off_deadline(&self) -> Option<Timestamp> {
-        let since = self.leaderless_since.filter(|_| self.proxy.spec.settings.can_expire())?;
-        let timeout = self.host.node_loss_timeout();
-        // A new leader on a node that has timed out removes the consumers at once.
-        Some(
-            since
-                + if self.lost_nodes.is_empty() { timeout } else { timeout.min(MAX_ELECTION_TIME) },
-        )
     }
 
     /// After an election, checks whether nodes with consumers or unsettled messages have restarted
@@ -554,7 +541,6 @@ impl RpcQueue for QuorumQueue {
             learners: Vec::new(),
             capacity: ConsumerCapacity::default(),
             lost_nodes: BTreeSet::new(),
-            leaderless_since: None,
             reconnect_deadlines: BTreeMap::new(),
         };
         queue.start_replica(cx);
@@ -614,6 +600,11 @@ impl RpcQueue for QuorumQueue {
             (QuorumEvent::LeaderAnnounced { leader }, _) => {
                 if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
                     self.proxy.client.set_leader(cx.now, Some(leader));
+                }
+            }
+            (QuorumEvent::LeaderReplaced { term }, _) => {
+                if self.proxy.client.leader().is_some_and(|current| current.term < term) {
+                    self.proxy.client.set_leader(cx.now, None);
                 }
             }
             (QuorumEvent::SettingsCurrent, Some(replica)) => replica.sync_settings(spec),
@@ -695,11 +686,7 @@ impl RpcQueue for QuorumQueue {
                 break;
             }
         }
-        let is_leaderless = self.proxy.client.leader().is_none();
-        self.leaderless_since = is_leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
-        if self.cut_off_deadline().is_some_and(|deadline| deadline <= cx.now) {
-            self.proxy.client.cancel_subscribed(cx.now, &mut cx.outboxes);
-        }
+        let cut_off_at = self.proxy.cancel_if_cut_off(cx, self.host.node_loss_timeout());
         // An unavailable queue must not slow down the others.
         let client = &self.proxy.client;
         let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);
@@ -717,7 +704,6 @@ impl RpcQueue for QuorumQueue {
         }
         let keys = self.replica.as_ref().map_or(0, |replica| replica.machine().window_key_count());
         self.key_usage.report(cx, self.proxy.spec.id, keys);
-        let cut_off_at = self.cut_off_deadline().filter(|deadline| *deadline > cx.now);
         self.next_deadline(cx).into_iter().chain(cut_off_at).min()
     }
 

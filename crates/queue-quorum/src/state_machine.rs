@@ -507,7 +507,11 @@ impl QueueStateMachine {
             }
             QueueCommand::NodeRestarted { current } => self.detach_earlier_boots(cx, current),
             QueueCommand::NodeLost { node } => {
-                self.detach_matching(cx, &|(boot, _)| boot.node == node, false);
+                let held = self.held_by(&|(boot, _)| boot.node == node);
+                self.detach(cx, &held);
+                if !held.consumers.is_empty() && self.queue().is_some() {
+                    self.store.apply(cx, &mut self.stats, command);
+                }
             }
             // Never downgrade: two leaders may have proposed different versions.
             QueueCommand::Version(next) => self.version = self.version.max(next),

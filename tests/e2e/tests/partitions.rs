@@ -281,6 +281,25 @@ fn nodes_at_the_ends_of_a_broken_link_are_not_ready() {
 }
 
 #[test]
+fn a_consumer_is_cancelled_when_its_expiring_queue_moves_behind_a_broken_link() {
+    let timeout = "quorum_queue.consumer_disconnected_timeout";
+    let cluster = ClusterBuilder::new().proxied().set(timeout, "1s").start();
+    let arguments = table! {
+        "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1, "x-expires" => 60_000,
+    };
+    cluster.channel(1).declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    cluster.await_available(2, "q");
+    let mut consumer = cluster.channel(2);
+    consumer.consume(1, "q", "tag").unwrap();
+    cluster.cut(0, 2, true);
+    cluster.cut(2, 0, true);
+    for [command, node] in [["add_member", "n0"], ["delete_member", "n1"]] {
+        until(command, || leveretctl(&cluster.api(1), &[command, "q", node]).code == 0);
+    }
+    assert_eq!(consumer.await_cancel(1).unwrap(), "tag");
+}
+
+#[test]
 fn publish_to_a_queue_that_was_replaced_during_a_partition_is_nacked() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     declare(&cluster, 1, "q");

@@ -234,6 +234,7 @@ impl MessageStore for QueueStore {
             QueueCommand::Credit { consumer, last } => Command::Credit { consumer, last },
             QueueCommand::Limit { consumer } => Command::RequireGrants { consumer },
             QueueCommand::Touch => Command::Touch,
+            QueueCommand::NodeLost { .. } => return self.queue.on_node_lost(cx.now),
             QueueCommand::Tick => Command::Tick,
             QueueCommand::Purge => Command::Purge,
             QueueCommand::Settle { ranges, outcome } => {

@@ -359,21 +359,41 @@ fn deletion_survives_snapshot() {
     );
 }
 
+fn apply_at(fixture: &mut Fixture, now: u64, command: QueueCommand) -> Vec<Output> {
+    let mut entry = BytesMut::new();
+    command::begin_entry(&mut entry, LATEST, Timestamp(now));
+    command::write_batch(&mut entry, LEADER_SENDER, 0, [command].iter());
+    let mut outputs = Vec::new();
+    fixture.machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
+    outputs
+}
+
+fn expires_at(fixture: &mut Fixture, now: u64) -> bool {
+    let outputs = apply_at(fixture, now, QueueCommand::Tick);
+    outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired)))
+}
+
+#[test]
+fn a_queue_does_not_expire_before_the_clients_of_a_lost_node_are_disconnected() {
+    for (lost, deadline) in [(A, 101 + queue_core::command::NODE_LOSS_GRACE.0), (B, 101)] {
+        let expires = Some(Millis(100));
+        let mut fixture =
+            Fixture::with_settings(&Settings { expires, ..Settings::new(Semantics::Quorum) });
+        fixture.apply_next(A, &[consume(A, 1, 1)]);
+        fixture.apply_internal(QueueCommand::NodeLost { node: lost.node });
+        fixture.apply_next(A, &[QueueCommand::Cancel { consumer: ConsumerId(1) }]);
+        fixture.apply_internal(QueueCommand::Touch);
+        fixture.reload();
+        assert!(!expires_at(&mut fixture, deadline - 1) && expires_at(&mut fixture, deadline));
+    }
+}
+
 #[test]
 fn redeclared_queue_does_not_expire() {
     let expires = Some(Millis(100));
     let mut fixture =
         Fixture::with_settings(&Settings { expires, ..Settings::new(Semantics::Quorum) });
-    let apply_at = |fixture: &mut Fixture, now: u64, command: QueueCommand| {
-        let mut entry = BytesMut::new();
-        command::begin_entry(&mut entry, LATEST, Timestamp(now));
-        command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&command));
-        let mut outputs = Vec::new();
-        fixture.machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
-        outputs
-    };
-    let outputs = apply_at(&mut fixture, 200, QueueCommand::Tick);
-    assert!(outputs.iter().any(|output| matches!(output, Output::Effect(Effect::Expired))));
+    assert!(expires_at(&mut fixture, 200));
     apply_at(&mut fixture, 201, QueueCommand::Touch);
     apply_at(&mut fixture, 202, QueueCommand::Delete(DeleteConditions::EXPIRED));
     assert!(!fixture.machine.is_deleted(), "the queue was redeclared");

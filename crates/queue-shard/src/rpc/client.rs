@@ -214,7 +214,7 @@ impl QueueClient {
     }
 
     /// Cancels the consumers without waiting for a leader. Subscriptions in progress continue.
-    pub fn cancel_subscribed(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
+    pub(super) fn cancel_subscribed(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
         let active = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
         let mut subscribed: BTreeSet<_> = active.map(|(consumer, _)| *consumer).collect();
         if subscribed.is_empty() {

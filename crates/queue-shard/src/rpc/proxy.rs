@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use model::sequencing::NodeBoot;
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
+use queue_core::command::MAX_CUT_OFF_TIME;
 
 use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
@@ -45,6 +46,7 @@ pub struct QueueProxy {
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
+    leaderless_since: Option<Timestamp>,
     warnings: RefusalWarnings,
 }
 
@@ -59,6 +61,7 @@ impl QueueProxy {
             used_at: now,
             dirty: false,
             deadline: None,
+            leaderless_since: None,
             warnings: RefusalWarnings::default(),
         }
     }
@@ -110,6 +113,23 @@ impl QueueProxy {
         }
         let waiter = if reply_to.is_none() { Waiter::None } else { Waiter::Reply(reply_to) };
         self.client.submit(cx.now, command, waiter);
+    }
+
+    /// Cancels the consumers of an expiring queue that has had no leader for `timeout`, or at most
+    /// [`MAX_CUT_OFF_TIME`]. A leader that this node cannot reach would let the queue expire while
+    /// their clients wait. Returns when to call it again.
+    pub fn cancel_if_cut_off(
+        &mut self,
+        cx: &mut ShardContext,
+        timeout: Millis,
+    ) -> Option<Timestamp> {
+        let is_leaderless = self.client.leader().is_none() && self.spec.settings.can_expire();
+        self.leaderless_since = is_leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
+        let deadline = self.leaderless_since? + timeout.min(MAX_CUT_OFF_TIME);
+        if deadline <= cx.now {
+            self.client.cancel_subscribed(cx.now, &mut cx.outboxes);
+        }
+        (deadline > cx.now).then_some(deadline)
     }
 
     /// When [`Self::tick`] must be called next.
