@@ -20,7 +20,7 @@ use x509_cert::der::{Decode, Reader, SliceReader, Tag, Tagged};
 /// The subject name of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Subject {
-    /// The last common name.
+    /// The common names, joined with commas as in RabbitMQ.
     pub(crate) common_name: Option<String>,
     /// As in RFC 4514: most specific part first.
     pub(crate) distinguished_name: String,
@@ -111,7 +111,7 @@ fn tbs_fields(certificate: &[u8]) -> Option<Vec<AnyRef<'_>>> {
 
 fn parse_name(rdns: &[AnyRef<'_>]) -> Option<Subject> {
     let mut parts = Vec::new();
-    let mut common_name = None;
+    let mut common_names = Vec::new();
     for rdn in rdns {
         rdn.tag().assert_eq(Tag::Set).ok()?;
         let mut attributes = SliceReader::new(rdn.value()).ok()?;
@@ -124,12 +124,13 @@ fn parse_name(rdns: &[AnyRef<'_>]) -> Option<Subject> {
             let value = decode_string(value.tag(), value.value())?;
             values.push(format!("{}={}", attribute_name(oid.value()), escape(&value)));
             if oid.value() == COMMON_NAME {
-                common_name = Some(value);
+                common_names.push(value);
             }
         }
         parts.push(values.join("+"));
     }
     parts.reverse();
+    let common_name = (!common_names.is_empty()).then(|| common_names.join(","));
     Some(Subject { common_name, distinguished_name: parts.join(",") })
 }
 
@@ -259,6 +260,12 @@ mod tests {
             [(Dns, None), (Ip, text("10.0.0.1")), (Dns, text("b")), (Other, text("device"))]
         );
         assert_eq!(alternative_names(&certificate(&name(&[]), true)), None);
+    }
+
+    #[test]
+    fn a_second_common_name_does_not_replace_the_first() {
+        let names = name(&[(COMMON_NAME, "eve"), (COMMON_NAME, "bob")]);
+        assert_eq!(subject(&certificate(&names, true)).unwrap().common_name.unwrap(), "eve,bob");
     }
 
     #[test]

@@ -12,8 +12,9 @@ use std::time::Duration;
 use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event, STOMP_SUBSCRIPTION_PREFIX};
-use client_api::status::ClientProtocol;
+use client_api::status::{ChannelStatus, ClientProtocol, ConsumerStatus};
 use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use metadata::access::{Access, Right};
 use metadata::objects::binding::Destination;
 use model::cancel::CancelReason;
@@ -29,6 +30,8 @@ use crate::{mqtt, reply_to};
 
 /// How long a token can outlive its expiry if the system clock jumps past it.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The questions about one connection that may wait for the HTTP backend at once.
+const MAX_CONCURRENT_CHECKS: usize = 16;
 
 /// Runs for the lifetime of the node.
 pub async fn run(cx: Arc<GatewayContext>) {
@@ -76,16 +79,27 @@ pub(crate) fn start_recheck_timer(
     interval: Duration,
 ) -> AbortOnDrop {
     let timer = runtime::task::spawn(async move {
-        loop {
-            tokio::time::sleep(interval).await;
-            let LoginState { user: Some(user), access: Some(access) } = record.login() else {
-                continue;
-            };
-            if let Err(refusal) = user.reauthorize_vhost(&access.vhost).await {
-                record.close(&refusal.text);
-                return;
+        let check_vhost = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                if let LoginState { user: Some(user), access: Some(access) } = record.login()
+                    && let Err(refusal) = user.reauthorize_vhost(&access.vhost).await
+                {
+                    return record.close(&refusal.text);
+                }
             }
-            cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record)).await;
+        };
+        // Many consumers must not postpone the other check.
+        let check_consumers = async {
+            loop {
+                tokio::time::sleep(interval).await;
+                cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record)).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = check_vhost => {}
+            () = check_consumers => {}
         }
     });
     AbortOnDrop(timer.abort_handle())
@@ -102,42 +116,53 @@ pub(crate) async fn cancel_forbidden_consumers(
     let LoginState { user: Some(user), access: Some(mut access) } = record.login() else { return };
     let state = cx.router.state();
     access.refresh(&state);
+    let (state, user, access) = (&*state, &user, &access);
     if let Some(client_id) = &user.client_id {
         // Unlike an AMQP binding, an MQTT subscription belongs to its client.
         let exchange = &cx.config.mqtt_exchange;
-        for binding in mqtt::subscriptions(&state, &access.vhost, exchange, client_id) {
-            let check = |access: &Access| mqtt::check_subscription(&state, access, &binding);
-            if let Err(refusal) = user.reauthorize(&access, check).await {
+        let bindings = mqtt::subscriptions(state, &access.vhost, exchange, client_id);
+        let checks = bindings.into_iter().map(|binding| async move {
+            user.reauthorize(access, |it| mqtt::check_subscription(state, it, &binding)).await
+        });
+        let mut results = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
+        while let Some(result) = results.next().await {
+            if let Err(refusal) = result {
                 return record.close_with(refusal);
             }
         }
     }
-    let mut cancellations = Vec::new();
-    for channel in status.session.channels {
-        for consumer in channel.consumers {
-            let (queue, name) = (consumer.queue, &consumer.queue_name);
-            // The binding of a STOMP subscription belongs to it as well.
-            let destination = Destination::Queue(name.as_str().into());
-            let is_subscription = record.peer.protocol == ClientProtocol::Stomp
-                && name.starts_with(STOMP_SUBSCRIPTION_PREFIX);
-            let check = |access: &Access| {
-                let mut bindings =
-                    state.bindings_to(&access.vhost, &destination).filter(|_| is_subscription);
-                access.check_queue(Right::Read, name)?;
-                bindings.try_for_each(|binding| mqtt::check_subscription(&state, access, binding))
-            };
-            if queue == reply_to::PSEUDO_QUEUE_ID {
+    let is_stomp = record.peer.protocol == ClientProtocol::Stomp;
+    let mut checks = Vec::new();
+    for ChannelStatus { number: channel, consumers, .. } in status.session.channels {
+        for ConsumerStatus { id, queue, queue_name, .. } in consumers {
+            if queue != reply_to::PSEUDO_QUEUE_ID {
+                checks.push((channel, queue, id, queue_name));
+            } else if let Err(refusal) = access.check_not_revoked() {
                 // No shard knows a direct reply-to consumer; it ends with its channel.
-                if let Err(refusal) = access.check_not_revoked() {
-                    let error = Error::new(refusal.code, refusal.text);
-                    mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
-                }
-            } else if user.reauthorize(&access, check).await.is_err() {
-                // In a task of its own, which completes even if this check is aborted.
-                let (cx, mailbox) = (Arc::clone(&cx), mailbox.clone());
-                let cancellation = cancel(cx, mailbox, channel.number, queue, consumer.id);
-                cancellations.push(runtime::task::spawn(cancellation));
+                let error = Error::new(refusal.code, refusal.text);
+                mailbox.post_one(Event::CloseChannel { channel, error });
             }
+        }
+    }
+    let checks = checks.into_iter().map(|(channel, queue, id, name)| async move {
+        // The binding of a STOMP subscription belongs to it as well.
+        let destination = Destination::Queue(name.as_str().into());
+        let is_subscription = is_stomp && name.starts_with(STOMP_SUBSCRIPTION_PREFIX);
+        let check = |access: &Access| {
+            let mut bindings =
+                state.bindings_to(&access.vhost, &destination).filter(|_| is_subscription);
+            access.check_queue(Right::Read, &name)?;
+            bindings.try_for_each(|binding| mqtt::check_subscription(state, access, binding))
+        };
+        user.reauthorize(access, check).await.is_err().then_some((channel, queue, id))
+    });
+    let mut cancellations = Vec::new();
+    let mut results = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
+    while let Some(result) = results.next().await {
+        if let Some((channel, queue, id)) = result {
+            // In a task of its own, which completes even if this check is aborted.
+            let cancellation = cancel(Arc::clone(&cx), mailbox.clone(), channel, queue, id);
+            cancellations.push(runtime::task::spawn(cancellation));
         }
     }
     join_all(cancellations).await;

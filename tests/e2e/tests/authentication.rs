@@ -60,6 +60,8 @@ struct Service {
     is_down: bool,
     /// Requests to this path are denied.
     revoked: Option<&'static str>,
+    /// Requests that contain this are never answered.
+    ignored: Option<&'static str>,
     /// The form of each request.
     requests: Vec<String>,
     unanswered: Vec<TcpStream>,
@@ -75,7 +77,7 @@ impl Service {
         let form = String::from_utf8(form).ok()?;
         self.requests.push(form.clone());
         let mut stream = reader.into_inner();
-        if form.starts_with("username=slow") {
+        if form.starts_with("username=slow") || self.ignored.is_some_and(|it| form.contains(it)) {
             self.unanswered.push(stream);
             return None;
         }
@@ -154,6 +156,23 @@ fn consumer_outlasts_an_outage_of_the_http_backend_but_not_a_denial() {
     service.lock().unwrap().revoked = Some("/resource");
     service.lock().unwrap().is_down = false;
     assert_eq!(client.await_cancel(1).unwrap(), "c");
+    service.lock().unwrap().revoked = Some("/vhost");
+    assert_eq!(client.await_close().reply().unwrap().0, 320);
+}
+
+#[test]
+fn a_slow_check_of_one_consumer_postpones_no_other_revocation() {
+    let Some((broker, service)) = start_with_service("5m", "0s") else { return };
+    let mut client = connect(&broker, "app", "external").unwrap();
+    for queue in ["own1", "own2"] {
+        client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+        client.consume(1, queue, queue).unwrap();
+    }
+    {
+        let mut service = service.lock().unwrap();
+        (service.ignored, service.revoked) = (Some("name=own1"), Some("/resource"));
+    }
+    assert_eq!(client.await_cancel(1).unwrap(), "own2");
     service.lock().unwrap().revoked = Some("/vhost");
     assert_eq!(client.await_close().reply().unwrap().0, 320);
 }
