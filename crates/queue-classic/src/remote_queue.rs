@@ -142,7 +142,8 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
-        let cut_off_at = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME);
+        let has_home = self.journal().is_none();
+        let cut_off_at = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
         match self.journal() {
             _ if !self.proxy.client.needs_leader() => {}
             Some(_) => self.proxy.client.fail_requests(&mut cx.outboxes),

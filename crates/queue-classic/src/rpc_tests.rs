@@ -43,6 +43,7 @@ const HOME: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 struct Link {
     commands: Mutex<Vec<Bytes>>,
     responses: Mutex<Vec<QueueResponse>>,
+    is_in_minority: bool,
 }
 
 #[derive(Debug)]
@@ -54,7 +55,7 @@ impl ClusterStatus for Endpoint {
     }
 
     fn has_current_metadata(&self) -> bool {
-        true
+        !self.1.is_in_minority
     }
 
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
@@ -325,54 +326,60 @@ async fn a_publish_waits_for_new_settings_that_are_still_in_the_inbox() {
 
 #[tokio::test]
 async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
-    let mut fixture = Fixture::new(QueueId(1));
-    let settings = Settings { expires: Some(Millis(1)), ..Settings::new(Semantics::Classic) };
-    let owner = JournalOwner { journal: JournalUid(1), active_node: Some(HOME), term: 1 };
-    let placement = Placement::Paired(owner);
-    let paired = QueueSpec { placement, settings: settings.into(), ..spec(QUEUE) };
-    let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
-    home.open(cx, paired.clone());
-    remote.handle(cx, QUEUE, QueueOp::Configure(Box::new(paired)));
-    let connection = Arc::new(ConnectionHandle {
-        id: ConnectionId(1),
-        sink: EventSink::new(mailbox.clone()),
-        totals: Arc::default(),
-        in_flight: InFlightBytes::default(),
-        is_shovel: false.into(),
-    });
-    let spec = ConsumerSpec {
-        node_boot: NodeBoot { node: NodeId(2), boot: 1 },
-        connection: connection.id,
-        channel: 1,
-        consumer: ConsumerId(1),
-        tag: "tag".into(),
-        acks: AckMode::Client,
-        exclusive: false,
-        priority: 0,
-        timeout: None,
-        flow: Flow::Prefetch(1),
-        window: 0,
-        credit: 0,
-        arguments: amq_protocol_types::FieldTable::default(),
-        user: "guest".into(),
-        user_incarnation: 1,
-    };
-    let (credit, reply_to) = (BaseCredit::default(), ReplyTo::None);
-    let consume = ConsumeRequest { spec, connection, credit, reply_to };
-    remote.handle(cx, QUEUE, QueueOp::Consume(Box::new(consume)));
-    fixture.exchange();
+    for sees_active_node in [false, true] {
+        let mut fixture = Fixture::new(QueueId(1));
+        let settings = Settings { expires: Some(Millis(1)), ..Settings::new(Semantics::Classic) };
+        let owner = JournalOwner { journal: JournalUid(1), active_node: Some(HOME), term: 1 };
+        let placement = Placement::Paired(owner);
+        let paired = QueueSpec { placement, settings: settings.into(), ..spec(QUEUE) };
+        let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
+        home.open(cx, paired.clone());
+        remote.handle(cx, QUEUE, QueueOp::Configure(Box::new(paired)));
+        let connection = Arc::new(ConnectionHandle {
+            id: ConnectionId(1),
+            sink: EventSink::new(mailbox.clone()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+            is_shovel: false.into(),
+        });
+        let spec = ConsumerSpec {
+            node_boot: NodeBoot { node: NodeId(2), boot: 1 },
+            connection: connection.id,
+            channel: 1,
+            consumer: ConsumerId(1),
+            tag: "tag".into(),
+            acks: AckMode::Client,
+            exclusive: false,
+            priority: 0,
+            timeout: None,
+            flow: Flow::Prefetch(1),
+            window: 0,
+            credit: 0,
+            arguments: amq_protocol_types::FieldTable::default(),
+            user: "guest".into(),
+            user_incarnation: 1,
+        };
+        let (credit, reply_to) = (BaseCredit::default(), ReplyTo::None);
+        let consume = ConsumeRequest { spec, connection, credit, reply_to };
+        remote.handle(cx, QUEUE, QueueOp::Consume(Box::new(consume)));
+        fixture.exchange();
 
-    let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
-    home.on_shard_event(cx, ShardEvent::NodeDisconnected(NodeId(2)));
-    remote.on_shard_event(cx, ShardEvent::NodeDisconnected(HOME.node));
-    for (elapsed, is_cancelled) in [(Millis(0), false), (MAX_CUT_OFF_TIME, true)] {
-        cx.now = cx.now + elapsed;
-        remote.handle(cx, QUEUE, QueueOp::Tick);
-        remote.flush(cx, QUEUE);
-        cx.outboxes.flush();
-        let mut events = Vec::new();
-        mailbox.take_events(&mut events);
-        assert_eq!(matches!(events[..], [Event::ConsumerCancelled { .. }]), is_cancelled);
+        let Fixture { cx, home, remote, mailbox, .. } = &mut fixture;
+        home.on_shard_event(cx, ShardEvent::NodeDisconnected(NodeId(2)));
+        // An active node in a minority stops, but cannot learn of its successor.
+        let link = Link { is_in_minority: sees_active_node, ..Link::default() };
+        cx.cluster = Arc::new(Endpoint(HOME, Arc::new(link)));
+        let lost = if sees_active_node { NodeId(3) } else { HOME.node };
+        remote.on_shard_event(cx, ShardEvent::NodeDisconnected(lost));
+        for (elapsed, is_cancelled) in [(Millis(0), false), (MAX_CUT_OFF_TIME, true)] {
+            cx.now = cx.now + elapsed;
+            remote.handle(cx, QUEUE, QueueOp::Tick);
+            remote.flush(cx, QUEUE);
+            cx.outboxes.flush();
+            let mut events = Vec::new();
+            mailbox.take_events(&mut events);
+            assert_eq!(matches!(events[..], [Event::ConsumerCancelled { .. }]), is_cancelled);
+        }
+        assert!(home.queues[&QUEUE].next_deadline().unwrap() > cx.now);
     }
-    assert!(home.queues[&QUEUE].next_deadline().unwrap() > cx.now);
 }

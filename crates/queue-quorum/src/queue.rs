@@ -686,7 +686,9 @@ impl RpcQueue for QuorumQueue {
                 break;
             }
         }
-        let cut_off_at = self.proxy.cancel_if_cut_off(cx, self.host.node_loss_timeout());
+        // A local leader steps down by itself when it loses its majority.
+        let (timeout, is_leader) = (self.host.node_loss_timeout(), self.leader_term().is_some());
+        let cut_off_at = self.proxy.cancel_if_cut_off(cx, timeout, is_leader);
         // An unavailable queue must not slow down the others.
         let client = &self.proxy.client;
         let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);

@@ -213,6 +213,10 @@ impl QueueClient {
         self.deactivate_consumer(outboxes, consumer);
     }
 
+    pub(super) fn has_consumers(&self) -> bool {
+        !self.consumers.is_empty()
+    }
+
     /// Cancels the consumers without waiting for a leader. Subscriptions in progress continue.
     pub(super) fn cancel_subscribed(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
         let active = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());

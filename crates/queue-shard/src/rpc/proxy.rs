@@ -15,6 +15,7 @@ use crate::view::QueueView;
 
 /// Minimum time between two warnings about the refused publishes of a queue.
 const WARNING_INTERVAL_MS: u64 = 10_000;
+const CUT_OFF_CHECK_INTERVAL_MS: u64 = 5000;
 
 /// Limits the rate of warnings about refused publishes.
 #[derive(Debug, Default)]
@@ -46,7 +47,8 @@ pub struct QueueProxy {
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
-    leaderless_since: Option<Timestamp>,
+    cut_off_since: Option<Timestamp>,
+    watched_until: Timestamp,
     warnings: RefusalWarnings,
 }
 
@@ -61,7 +63,8 @@ impl QueueProxy {
             used_at: now,
             dirty: false,
             deadline: None,
-            leaderless_since: None,
+            cut_off_since: None,
+            watched_until: now,
             warnings: RefusalWarnings::default(),
         }
     }
@@ -115,21 +118,41 @@ impl QueueProxy {
         self.client.submit(cx.now, command, waiter);
     }
 
-    /// Cancels the consumers of an expiring queue that has had no leader for `timeout`, or at most
-    /// [`MAX_CUT_OFF_TIME`]. A leader that this node cannot reach would let the queue expire while
-    /// their clients wait. Returns when to call it again.
+    /// Cancels the consumers of an expiring queue that has been out of reach for `timeout`, or at
+    /// most [`MAX_CUT_OFF_TIME`]. A leader elsewhere would let the queue expire while their clients
+    /// wait. Returns when to call it again.
+    ///
+    /// A node without current metadata may miss that the leader was replaced, unless
+    /// `is_leader_certain`.
     pub fn cancel_if_cut_off(
         &mut self,
         cx: &mut ShardContext,
         timeout: Millis,
+        is_leader_certain: bool,
     ) -> Option<Timestamp> {
-        let is_leaderless = self.client.leader().is_none() && self.spec.settings.can_expire();
-        self.leaderless_since = is_leaderless.then(|| self.leaderless_since.unwrap_or(cx.now));
-        let deadline = self.leaderless_since? + timeout.min(MAX_CUT_OFF_TIME);
-        if deadline <= cx.now {
+        if !self.spec.settings.can_expire() || !self.client.has_consumers() {
+            self.cut_off_since = None;
+            return None;
+        }
+        let is_cut_off = self.client.leader().is_none()
+            || !(is_leader_certain || cx.cluster.has_current_metadata());
+        self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(cx.now));
+        let timeout = timeout.min(MAX_CUT_OFF_TIME);
+        if let Some(since) = self.cut_off_since.as_mut().filter(|since| **since + timeout <= cx.now)
+        {
+            *since = cx.now;
             self.client.cancel_subscribed(cx.now, &mut cx.outboxes);
         }
-        (deadline > cx.now).then_some(deadline)
+        let next_check = Timestamp((cx.now.0 + 1).next_multiple_of(CUT_OFF_CHECK_INTERVAL_MS));
+        match self.cut_off_since {
+            Some(since) => Some(next_check.min(since + timeout)),
+            None => (cx.now < self.watched_until).then_some(next_check),
+        }
+    }
+
+    /// The metadata may soon be outdated, which no event announces.
+    pub(super) fn on_node_disconnected(&mut self, now: Timestamp) {
+        self.watched_until = now + MAX_CUT_OFF_TIME;
     }
 
     /// When [`Self::tick`] must be called next.

@@ -157,6 +157,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         ids.sort_unstable();
         for id in ids {
             if let Some(queue) = self.mark_dirty(cx, id) {
+                if matches!(event, ShardEvent::NodeDisconnected(_)) {
+                    queue.proxy().on_node_disconnected(cx.now);
+                }
                 queue.on_shard_event(cx, event);
             }
         }
