@@ -1,5 +1,5 @@
 //! Cargo chooses the features of dependencies from the selected packages, so `-p journal` would
 //! compile many of them again. With `-p journal -p features` it reuses those of `--workspace`.
 //!
-//! The dependencies of this crate serve only that purpose. It has no tests, so selecting it compiles
-//! nothing.
+//! The dependencies of this crate (`amq_protocol`, `broker`, `ctl`, `perf`, `tempfile` and `tokio`)
+//! serve only that purpose. It has no tests, so selecting it compiles nothing.
