@@ -1,6 +1,7 @@
 //! The HTTP client of the backends. It bounds time, concurrency and response size, and follows no
 //! redirects.
 
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::net::IpAddr;
@@ -15,6 +16,7 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::{ClientConfig, RootCertStore};
@@ -22,6 +24,8 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
 pub(crate) const MAX_CONCURRENT_REQUESTS: usize = 64;
+/// The other requests of a user wait behind its own, and not in front of those of other users.
+pub(crate) const MAX_REQUESTS_PER_USER: usize = MAX_CONCURRENT_REQUESTS / 2;
 /// Shorter than the keep-alive timeout of common servers, which could otherwise close a connection
 /// just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -68,6 +72,7 @@ impl fmt::Display for FetchError {
 pub(crate) struct HttpClient {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     permits: Arc<Semaphore>,
+    user_permits: Mutex<BTreeMap<String, Arc<Semaphore>>>,
     timeout: Duration,
     max_response_bytes: usize,
     /// Runs the pooled connections. The runtime of the HTTP API would not do, because large
@@ -111,7 +116,8 @@ impl HttpClient {
             .pool_idle_timeout(IDLE_TIMEOUT)
             .build(connector);
         let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
-        Ok(Self { client, permits, timeout, max_response_bytes, runtime: Handle::current() })
+        let (user_permits, runtime) = (Mutex::default(), Handle::current());
+        Ok(Self { client, permits, user_permits, timeout, max_response_bytes, runtime })
     }
 
     /// Returns a client that shares the connection pool, but not the limit on concurrent requests.
@@ -119,14 +125,29 @@ impl HttpClient {
         Self {
             client: self.client.clone(),
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            user_permits: Mutex::default(),
             timeout: self.timeout,
             max_response_bytes: self.max_response_bytes,
             runtime: self.runtime.clone(),
         }
     }
 
-    /// Sends a GET request, or a POST request if there is a `form`, and returns the response body.
-    pub(crate) async fn fetch(&self, url: &str, form: Option<String>) -> Result<Bytes, FetchError> {
+    fn permits_of(&self, user: &str) -> Arc<Semaphore> {
+        let mut permits = self.user_permits.lock();
+        permits.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
+        // A service may ignore the case of a name.
+        let entry = permits.entry(user.to_lowercase());
+        Arc::clone(entry.or_insert_with(|| Arc::new(Semaphore::new(MAX_REQUESTS_PER_USER))))
+    }
+
+    /// Sends a GET request about `user`, or a POST request if there is a `form`, and returns the
+    /// response body.
+    pub(crate) async fn fetch(
+        &self,
+        user: &str,
+        url: &str,
+        form: Option<String>,
+    ) -> Result<Bytes, FetchError> {
         let request = match form {
             Some(form) => Request::post(url)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
@@ -136,8 +157,9 @@ impl HttpClient {
         let request = request.map_err(|error| FetchError::Transport(describe(&error)))?;
         let (client, permits) = (self.client.clone(), Arc::clone(&self.permits));
         let (timeout, max_bytes) = (self.timeout, self.max_response_bytes);
+        let user_permits = self.permits_of(user);
         let exchange = async move {
-            let _permit = permits.acquire().await;
+            let _permits = (user_permits.acquire().await, permits.acquire().await);
             let response = client
                 .request(request)
                 .await

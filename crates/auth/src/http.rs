@@ -57,21 +57,22 @@ impl HttpBackend {
             form.push_str("&password=");
             form.extend(form_urlencoded::byte_serialize(password));
         }
-        self.request(&self.login_client, &self.config.user_path, form).await
+        self.request(&self.login_client, user, &self.config.user_path, form).await
     }
 
     /// Returns the words that follow `allow` in the response.
     async fn request(
         &self,
         client: &HttpClient,
+        user: &str,
         url: &str,
         form: String,
     ) -> Result<Vec<String>, LoginRefusal> {
         let body = if self.config.use_post {
-            client.fetch(url, Some(form)).await
+            client.fetch(user, url, Some(form)).await
         } else {
             let separator = if url.contains('?') { '&' } else { '?' };
-            client.fetch(&format!("{url}{separator}{form}"), None).await
+            client.fetch(user, &format!("{url}{separator}{form}"), None).await
         };
         let reason = match body {
             Ok(body) => {
@@ -217,13 +218,16 @@ impl HttpUser {
         };
         let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())])
             + &client_parameter(self.client_id.as_deref());
-        let is_allowed =
-            match self.backend.request(client, url, format!("{user}&{parameters}")).await {
-                Ok(_) => true,
-                // Not cached, so that the backend decides again as soon as it can.
-                Err(LoginRefusal::Unavailable) => return outage == OnOutage::Allow,
-                Err(_) => false,
-            };
+        let is_allowed = match self
+            .backend
+            .request(client, &self.name, url, format!("{user}&{parameters}"))
+            .await
+        {
+            Ok(_) => true,
+            // Not cached, so that the backend decides again as soon as it can.
+            Err(LoginRefusal::Unavailable) => return outage == OnOutage::Allow,
+            Err(_) => false,
+        };
         let bytes = CACHE_ENTRY_BYTES + parameters.len();
         let mut cache = self.cache.lock();
         if cache.bytes + bytes > MAX_CACHE_BYTES {

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::client::{MAX_CONCURRENT_REQUESTS, is_secure_url};
+use crate::client::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_PER_USER, is_secure_url};
 use crate::config::{AuthConfig, ChainEntry, HttpConfig, PasswordHashing};
 use crate::password::{hash_blocking, is_valid_argon2};
 use crate::{Authenticator, Login, Principal, Secret};
@@ -177,17 +177,23 @@ async fn only_refused_logins_wait_for_a_dummy_argon2_hash() {
 }
 
 #[tokio::test]
-async fn stalled_logins_do_not_delay_permission_checks() {
+async fn stalled_logins_delay_neither_another_user_nor_permission_checks() {
     let (sender, mut stalled) = mpsc::channel(1);
     let chain = Arc::new(Authenticator::new(config(&["http"], sender).await).unwrap());
     let state = Arc::new(state(PasswordHashing::Sha256));
     let user = chain.authenticate(&state, login("app", EXTERNAL)).await.unwrap();
     let access = user.access(&state, "/").await.unwrap();
     let mut streams = Vec::new();
-    for _ in 0..MAX_CONCURRENT_REQUESTS {
-        let (chain, state) = (Arc::clone(&chain), Arc::clone(&state));
-        tokio::spawn(async move { chain.authenticate(&state, login("slow", EXTERNAL)).await });
-        streams.push(stalled.recv().await.unwrap());
+    for name in ["slow", "slow2"] {
+        let other = chain.authenticate(&state, login("app", EXTERNAL));
+        assert!(timeout(Duration::from_secs(10), other).await.unwrap().is_ok(), "before {name}");
+        for _ in 0..MAX_CONCURRENT_REQUESTS {
+            let (chain, state) = (Arc::clone(&chain), Arc::clone(&state));
+            tokio::spawn(async move { chain.authenticate(&state, login(name, EXTERNAL)).await });
+        }
+        for _ in 0..MAX_REQUESTS_PER_USER {
+            streams.push(stalled.recv().await.unwrap());
+        }
     }
     let check = user.authorize(&access, |access| access.check_queue(Right::Read, "allowed"));
     assert!(timeout(Duration::from_secs(10), check).await.unwrap().is_ok());

@@ -130,7 +130,8 @@ impl KeyStore {
     }
 
     async fn fetch_json(&self, url: &str) -> Result<Value, String> {
-        let body = self.client.fetch(url, None).await.map_err(|error| format!("{url}: {error}"))?;
+        let body =
+            self.client.fetch("", url, None).await.map_err(|error| format!("{url}: {error}"))?;
         serde_json::from_slice(&body).map_err(|error| format!("{url}: {error}"))
     }
 }
