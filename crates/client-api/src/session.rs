@@ -24,6 +24,11 @@ pub trait ClientSession: Send {
     /// connection is closed.
     fn publish(&mut self, publish: Publish) -> Result<(), Error>;
 
+    /// Whether the operator limits the storage of the connection's virtual host.
+    fn has_storage_limit(&self) -> bool {
+        false
+    }
+
     /// Whether publishes need [`ClientSession::authorize_and_publish`].
     fn has_remote_permissions(&self) -> bool {
         false

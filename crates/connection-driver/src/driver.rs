@@ -258,7 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         if !self.was_open && self.session.is_running() {
             self.was_open = true;
-            self.memory.on_open(&self.session.core().vhost);
+            self.memory.on_open(&self.session.core().vhost, self.broker.has_storage_limit());
         }
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.

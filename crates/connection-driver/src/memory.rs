@@ -101,7 +101,12 @@ impl ConnectionMemory {
 
     /// Confines the connection to its virtual host's shares of the pools. Call it once,
     /// before anything is reserved.
-    pub(crate) fn on_open(&mut self, vhost: &str) {
+    pub(crate) fn on_open(&mut self, vhost: &str, has_storage_limit: bool) {
+        if has_storage_limit {
+            // Forwarding and replication copy a message several times, so a whole pool of large
+            // messages could raise the memory alarm that the limit is meant to prevent.
+            self.input.pool = self.input.pool.share(vhost);
+        }
         let pool = &self.unsettled.pool;
         self.unsettled = UnsettledAccount::new(pool, &pool.share(vhost));
         for account in [&mut self.input, &mut self.output] {

@@ -55,6 +55,7 @@ use client_api::status::{ClientProtocol, TlsPeer};
 use journal::op::Lsn;
 use metadata::access::Access;
 use metadata::objects::Name;
+use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use metadata::routes::VhostRoutes;
@@ -609,6 +610,12 @@ impl ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
         self.handle_publish(publish, None)
+    }
+
+    fn has_storage_limit(&self) -> bool {
+        let limit =
+            |it: &VhostSession| it.state.vhost_limit(&it.vhost, VhostLimit::MaxStorageBytes);
+        self.session.as_ref().and_then(limit).is_some()
     }
 
     fn has_remote_permissions(&self) -> bool {

@@ -29,6 +29,7 @@ pub(crate) struct BrokerState {
     pub(crate) slow_permissions: AtomicBool,
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
+    pub(crate) has_storage_limit: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -76,6 +77,10 @@ impl EchoBroker {
 }
 
 impl ClientSession for EchoBroker {
+    fn has_storage_limit(&self) -> bool {
+        self.shared.has_storage_limit.load(Ordering::SeqCst)
+    }
+
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         let Publish { channel, confirm, message, .. } = publish;
         self.shared.record(format!("publish {}", message.body().len()));

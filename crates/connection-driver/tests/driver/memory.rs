@@ -140,6 +140,18 @@ async fn an_oversized_transaction_closes_its_channel() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_virtual_host_with_a_storage_limit_gets_a_share_of_the_incoming_pool() {
+    let memory = MemoryBudget { incoming: Pool::new(16 << 20), ..budget() };
+    let (stream, server) = start_with(4096, SessionConfig::default(), memory.clone());
+    server.shared.has_storage_limit.store(true, std::sync::atomic::Ordering::SeqCst);
+    let mut client = Client::open_vhost(stream, "PLAIN", "/").await;
+    client.call(AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await;
+    client.publish(MIB).await;
+    let share = memory.incoming.share("/").used();
+    assert!(share >= MIB as u64 && share == memory.incoming.used(), "{share}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_partly_written_body_is_charged_in_full() {
     let memory = budget();
     let (mut client, server) = connect(&memory).await;
