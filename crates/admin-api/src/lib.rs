@@ -14,6 +14,7 @@ pub mod member_health;
 pub mod members;
 pub mod moves;
 pub mod request;
+pub mod restore;
 pub mod shared_subscriptions;
 pub mod shovels;
 pub mod stats_query;

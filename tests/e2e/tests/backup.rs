@@ -241,6 +241,8 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
         "the target is not empty",
     );
 
+    assert!(api.post("restore/definitions?run=", &json!({})).reason().contains("not empty"));
+
     let target = ClusterBuilder::new().start();
     let (api, mut bytes) = (target.api(1), fs::read(&path).unwrap());
     let near_end = bytes.len() - 20;

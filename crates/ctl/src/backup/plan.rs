@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::browse::RESTORE_PARAMETER;
+use admin_api::restore::is_predeclared;
 use admin_api::shared_subscriptions::is_transient_membership;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
@@ -13,7 +14,6 @@ use metadata::deduplication;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
-use metadata::objects::exchange::Exchange;
 use metadata::objects::node::NodeRole;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
@@ -22,7 +22,7 @@ use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Map, json};
 
-use super::{describe, is_saved, shovels};
+use super::{is_saved, shovels};
 use crate::exit::{CommandError, Result};
 
 /// The commands of a restore, in order.
@@ -38,29 +38,6 @@ pub(super) struct Plan {
     pub(super) warnings: Vec<String>,
     /// The definitions after the restore. The IDs of queues are those of neither deployment.
     pub(super) result: State,
-}
-
-/// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
-pub(super) fn find_existing_object(target: &State) -> Option<String> {
-    if let Some(queue) = target.all_queues().next() {
-        return Some(describe(queue));
-    }
-    target.vhosts().find_map(|vhost| {
-        let vhost = &vhost.name;
-        let exchanges = target.exchanges(vhost).filter(|exchange| !is_predeclared(exchange));
-        let policies = target.policies(vhost).chain(target.operator_policies(vhost));
-        let (kind, name) = exchanges
-            .map(|exchange| ("exchange", &exchange.name))
-            .chain(policies.map(|policy| ("policy", &policy.name)))
-            .chain(target.bindings(vhost).map(|binding| ("a binding from", &binding.source)))
-            .chain(target.parameters(vhost).map(|parameter| ("shovel", &parameter.name)))
-            .next()?;
-        Some(format!("{kind} '{name}' in vhost '{vhost}'"))
-    })
-}
-
-fn is_predeclared(exchange: &Exchange) -> bool {
-    exchange.name.is_empty() || exchange.name.starts_with("amq.")
 }
 
 impl Plan {
@@ -94,8 +71,15 @@ impl Plan {
         for vhost in source.vhosts().filter(|vhost| target.vhost(&vhost.name).is_some()) {
             plan.clear_vhost(source, target, &vhost.name);
         }
-        // The remains of an interrupted restore are also removed if this one skips them.
-        let deletions = std::mem::take(&mut plan.objects);
+        // A skipped queue may belong to a client. Other remains of a restore are always removed.
+        let mut deletions = std::mem::take(&mut plan.objects);
+        let is_skipped_queue = |command: &mut Command| {
+            matches!(command, Command::DeleteQueue { .. } | Command::DeleteExchange { .. })
+                && required_objects(command).iter().any(|name| skip.contains(name))
+        };
+        for object in deletions.extract_if(.., is_skipped_queue).map(|it| it.object_name()) {
+            plan.warnings.push(format!("{object} is skipped and kept; delete it if not needed"));
+        }
         plan.add_journals(source, target)?;
         for vhost in source.vhosts() {
             // The target assigns the incarnation, whose digits would count towards the size limit.
@@ -323,6 +307,7 @@ fn required_objects(command: &Command) -> Vec<String> {
     };
     match command {
         Command::DeclareExchange(declare) => objects.extend(exchange(&declare.name)),
+        Command::DeleteExchange { name, .. } => objects.extend(exchange(name)),
         Command::Bind(binding) => {
             objects.extend(exchange(&binding.source));
             let member = binding.member_queue();

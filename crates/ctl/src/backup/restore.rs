@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use admin_api::body::cluster::Node;
 use admin_api::browse::{Page, RESTORE_PARAMETER};
+use admin_api::restore::find_existing_object;
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::Queue;
@@ -22,7 +23,7 @@ use ureq::http::Method;
 
 use super::file::{Kind, Position, Reader};
 use super::offsets::StreamEnd;
-use super::plan::{self, Plan};
+use super::plan::Plan;
 use super::routes::find_targets;
 use super::{
     Progress, Totals, decode_page, describe, fetch_definitions, is_saved, now_ms, offsets, request,
@@ -94,7 +95,11 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
     });
     let mut restore = Restore { run_id, expiring: expiring.collect(), accept_message_loss };
     let Progress { totals, .. } = restore.execute(cx, &mut backup, &plan).map_err(|error| {
-        let advice = "The restore is unfinished. Fix the cause, then repeat it with --restart";
+        let advice = if restore.run_id.is_empty() {
+            "Fix the cause, then repeat the restore"
+        } else {
+            "The restore is unfinished. Fix the cause, then repeat it with --restart"
+        };
         CommandError::new(error.exit, format!("{}. {advice}", error.reason))
     })?;
     Progress { totals, ..verified }.print_summary(cx, backup.checksum)
@@ -324,7 +329,7 @@ fn check_target(
         return Err(CommandError::unavailable(format!("node {name} is down; start it first")));
     }
     let run_id = target.global_parameter(RESTORE_PARAMETER).map(|marker| to_text(&marker.value));
-    match (run_id, plan::find_existing_object(target)) {
+    match (run_id, find_existing_object(target)) {
         (None, None) => Ok(String::new()),
         (None, Some(object)) => Err(CommandError::data(format!(
             "the target is not empty: it has {object}. Restore into a new node or cluster"

@@ -20,7 +20,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::file::{Kind, Writer};
-use super::plan::{Plan, find_existing_object};
+use super::plan::Plan;
 use super::restore::{self, Backup};
 use super::routes::{find_targets, sort_queues};
 use super::{now_ms, strategies};
@@ -189,6 +189,15 @@ fn restore_and_restart_create_a_new_delay_queue_through_its_exchange() {
 }
 
 #[test]
+fn restart_keeps_a_queue_that_it_skips() {
+    let state = delayed_state(None);
+    for queue in state.all_queues() {
+        let plan = Plan::new(&state, &state, "guest", &[super::describe(queue)]).unwrap();
+        assert!(plan.result.queue_by_id(queue.id).is_some(), "{}", queue.name);
+    }
+}
+
+#[test]
 fn restore_names_the_owner_of_a_shovel_unless_it_was_deleted() {
     let mut source = empty_state();
     let current = source.user("guest").unwrap().incarnation;
@@ -221,7 +230,10 @@ fn shovels_exist_only_at_the_end_of_a_restore() {
     });
     let mut source = empty_state();
     apply(&mut source, [shovel]);
-    assert_eq!(find_existing_object(&source).as_deref(), Some("shovel 's' in vhost '/'"));
+    assert_eq!(
+        admin_api::restore::find_existing_object(&source).as_deref(),
+        Some("shovel 's' in vhost '/'")
+    );
     // The second target is left by a restore that was interrupted after it created the shovel.
     for mut target in [empty_state(), source.clone()] {
         let plan = Plan::new(&source, &target, "guest", &[]).unwrap();

@@ -73,7 +73,7 @@ pub struct RestoreOptions {
     /// Only run the checks that need no node.
     #[arg(long = "verify-only")]
     pub verify_only: bool,
-    /// Delete the queues that an interrupted restore of this backup created, and start again.
+    /// After an interrupted restore, delete the backup's queues from the target and start again.
     #[arg(long, conflicts_with = "verify_only")]
     pub restart: bool,
     /// Succeed even if a length limit or `x-expires` removes messages of the backup.

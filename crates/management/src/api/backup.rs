@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseQuery, Page, RESTORE_PARAMETER};
 use admin_api::request::SyncMetadata;
+use admin_api::restore::find_existing_object;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -159,6 +160,13 @@ fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
 async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     check_run(&cx)?;
     let mut in_progress = cx.state.global_parameter(RESTORE_PARAMETER).is_some();
+    if !in_progress {
+        // The client has checked this, but its request may have been delayed.
+        cx.node.sync_metadata().await?;
+        if let Some(object) = find_existing_object(&cx.node.state()) {
+            return Err(ApiError::bad_request(format!("the target is not empty: it has {object}")));
+        }
+    }
     for line in cx.raw_body.split(|byte| *byte == b'\n') {
         let command =
             Command::decode(line).map_err(|error| ApiError::bad_request(error.to_string()))?;
