@@ -162,7 +162,7 @@ fn consumer_outlasts_an_outage_of_the_http_backend_but_not_a_denial() {
 
 #[test]
 fn a_slow_check_of_one_consumer_postpones_no_other_revocation() {
-    let Some((broker, service)) = start_with_service("5m", "0s") else { return };
+    let Some((broker, service)) = start_with_service("60s", "0s") else { return };
     let mut client = connect(&broker, "app", "external").unwrap();
     for queue in ["own1", "own2"] {
         client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
