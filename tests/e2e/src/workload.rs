@@ -180,8 +180,7 @@ impl Workload {
         crate::wait::until("more messages are confirmed", || self.confirmed() >= target);
     }
 
-    /// Stops the publisher, consumes the remaining messages for up to `timeout` and returns the
-    /// report.
+    /// Stops the publisher, and consumes the remaining messages until none arrives for `timeout`.
     pub fn finish(mut self, timeout: Duration) -> WorkloadReport {
         self.shared.stop.store(true, Ordering::Relaxed);
         let publisher = self.publisher.take().expect("publisher was started");
@@ -192,10 +191,13 @@ impl Workload {
             let shared = Arc::clone(&self.shared);
             self.consumer = Some(thread::spawn(move || consume(&spec, &shared)));
         }
-        let deadline = Instant::now() + timeout;
+        let (mut deadline, mut fewest_missing) = (Instant::now(), usize::MAX);
         let missing = loop {
             let scan_started = Instant::now();
             let missing = find_missing(&published, &self.lock_received());
+            if missing.len() < fewest_missing {
+                (deadline, fewest_missing) = (Instant::now() + timeout, missing.len());
+            }
             if missing.is_empty() || Instant::now() > deadline {
                 break missing;
             }

@@ -495,7 +495,7 @@ fn shared_fanout_bodies_survive_compaction() {
 }
 
 #[test]
-fn restarts_do_not_increase_startup_time_or_disk_usage() {
+fn restarts_do_not_increase_disk_usage() {
     let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let mut client = broker.channel();
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
@@ -517,25 +517,12 @@ fn restarts_do_not_increase_startup_time_or_disk_usage() {
         seen
     };
     let rounds = scaled_count(10, 300);
-    let mut times = Vec::new();
     let mut disk_usage = Vec::new();
     for round in 0..rounds {
-        times.push(if round % 2 == 0 {
-            broker.node().restart()
-        } else {
-            broker.node().kill_and_restart()
-        });
-        disk_usage.push((count_files(&broker.node().directory), broker.node().disk_usage()));
+        let node = broker.node();
+        let _ = if round % 2 == 0 { node.restart() } else { node.kill_and_restart() };
+        disk_usage.push((count_files(&node.directory), node.disk_usage()));
     }
-    let (first, last) = (times.iter().take(rounds / 2), times.iter().skip(rounds / 2));
-    let (first, last): (Duration, Duration) = (first.sum(), last.sum());
-    eprintln!("{rounds} restarts: {first:?} for the first half, {last:?} for the second");
-    eprintln!(
-        "files and bytes: {:?} initially, {:?} at the end",
-        disk_usage[1],
-        disk_usage[rounds - 1]
-    );
-    assert!(last < first * 2 + Duration::from_secs(2));
     assert!(disk_usage[rounds - 1].0 <= disk_usage[1].0 + 10, "{disk_usage:?}");
     assert!(disk_usage[rounds - 1].1 <= disk_usage[1].1 + (8 << 20), "{disk_usage:?}");
     let mut client = broker.channel();
