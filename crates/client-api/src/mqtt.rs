@@ -54,8 +54,6 @@ pub struct StoredSession {
     pub subscriptions: Vec<StoredSubscription>,
     /// The [`CloseSession::state`] of the previous connection; empty if that is lost.
     pub state: Bytes,
-    /// Whether the client may hold packet IDs of an earlier session of its client ID.
-    pub follows_lost_session: bool,
 }
 
 /// A binding from the MQTT exchange to a queue of the session, or to that of a shared subscription.
@@ -71,13 +69,6 @@ pub struct StoredSubscription {
 pub struct CloseSession {
     pub publish_will: bool,
     pub expiry: SessionExpiry,
-    /// Stored for the next connection of the session. The broker reads only the first byte: see
-    /// [`leaves_packet_ids`].
+    /// Stored for the next connection of the session. The broker does not read it.
     pub state: Bytes,
-}
-
-/// Whether the client may still hold packet IDs of the connection that has left `state`. `None` if
-/// it has left none.
-pub fn leaves_packet_ids(state: &[u8]) -> Option<bool> {
-    state.first().map(|byte| *byte != 0)
 }

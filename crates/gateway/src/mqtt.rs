@@ -19,7 +19,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use client_api::mqtt::{
     CloseSession, OpenSession, SessionExpiry, StoredSession, StoredSubscription, Will,
-    leaves_packet_ids,
 };
 use client_api::request::{Error, Publish, Reply};
 use metadata::access::{Access, Right};
@@ -151,19 +150,17 @@ impl Gateway {
                 None => unresponsive = Some(previous),
             }
         }
-        let leaves_ids = leaves_packet_ids(&state);
         let session = OpenedSession { client_id: held, will, expiry, state, was_accepted: false };
         self.mqtt = Some(Box::new(session));
         self.refresh_metadata();
         self.session()?
             .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
             .await?;
-        self.resume_or_delete_queues(&client_id, clean_start, expiry, leaves_ids).await?;
+        self.resume_or_delete_queues(&client_id, clean_start, expiry).await?;
         self.refresh_metadata();
         let queues = self.session_queues(&client_id)?;
         let VhostSession { state: metadata, vhost, .. } = self.session()?;
         let bindings = subscriptions(metadata, vhost, &self.cx.config.mqtt_exchange, &client_id);
-        let follows_lost_session = metadata.may_have_lost_session(vhost, &client_id);
         if let Some(connection) = unresponsive {
             // Other queues drop the consumers of a disconnected node at once.
             let bound =
@@ -187,8 +184,7 @@ impl Gateway {
             state.clone_from(&session.state);
         }
         let subscriptions = bindings.into_iter().map(stored).collect();
-        let stored = StoredSession { has_queues, subscriptions, state, follows_lost_session };
-        Ok(Reply::Session(Box::new(stored)))
+        Ok(Reply::Session(Box::new(StoredSession { has_queues, subscriptions, state })))
     }
 
     async fn resume_or_delete_queues(
@@ -196,13 +192,8 @@ impl Gateway {
         client_id: &str,
         mut clean_start: bool,
         expiry: SessionExpiry,
-        leaves_ids: Option<bool>,
     ) -> Result<(), Error> {
         let queues = self.session_queues(client_id)?;
-        let is_stored = queues.iter().flatten().any(|queue| queue.exclusive_owner.is_none());
-        if (clean_start || !is_stored) && leaves_ids.unwrap_or(is_stored) {
-            self.record_lost_session(client_id).await?;
-        }
         // The queue for QoS 1 comes first, because the other ends with it.
         for queue in queues.into_iter().flatten().rev() {
             if clean_start || queue.exclusive_owner.is_some() {
@@ -212,15 +203,6 @@ impl Gateway {
                 self.set_expiry(&queue, expiry).await?;
                 clean_start = self.touch_queue(&queue).await?.is_none();
             }
-        }
-        Ok(())
-    }
-
-    async fn record_lost_session(&mut self, client_id: &str) -> Result<(), Error> {
-        let VhostSession { state, vhost, .. } = self.session()?;
-        if !state.may_have_lost_session(vhost, client_id) {
-            let (vhost, client_id) = (Arc::clone(vhost), client_id.into());
-            self.change_metadata(Command::RecordLostSession { vhost, client_id }).await?;
         }
         Ok(())
     }
@@ -286,10 +268,6 @@ impl Gateway {
             }
         }
         self.refresh_metadata();
-        let leaves_ids = self.mqtt.as_ref().and_then(|session| leaves_packet_ids(&session.state));
-        if expiry == SessionExpiry::AT_CLOSE && leaves_ids == Some(true) {
-            self.record_lost_session(client_id).await?;
-        }
         let queues = self.session_queues(client_id)?;
         for queue in queues.into_iter().flatten().filter(|queue| queue.exclusive_owner.is_none()) {
             if expiry == SessionExpiry::AT_CLOSE {

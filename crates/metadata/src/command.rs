@@ -123,11 +123,6 @@ pub enum Command {
         claim: ClientClaim,
         state: Vec<u8>,
     },
-    /// Records that a connection ends a session whose client may still hold packet IDs.
-    RecordLostSession {
-        vhost: Name,
-        client_id: Name,
-    },
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
     Bind(Binding),
     /// `queue.unbind` or `exchange.unbind`. A no-op if the binding does not exist.

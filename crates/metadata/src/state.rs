@@ -48,8 +48,6 @@ pub struct State {
     pub(crate) nodes: OrdMap<u64, Arc<Node>>,
     /// The IDs of forgotten nodes, which must never rejoin with their old data.
     pub(crate) forgotten: OrdSet<u64>,
-    /// See [`State::may_have_lost_session`]. Short hashes bound the size of the set.
-    pub(crate) lost_sessions: OrdSet<u16>,
     pub(crate) last_node_number: u16,
     pub(crate) locks: OrdMap<Name, Arc<Lock>>,
     /// The last fencing token issued for any lock.

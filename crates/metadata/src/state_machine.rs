@@ -18,7 +18,6 @@ pub(crate) mod users;
 mod vhosts;
 
 use model::id::NodeId;
-use model::mqtt::session_queues;
 
 use crate::command::Command;
 use crate::outcome::Outcome;
@@ -32,12 +31,8 @@ impl State {
     /// Returns the refusal to send to the client. A refused command leaves the state unchanged.
     pub fn apply(&mut self, command: Command) -> Result<Outcome> {
         let mut outcome = Outcome::default();
-        let is_from_session = matches!(command, Command::Fenced { .. });
         self.apply_into(command, &mut outcome)?;
         self.drop_rest_of_sessions(&mut outcome);
-        if !is_from_session {
-            self.record_lost_sessions(&mut outcome);
-        }
         Ok(outcome)
     }
 
@@ -79,9 +74,6 @@ impl State {
             }
             Command::ClaimClientId(claim) => self.claim_client_id(claim, out)?,
             Command::ReleaseClientId { claim, state } => self.release_client_id(&claim, state, out),
-            Command::RecordLostSession { vhost, client_id } => {
-                self.record_lost_session(&vhost, &session_queues(&client_id)[1], out);
-            }
             Command::Bind(binding) => self.bind(binding, out)?,
             Command::Unbind(binding) => self.unbind(binding, out),
             Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,

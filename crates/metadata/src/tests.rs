@@ -66,7 +66,7 @@ fn record_format_is_unchanged() {
         Forgotten(NodeId(value)) GlobalParameter(&value) User(&value) UserLimit("user", value, 1)
         Vhost(&value) VhostLimit("vhost", value, 1) Permission(&value) TopicPermission(&value)
         Parameter(&value) Policy(&value, false) Exchange(&value) Queue(&value) Binding(&value)
-        ClientClaim(&value) SessionState("vhost", "queue", &[value]) LostSession(value)
+        ClientClaim(&value) SessionState("vhost", "queue", &[value])
     }
     add(Record::Policy(&examples().remove(0), true));
     assert_golden("records", lines);

@@ -70,22 +70,9 @@ struct Client {
     /// Whether `CONNACK` has accepted the client, and its session has not been closed yet.
     has_session: bool,
     publishes_will: bool,
-    /// Whether it has asked for a clean start and an expiry of zero, and so must keep no state.
-    is_clean: bool,
-    old_ids: OldIds,
-    /// When the `CONNACK` was written.
-    accepted_at: u64,
-}
-
-/// The packet IDs that a client may hold although its session is new. It discards them when it reads
-/// the `CONNACK`, for which it need not wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum OldIds {
-    None,
-    /// No session of the client ID was lost here, so they can only be those of another broker.
-    Foreign,
-    /// Those of an earlier session, which may have ended without the client's knowledge.
-    Lost,
+    /// Whether it may hold packet IDs of an earlier session, here or on another broker. It discards
+    /// them when it reads in the `CONNACK` that its session is new, but need not wait for that.
+    may_hold_old_ids: bool,
 }
 
 #[derive(Debug)]
@@ -142,9 +129,7 @@ impl Session {
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
                 publishes_will: true,
-                is_clean: false,
-                old_ids: OldIds::None,
-                accepted_at: 0,
+                may_hold_old_ids: false,
             },
             has_channel: false,
             actions: VecDeque::new(),
@@ -186,9 +171,6 @@ impl Session {
             self.version = packet::version(header, input)?;
         }
         let packet = packet::decode(self.version, header, input, self.core.limits.frame_size)?;
-        if self.client.old_ids != OldIds::None && self.follows_connack(&packet) {
-            self.client.old_ids = OldIds::None;
-        }
         match packet {
             Packet::Connect(connect) if self.phase == Phase::Opening => {
                 self.on_connect(*connect)?;
@@ -200,10 +182,7 @@ impl Session {
             Packet::PublishComplete(ack) => self.on_complete(ack.packet_id)?,
             Packet::Subscribe(subscribe) => self.on_subscribe(subscribe)?,
             Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe)?,
-            Packet::PingRequest => {
-                self.window.on_idle();
-                self.write(Packet::PingResponse);
-            }
+            Packet::PingRequest => self.write(Packet::PingResponse),
             Packet::Disconnect(disconnect) => self.on_disconnect(&disconnect)?,
             _ => return Err(Failure::protocol_error("the packet is not allowed here")),
         }
@@ -315,8 +294,6 @@ impl Session {
 /// The state that a connection passes to the next one of its session.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Handover {
-    /// The first byte of the encoding: see [`client_api::mqtt::leaves_packet_ids`].
-    leaves_ids: bool,
     /// The IDs of the client's publishes that await `PUBREL`.
     received: Vec<NonZeroU16>,
     sent: Progress,
@@ -460,6 +437,10 @@ impl Protocol for Session {
 
     fn on_publish_refused(&mut self, _: ChannelId, error: Error) {
         self.refuse_publish(&error);
+    }
+
+    fn on_deadline(&mut self) {
+        self.window.on_release_timeout();
     }
 
     fn withheld_bytes(&self) -> u64 {

@@ -67,17 +67,7 @@ pub(crate) struct Progress {
 impl Progress {
     /// The progress of a session whose previous connection has left none.
     pub(crate) fn unknown() -> Self {
-        Self::default().doubt_all()
-    }
-
-    /// Whether the client may hold any ID.
-    pub(crate) fn has_ids(&self) -> bool {
-        !self.unfinished.is_empty() || self.doubtful.0 != [0; 8]
-    }
-
-    /// Makes every ID doubtful whose progress is not known.
-    pub(crate) fn doubt_all(self) -> Self {
-        Self { doubtful: Blocks::ALL, ..self }
+        Self { doubtful: Blocks::ALL, ..Self::default() }
     }
 }
 
@@ -148,7 +138,8 @@ impl Window {
         mut qos: QoS,
         fingerprint: Option<u32>,
     ) -> Result<(NonZeroU16, QoS), Wait> {
-        if self.in_flight.len() >= self.limit.into() || self.releasing.is_some() {
+        let awaits_release = self.releasing.is_some() && self.reaction != Reaction::DoesNotAnswer;
+        if self.in_flight.len() >= self.limit.into() || awaits_release {
             return Err(Wait::default());
         }
         let id = seq.map_or_else(|| self.next_free_id(), derive_id);
@@ -160,6 +151,8 @@ impl Window {
         let is_held = other.is_some_and(|(_, it)| it.stage != Stage::Completed);
         if is_held {
             self.doubtful.set(id, true);
+            // A release that has timed out has left this ID out, so a late answer must not count.
+            self.releasing = None;
         }
         let is_new = qos == QoS::ExactlyOnce && !self.inherited.contains_key(&id);
         if is_held || (is_new && self.doubtful.contains(id)) {
@@ -198,13 +191,14 @@ impl Window {
         Wait { release }
     }
 
-    /// Handles `PINGREQ`. An idle client is not going to answer a release.
-    pub(crate) fn on_idle(&mut self) {
-        match (self.reaction, self.releasing) {
-            (_, None) => {}
-            // The packets may have crossed.
-            (Reaction::Answers, _) => self.reaction = Reaction::Unknown,
-            _ => (self.reaction, self.releasing) = (Reaction::DoesNotAnswer, None),
+    /// How long messages wait for the answer to a release. A later answer restores QoS 2.
+    pub(crate) fn release_timeout_ms(&self) -> u64 {
+        if self.reaction == Reaction::Answers { 60_000 } else { 1000 }
+    }
+
+    pub(crate) fn on_release_timeout(&mut self) {
+        if self.releasing.is_some() {
+            self.reaction = Reaction::DoesNotAnswer;
         }
     }
 

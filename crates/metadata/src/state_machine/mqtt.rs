@@ -77,13 +77,6 @@ impl State {
         }
     }
 
-    /// Whether a session of the client ID may have ended, for example by expiring, while its client
-    /// held packet IDs. There are false positives, but no false negatives.
-    pub fn may_have_lost_session(&self, vhost: &str, client_id: &str) -> bool {
-        let [_, queue] = session_queues(client_id);
-        self.lost_sessions.contains(&session_hash(vhost, &queue))
-    }
-
     /// Whether this is the QoS 0 queue of a stored session. It ends with the session's other queue
     /// instead of expiring by itself, so that no client resumes half of its subscriptions.
     pub fn ends_with_session(&self, queue: &Queue) -> bool {
@@ -101,21 +94,6 @@ impl State {
         });
         for queue in rest.filter(|it| !self.ends_with_session(it)).cloned().collect::<Vec<_>>() {
             self.drop_queue(&queue, out);
-        }
-    }
-
-    pub(super) fn record_lost_sessions(&mut self, out: &mut Outcome) {
-        let queues = out.queues_deleted.iter().filter(|queue| queue.exclusive_owner.is_none());
-        let queues = queues.filter(|queue| is_subscription_queue(&queue.name));
-        for queue in queues.cloned().collect::<Vec<_>>() {
-            self.record_lost_session(&queue.vhost, &queue.name, out);
-        }
-    }
-
-    pub(super) fn record_lost_session(&mut self, vhost: &str, queue: &str, out: &mut Outcome) {
-        let hash = session_hash(vhost, queue);
-        if self.lost_sessions.insert(hash).is_none() {
-            out.put_record(Record::LostSession(hash));
         }
     }
 
@@ -169,11 +147,6 @@ impl State {
             self.drop_queue(&queue, out);
         }
     }
-}
-
-fn session_hash(vhost: &str, queue: &str) -> u16 {
-    let [low, high, ..] = crc32fast::hash(format!("{vhost}/{queue}").as_bytes()).to_le_bytes();
-    u16::from_le_bytes([low, high])
 }
 
 #[cfg(test)]

@@ -53,7 +53,6 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
         record::FORGOTTEN => {
             state.forgotten.insert(decode(key, value)?);
         }
-        record::LOST_SESSION => _ = state.lost_sessions.insert(decode(key, value)?),
         record::LAST_QUEUE => state.last_queue_id = decode(key, value)?,
         record::GLOBAL_PARAMETER => {
             let parameter: GlobalParameter = decode(key, value)?;

@@ -58,7 +58,6 @@ pub(super) const FORGOTTEN: u8 = b'W';
 pub(super) const CLIENT_CLAIM: u8 = b'X';
 pub(super) const LAST_INCARNATION: u8 = b'Y';
 pub(super) const SESSION_STATE: u8 = b'Z';
-pub(super) const LOST_SESSION: u8 = b'a';
 
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]
@@ -89,7 +88,6 @@ pub(crate) enum Record<'o> {
     ClientClaim(&'o ClientClaim),
     /// The virtual host, queue and state of an MQTT session.
     SessionState(&'o str, &'o str, &'o [u8]),
-    LostSession(u16),
 }
 
 pub(crate) fn put(record: &Record<'_>) -> WriteOp {
@@ -135,7 +133,6 @@ fn encode_key(record: &Record<'_>) -> Vec<u8> {
         Record::Queue(queue) => build_key(QUEUE, &[&queue.vhost, &queue.name]),
         Record::ClientClaim(claim) => build_key(CLIENT_CLAIM, &[&claim.vhost, &claim.client_id]),
         Record::SessionState(vhost, queue, _) => build_key(SESSION_STATE, &[vhost, queue]),
-        Record::LostSession(hash) => build_key(LOST_SESSION, &[&hash.to_string()]),
         Record::Binding(binding) => {
             let kind = match &binding.destination {
                 Destination::Queue(_) => "q",
@@ -164,7 +161,7 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
     let result = match record {
         Record::LastQueue(id) => to_writer(writer, &id.0),
         Record::LastIncarnation(number) => to_writer(writer, number),
-        Record::LastNode(number) | Record::LostSession(number) => to_writer(writer, number),
+        Record::LastNode(number) => to_writer(writer, number),
         Record::Node(node) => to_writer(writer, node),
         Record::ClusterId(number) | Record::LastToken(number) => to_writer(writer, number),
         Record::Lock(lock) => to_writer(writer, lock),
@@ -218,7 +215,6 @@ pub(crate) fn visit_all(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
     state.registers.values().for_each(|register| visit(Record::Register(register)));
     state.journals.values().for_each(|journal| visit(Record::Journal(journal)));
     state.forgotten.iter().for_each(|node| visit(Record::Forgotten(NodeId(*node))));
-    state.lost_sessions.iter().for_each(|hash| visit(Record::LostSession(*hash)));
 }
 
 /// Visits every record of a vhost.

@@ -9,14 +9,11 @@ use rmqtt_codec::types;
 use rmqtt_codec::v5::{self, ConnectAckReason as Refusal, DisconnectReasonCode, Packet};
 
 use super::publish::{MAX_TOPIC_ALIAS, RECEIVE_MAXIMUM};
-use super::{Action, Handover, OldIds, Session};
+use super::{Action, Handover, Session};
 use crate::message;
 use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
 use crate::window::{Origin, Progress, Stage};
-
-/// A client that still sends this long after the `CONNACK` is taken to have read it.
-const CONNACK_TRANSIT_MS: u64 = 10_000;
 
 impl Session {
     pub(super) fn on_connect(&mut self, mut connect: v5::Connect) -> Result<(), Failure> {
@@ -59,8 +56,7 @@ impl Session {
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
-        self.client.is_clean = connect.clean_start && connect.session_expiry_interval_secs == 0;
-        self.client.old_ids = if connect.clean_start { OldIds::None } else { OldIds::Foreign };
+        self.client.may_hold_old_ids = !connect.clean_start;
         self.client.max_topic_alias = connect.topic_alias_max.min(MAX_TOPIC_ALIAS);
         self.window.limit =
             connect.receive_max.map_or(u16::MAX, u16::from).min(self.config.prefetch);
@@ -132,7 +128,7 @@ impl Session {
 
     /// Resumes the stored session, or starts one.
     pub(super) fn on_session_opened(&mut self, stored: StoredSession) {
-        let StoredSession { has_queues, subscriptions, state, follows_lost_session } = stored;
+        let StoredSession { has_queues, subscriptions, state } = stored;
         let is_present = has_queues.contains(&true);
         if let Some(Action::Accept(ack)) = self.actions.front_mut() {
             ack.session_present = is_present;
@@ -175,14 +171,9 @@ impl Session {
             self.subscriptions.insert(filter, subscription);
         }
         self.run_first(actions);
-        if is_present {
-            self.client.old_ids = OldIds::None;
-        } else if follows_lost_session && self.client.old_ids == OldIds::Foreign {
-            self.client.old_ids = OldIds::Lost;
-        }
         // The `CONNACK` of MQTT 3.1 cannot tell the client that its session is new.
-        let has_ids =
-            is_present || (self.client.old_ids != OldIds::None && self.version == Version::V3_1);
+        let has_ids = is_present || (self.client.may_hold_old_ids && self.version == Version::V3_1);
+        self.client.may_hold_old_ids &= !has_ids;
         let handover = model::codec::decode(&state).unwrap_or_else(|_| Handover {
             sent: if has_ids && self.window.derives_ids {
                 Progress::unknown()
@@ -206,26 +197,11 @@ impl Session {
             ));
         }
         (self.phase, self.client.has_session) = (Phase::Running, true);
-        self.client.accepted_at = self.core.timers.now();
         self.core.timers.end_handshake();
         self.core.timers.set_heartbeats(0, u64::from(self.client.keep_alive) * 1500);
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.write(Packet::PublishRelease(packet::release(id, true)));
-        }
-    }
-
-    /// Whether `packet` shows that the client has read the `CONNACK`. Only an acknowledgement proves
-    /// it. Weaker signs suffice for a client that can hold no IDs of this cluster, because most new
-    /// sessions would otherwise begin with unknown `PUBREL`s, which some clients do not tolerate.
-    pub(super) fn follows_connack(&self, packet: &Packet) -> bool {
-        match packet {
-            Packet::PublishAck(ack) | Packet::PublishReceived(ack) => {
-                self.window.in_flight.contains_key(&ack.packet_id)
-            }
-            _ if self.client.old_ids == OldIds::Lost => false,
-            Packet::Disconnect(_) => true,
-            _ => self.core.timers.now() >= self.client.accepted_at + CONNACK_TRANSIT_MS,
         }
     }
 
@@ -248,20 +224,14 @@ impl Session {
         if !std::mem::take(&mut self.client.has_session) {
             return;
         }
-        let progress = self.window.progress();
-        let leaves_ids = progress.has_ids() && !self.client.is_clean;
-        let sent = match self.client.old_ids {
-            OldIds::None => progress,
-            OldIds::Foreign => progress.doubt_all(),
-            // The client may also hold the IDs in flight for other messages.
-            OldIds::Lost => Progress::unknown(),
-        };
+        // The client may also hold the IDs in flight for other messages.
+        let sent =
+            if self.client.may_hold_old_ids { Progress::unknown() } else { self.window.progress() };
         let unacknowledged = self.window.in_flight.values().filter_map(|it| match &it.origin {
             Origin::Retained(filter) if it.stage == Stage::Sent => Some(filter.clone()),
             _ => None,
         });
         let mut handover = Handover {
-            leaves_ids,
             received: self.publishes.awaiting_release(),
             sent,
             retained: self.backlog.retained_filters().chain(unacknowledged).collect(),
@@ -272,7 +242,7 @@ impl Session {
             state = model::codec::encode(&handover);
         }
         if self.client.expiry == SessionExpiry::AT_CLOSE {
-            state.truncate(leaves_ids.into());
+            state.clear();
         }
         let (publish_will, expiry) = (self.client.publishes_will, self.client.expiry);
         self.core.requests.push(Request::CloseSession(CloseSession {

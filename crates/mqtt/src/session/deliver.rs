@@ -235,6 +235,10 @@ impl Session {
         fingerprint: Option<u32>,
     ) -> Result<(NonZeroU16, QoS), WindowFull> {
         self.window.assign_id(seq, qos, fingerprint).map_err(|wait| {
+            if !wait.release.is_empty() {
+                let timers = &mut self.core.timers;
+                timers.protocol_deadline = timers.now() + self.window.release_timeout_ms();
+            }
             for id in wait.release {
                 self.write(Packet::PublishRelease(packet::release(id, true)));
             }
@@ -266,13 +270,12 @@ impl Session {
     /// Handles `PUBACK`, or `PUBREC` if `is_receipt`.
     pub(super) fn on_ack(&mut self, ack: &v5::PublishAck, is_receipt: bool) -> Result<(), Failure> {
         let (id, is_refused) = (ack.packet_id, is_refusal(ack.reason_code));
-        if self
-            .window
-            .in_flight
-            .get(&id)
-            .is_some_and(|it| (it.qos == QoS::ExactlyOnce) != is_receipt)
-        {
-            return Err(Failure::protocol_error("the acknowledgement does not match the QoS"));
+        if let Some(message) = self.window.in_flight.get(&id) {
+            if (message.qos == QoS::ExactlyOnce) != is_receipt {
+                return Err(Failure::protocol_error("the acknowledgement does not match the QoS"));
+            }
+            // No other packet proves that the client has read the `CONNACK`.
+            self.client.may_hold_old_ids = false;
         }
         if is_receipt && !is_refused {
             let is_known = self.window.on_received(id);

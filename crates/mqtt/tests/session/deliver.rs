@@ -1,7 +1,6 @@
 //! Messages to the client: the window, QoS 2 across connections, and retained messages.
 
 use crate::harness::{Harness, PERSISTENT, QOS_0, QOS_1, message};
-use client_api::mqtt::leaves_packet_ids;
 
 const RECEIVE_MAXIMUM_2: &[u8] = b"\x21\0\x02";
 
@@ -87,15 +86,15 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("crash redeliver answer PUBREC PUBCOMP", "BLOCK; a=x q2 #7 dup; PUBREL #7", true),
         ("crash reconnect fresh", "BLOCK", false),
         // Some clients ignore the release, or disconnect.
-        ("crash fresh ping", "BLOCK; PINGRESP; a=x q1 #7", false),
+        ("crash fresh timeout", "BLOCK; a=x q1 #7", false),
+        ("crash fresh timeout PUBACK answer fresh", "BLOCK; a=x q1 #7; a=x q2 #7", true),
         ("crash fresh reconnect redeliver", "BLOCK", false),
         ("crash fresh reconnect redeliver reconnect redeliver PUBACK", "a=x q1 #7 dup", true),
-        ("crash fresh ping reconnect redeliver", "BLOCK", false),
+        ("crash fresh timeout reconnect redeliver", "BLOCK", false),
         ("PUBREC reconnect PUBCOMP other", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
     ] {
-        let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
-        harness.after_connack().write(b"\xc0\0").responses();
+        let mut harness = established_session();
         let first = message("a", 2, "x");
         harness.deliver(QOS_1, 7, &first);
         for step in steps.split(' ') {
@@ -103,7 +102,7 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
                 "reconnect" => harness.reconnect(),
                 "crash" => harness.crash(),
                 "answer" => harness.ack("PUBCOMP", 127),
-                "ping" => harness.write(b"\xc0\0"),
+                "timeout" => harness.at_second(1),
                 "redeliver" => harness.redeliver(7, &first),
                 "other" => harness.redeliver(7, &message("a", 2, "y")),
                 "fresh" => harness.deliver(QOS_1, 7, &first),
@@ -138,13 +137,24 @@ fn each_block_of_ids_is_released_once_before_its_first_use_with_qos_2() {
         let expected = format!("a=x q2 #3 dup; {}", releases(128..256));
         assert_eq!(harness.responses().split_once("; ").unwrap().1, expected);
     }
-    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP");
-    assert_eq!(harness.write(b"\xc0\0").responses(), "PINGRESP; a=x q1 #128 dup");
+    assert_eq!(harness.at_second(59).responses(), "");
+    assert_eq!(harness.at_second(60).responses(), "a=x q1 #128 dup");
+}
+
+#[test]
+fn a_late_answer_does_not_release_an_id_that_was_left_out() {
+    let (mut harness, old, new) =
+        (established_session(), message("a", 2, "old"), message("a", 2, "new"));
+    harness.deliver(QOS_1, 1, &old).deliver(QOS_1, 2, &old).reconnect();
+    harness.redeliver(1, &new).at_second(1).responses();
+    assert_eq!(harness.redeliver(2, &new).responses(), "a=new q1 #2 dup");
+    harness.ack("PUBCOMP", 127).ack("PUBACK", 2).deliver(QOS_1, 49_152 + 2, &new);
+    assert_eq!(harness.responses(), "a=new q1 #2");
 }
 
 #[test]
 fn a_release_leaves_out_the_ids_whose_progress_is_known() {
-    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    let mut harness = established_session();
     let (old, new) = (message("a", 2, "old"), message("a", 2, "new"));
     harness.deliver(QOS_1, 1, &old).deliver(QOS_1, 2, &old).deliver(QOS_1, 3, &old);
     harness.reconnect().redeliver(1, &old).responses();
@@ -154,63 +164,40 @@ fn a_release_leaves_out_the_ids_whose_progress_is_known() {
 
 #[test]
 fn ids_are_released_if_the_client_may_have_missed_that_its_session_is_new() {
-    // Whether they are released for a new client ID, and for one whose session was lost.
-    for (step, is_released) in [
-        ("nothing", [true, true]),
-        ("ping", [true, true]),
-        ("stray PUBACK", [true, true]),
-        ("late ping", [false, true]),
-        ("DISCONNECT", [false, true]),
-        ("PUBACK", [false, false]),
-    ] {
-        for is_lost in [false, true] {
-            let mut harness = new_session(is_lost);
-            match step {
-                "nothing" => {}
-                "ping" => _ = harness.write(b"\xc0\0"),
-                "stray PUBACK" => _ = harness.ack("PUBACK", 1),
-                "late ping" => _ = harness.after_connack().write(b"\xc0\0"),
-                "PUBACK" => _ = harness.deliver(QOS_1, 1, &message("a", 1, "x")).ack("PUBACK", 1),
-                _ => _ = harness.write(b"\xe0\0"),
-            }
-            harness.reconnect().responses();
-            let is_released = is_released[usize::from(is_lost)];
-            let expected = if is_released { releases(1..128) } else { "a=x q2 #2".to_owned() };
-            let responses = harness.deliver(QOS_1, 2, &message("a", 2, "x")).responses();
-            assert_eq!(responses, expected, "{step} {is_lost}");
+    for step in ["nothing", "late ping", "stray PUBACK", "DISCONNECT", "PUBACK"] {
+        let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+        match step {
+            "late ping" => _ = harness.at_second(100).write(b"\xc0\0"),
+            "stray PUBACK" => _ = harness.ack("PUBACK", 1),
+            "DISCONNECT" => _ = harness.write(b"\xe0\0"),
+            "PUBACK" => harness = established_session(),
+            _ => {}
         }
+        harness.reconnect().responses();
+        let expected = if step == "PUBACK" { "a=x q2 #2".to_owned() } else { releases(1..128) };
+        assert_eq!(
+            harness.deliver(QOS_1, 2, &message("a", 2, "x")).responses(),
+            expected,
+            "{step}"
+        );
     }
 }
 
 #[test]
-fn an_unanswered_id_is_released_if_the_client_may_hold_it_from_a_lost_session() {
-    let (mut harness, message) = (new_session(true), message("a", 2, "x"));
+fn an_unanswered_id_is_released_if_the_client_may_hold_it_from_an_earlier_session() {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    let message = message("a", 2, "x");
     harness.deliver(QOS_1, 1, &message).reconnect().responses();
     assert_eq!(harness.redeliver(1, &message).responses(), releases(1..128));
     assert_eq!(harness.ack("PUBCOMP", 127).responses(), "a=x q2 #1 dup");
 }
 
-#[test]
-fn the_state_of_a_connection_shows_whether_its_client_holds_ids() {
-    for properties in [PERSISTENT, &[]] {
-        for is_completed in [false, true] {
-            let mut harness = Harness::connect(5, properties).with_subscription("a", 2);
-            let responses = harness.deliver(QOS_1, 1, &message("a", 2, "x")).responses();
-            let id = responses.rsplit_once('#').unwrap().1.parse().unwrap();
-            if is_completed {
-                harness.ack("PUBREC", id).ack("PUBCOMP", id);
-            }
-            let leaves_ids = leaves_packet_ids(&harness.lose_connection().stored.state);
-            assert_eq!(leaves_ids.unwrap_or(false), !is_completed, "{properties:?}");
-        }
-    }
-}
-
-fn new_session(follows_lost_session: bool) -> Harness {
-    let mut harness = Harness::new(5, mqtt::Config::default());
-    harness.stored.follows_lost_session = follows_lost_session;
-    harness.log_in(PERSISTENT).responses();
-    harness.with_subscription("a", 2)
+/// A session whose client has shown that it holds no old packet IDs.
+fn established_session() -> Harness {
+    let mut harness = Harness::connect(5, PERSISTENT).with_subscription("a", 2);
+    harness.deliver(QOS_1, 1000, &message("a", 1, "x")).ack("PUBACK", 1000).responses();
+    harness.requests();
+    harness
 }
 
 fn with_retained(properties: &[u8], qos: u8) -> Harness {

@@ -102,9 +102,10 @@ impl Harness {
     }
 
     /// Advances the time until the client must have read its `CONNACK`.
-    pub(crate) fn after_connack(&mut self) -> &mut Self {
-        self.session.on_tick(10_000, 0, true);
-        self
+    /// Sets the clock, which starts at 0 for each connection.
+    pub(crate) fn at_second(&mut self, second: u64) -> &mut Self {
+        self.session.on_tick(second * 1000, 0, true);
+        self.write(&[])
     }
 
     /// Resumes the stored session without the state of its connection.
@@ -213,8 +214,7 @@ impl Harness {
             binding_key: routing_key,
             arguments,
         };
-        let StoredSession { has_queues, subscriptions, state, follows_lost_session } =
-            &mut self.stored;
+        let StoredSession { has_queues, subscriptions, state } = &mut self.stored;
         match request {
             Request::Authenticate { .. } => return Reply::Authenticated { user: "u".into() },
             Request::OpenSession(open) => {
@@ -223,7 +223,6 @@ impl Harness {
                     has_queues: *has_queues,
                     subscriptions: subscriptions.clone(),
                     state: std::mem::take(state),
-                    follows_lost_session: *follows_lost_session,
                 }));
             }
             Request::QueueDeclare(declare) => {

@@ -44,7 +44,7 @@ fn overlapping_subscriptions_combine_their_stored_options() {
     let mut harness = Harness::connect(5, PERSISTENT);
     harness.subscribe("a/#", 1 | RETAIN_AS_PUBLISHED, b"\x0b\x05");
     harness.subscribe("a/b", 2, b"\x0b\xff\xff\xff\x7f").subscribe("+/+", 1, &[]);
-    harness.write(b"\xe0\0").reconnect().responses();
+    harness.deliver(QOS_1, 9, &message("a/c", 1, "x")).ack("PUBACK", 9).reconnect().responses();
     for (seq, topic, expected, ids) in [
         (1, "a/b", "a/b=x q2 #1 retain", &b"\x0b\x05\x0b\xff\xff\xff\x7f"[..]),
         (2, "a/c", "a/c=x q1 #2 retain", b"\x0b\x05"),

@@ -140,33 +140,6 @@ async fn a_client_is_accepted_while_its_session_expires() {
 }
 
 #[tokio::test]
-async fn packet_ids_are_released_after_a_clean_start_has_ended_an_unfinished_session() {
-    let Some((_broker, address)) = start() else { return };
-    let mut publisher = connect(&Options::new(address, "publisher")).await;
-    for is_unfinished in [false, true] {
-        let topic = is_unfinished.to_string();
-        let clean = Options::new(address, &topic);
-        let persistent = clean.clone().session(HOUR);
-        for is_first in [true, false] {
-            let mut client = connect(&persistent).await;
-            client.subscribe(&topic, QoS::ExactlyOnce).await.unwrap();
-            if is_first && is_unfinished {
-                publisher.publish(message(&topic, "old", QoS::ExactlyOnce)).await.unwrap();
-                assert!(matches!(client.receive().await.unwrap(), Packet::Publish(_)));
-            }
-            client.send(Packet::Disconnect(v5::Disconnect::default())).await.unwrap();
-            client.closed().await.unwrap();
-            if is_first {
-                drop(connect(&clean).await);
-            }
-        }
-        publisher.publish(message(&topic, "new", QoS::ExactlyOnce)).await.unwrap();
-        let first = connect(&persistent).await.receive().await.unwrap();
-        assert_eq!(matches!(first, Packet::PublishRelease(_)), is_unfinished, "{first:?}");
-    }
-}
-
-#[tokio::test]
 async fn a_session_expires_after_the_interval_that_was_set_last() {
     async fn disconnect(mut client: Client, expiry: u32) -> Option<Reason> {
         let packet =

@@ -144,7 +144,6 @@ impl<'a> Broker<'a> {
                     has_queues: [self.choices.one_in(2), !self.choices.one_in(2)],
                     subscriptions: self.bindings.clone(),
                     state: if is_foreign { self.text().into() } else { self.state.clone() },
-                    follows_lost_session: self.choices.one_in(2),
                 }));
             }
             Request::ReadRetained { cursor, .. } => {

@@ -97,29 +97,6 @@ fn the_state_of_a_session_goes_to_the_next_claim_and_ends_with_its_queue() {
 }
 
 #[test]
-fn a_session_is_lost_unless_its_own_connection_deletes_it() {
-    let [_, name] = session_queues("c");
-    let delete = || {
-        let (vhost, name) = ("/".into(), name.as_str().into());
-        Command::DeleteQueue { vhost, name, id: None, term: None }
-    };
-    for (command, is_lost) in [
-        (delete(), true),
-        (Command::RecordLostSession { vhost: "/".into(), client_id: "c".into() }, true),
-        (Command::DeleteVhost { name: "/".into() }, true),
-        (Command::Fenced { claim: claim("c", 1), command: Box::new(delete()) }, false),
-    ] {
-        let (mut state, context) = (two_nodes(), format!("{command:?}"));
-        apply(&mut state, Command::ClaimClientId(claim("c", 1)));
-        apply(&mut state, Command::DeclareQueue(queue(&name)));
-        apply(&mut state, command);
-        let state = reloaded(&state);
-        let lost = ["c", "d"].map(|client_id| state.may_have_lost_session("/", client_id));
-        assert_eq!(lost, [is_lost, false], "{context}");
-    }
-}
-
-#[test]
 fn the_queue_for_qos_0_ends_with_the_other_queue_of_its_session() {
     let names = session_queues("qos1");
     for (deleted, remaining) in [(0, [false, true]), (1, [false, false])] {
