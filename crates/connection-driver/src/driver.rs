@@ -39,6 +39,8 @@ use crate::websocket::{self, Closure, WebSocket};
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// The read size under load.
 const MAX_READ_BYTES: usize = 128 * 1024;
+/// The most that one read takes if the buffer has more room than was asked for.
+const MAX_READ_AHEAD_BYTES: usize = 2 * MAX_READ_BYTES;
 /// Input after which a connection lets other tasks run. Being smaller than a consumer's window, it
 /// gives deliveries priority when the node is the bottleneck.
 const YIELD_BYTES: u64 = 64 * 1024;
@@ -210,7 +212,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.process_events().await;
         self.backpressured = false;
-        let has_large_input = self.input.len() > 2 * MAX_READ_BYTES;
+        let has_large_input = self.input.len() > MAX_READ_AHEAD_BYTES;
         while let Some(request) = self.next_request() {
             match request {
                 Request::Publish(publish) => {
@@ -246,7 +248,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 request => self.broker.cast(request),
             }
         }
-        if has_large_input && self.input.len() <= MAX_READ_BYTES {
+        if has_large_input && self.input.len() <= MAX_READ_AHEAD_BYTES {
             // The rest would keep the buffer of a large frame alive, without a reservation.
             self.input = BytesMut::from(&self.input[..]);
         }
@@ -493,7 +495,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             buffer.reserve(self.read_size);
         }
         // A buffer that has grown for a large frame has room for far more than was reserved.
-        let spare_capacity = (buffer.capacity() - buffer.len()).min(2 * MAX_READ_BYTES);
+        let spare_capacity = (buffer.capacity() - buffer.len()).min(MAX_READ_AHEAD_BYTES);
         let mut buffer = buffer.limit(spare_capacity);
         let read = ready!(pin!(self.socket.stream.read_buf(&mut buffer)).poll(cx))?;
         self.decode_websocket();
@@ -558,7 +560,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         self.broker.on_transferred(self.read_total, self.socket.written_total);
         self.broker.end_of_batch();
+        // Only a responder needs the input, which may be a large frame that is no longer reserved.
         let responder = self.session.close_responder().filter(|_| self.was_open);
+        let responder = responder.zip(Some(std::mem::take(&mut self.input)));
         let mut cleanup = self.broker.on_disconnected();
         if tokio::time::timeout(CLEANUP_DELAY, &mut cleanup).await.is_err() {
             if responder.is_none() {
@@ -575,8 +579,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         };
         // The connection must not count against limits or appear in listings while it lingers.
         drop((self.broker, self.session));
-        if let Some(responder) = responder {
-            linger::await_client_close(&mut self.socket.stream, self.input, responder).await;
+        if let Some((responder, input)) = responder {
+            linger::await_client_close(&mut self.socket.stream, input, responder).await;
         } else if is_clean_close {
             linger::shut_down(&mut self.socket.stream).await;
         }

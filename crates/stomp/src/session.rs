@@ -296,6 +296,10 @@ impl Session {
         }
     }
 
+    fn set_partial_bytes(&mut self, bytes: u64) {
+        self.usage.replace(std::mem::replace(&mut self.partial_bytes, bytes), bytes);
+    }
+
     /// Releases the consumers, unsettled messages and transactions.
     fn release_channel(&mut self) {
         self.actions.clear();
@@ -335,12 +339,9 @@ impl Protocol for Session {
         }
         let version = self.version.filter(|_| self.phase != Phase::Opening);
         let decoded = self.decoder.decode(input, version, &self.core.limits);
-        let partial = if matches!(decoded, Ok(None)) {
-            self.decoder.announced_len().max(input.len()) as u64
-        } else {
-            0
-        };
-        self.usage.replace(std::mem::replace(&mut self.partial_bytes, partial), partial);
+        if matches!(decoded, Ok(None)) {
+            self.set_partial_bytes(self.decoder.announced_len().max(input.len()) as u64);
+        }
         self.retry = None;
         let result = match decoded {
             Ok(None) if self.core.check_input_usage(self.usage).is_ok() => {
@@ -352,6 +353,7 @@ impl Protocol for Session {
                 if !matches!(self.actions.back(), Some(Action::RepeatFrame)) {
                     self.core.frames_in += 1;
                     input.advance(length);
+                    self.set_partial_bytes(0);
                 }
                 result
             }

@@ -118,7 +118,8 @@ impl Session {
         let bytes = (OVERHEAD_BYTES + bytes + self.receipt.as_ref().map_or(0, String::len)) as u64;
         transaction.receipts.extend(self.receipt.take());
         transaction.bytes += bytes;
-        self.usage.replace(0, bytes);
+        // In one step, so that the transaction keeps the reservation of the frame.
+        self.usage.replace(std::mem::take(&mut self.partial_bytes), bytes);
         Ok(Some(transaction))
     }
 

@@ -144,6 +144,17 @@ fn a_transaction_takes_effect_only_at_its_commit() {
 }
 
 #[test]
+fn the_memory_of_a_frame_passes_to_its_transaction() {
+    let mut harness = Harness::connect("1.2");
+    harness.refusals.push(("check", 404));
+    harness.send("BEGIN|transaction:t");
+    harness.write(b"SEND\ndestination:q\ntransaction:t\ncontent-length:900\n\n");
+    harness.write(&[b'x'; 900]).write(b"\0");
+    let usage = harness.session.input_usage();
+    assert!(usage.held > 900 && usage.released == 0, "{usage:?}");
+}
+
+#[test]
 fn transactions_are_independent() {
     let mut harness = open_transaction();
     harness.send("BEGIN|transaction:t").send("COMMIT|transaction:u").send("BEGIN");
