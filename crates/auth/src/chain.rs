@@ -41,6 +41,8 @@ pub struct Login<'a> {
     pub loopback_users: &'a [String],
     /// The client ID of an MQTT client, on which its permissions may depend.
     pub client_id: Option<&'a str>,
+    /// Whether the user has logged in from this address before.
+    pub is_established: bool,
 }
 
 /// The result of authentication, before a backend authorises the user.
@@ -190,7 +192,8 @@ impl Authenticator {
             }
             (Backend::Http, _) if (1..=MAX_NAME_BYTES).contains(&user.len()) => {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
-                let tags = backend.log_in(user, password, login.client_id).await?;
+                let tags =
+                    backend.log_in(user, password, login.client_id, login.is_established).await?;
                 Ok(Identity::Http { name: user.to_owned(), tags })
             }
             _ => Err(LoginRefusal::UnknownUser),
@@ -220,7 +223,7 @@ impl Authenticator {
                 let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
                 let tags = match http_tags {
                     Some(tags) => tags,
-                    None => backend.log_in(&name, None, client_id).await?,
+                    None => backend.log_in(&name, None, client_id, true).await?,
                 };
                 let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address, client_id);
                 (external_user(&name, tags), Authority::Http(Arc::new(remote)))

@@ -28,7 +28,9 @@ const MAX_REQUESTS_PER_OPERATION: usize = 256;
 #[derive(Debug)]
 pub(crate) struct HttpBackend {
     config: HttpConfig,
-    /// For logins and virtual host checks, which every new connection causes.
+    /// For the logins of unknown clients, which anyone can cause.
+    first_login_client: HttpClient,
+    /// For other logins, and for the virtual host check that follows each one.
     login_client: HttpClient,
     /// For the checks of open connections, which must not wait behind a flood of logins.
     permission_client: HttpClient,
@@ -38,7 +40,12 @@ impl HttpBackend {
     pub(crate) fn new(config: HttpConfig) -> Result<Self, String> {
         let client = HttpClient::new(config.ca.as_deref(), config.timeout, MAX_RESPONSE_BYTES)
             .map_err(|error| format!("auth.http.ca: {error}"))?;
-        Ok(Self { config, permission_client: client.with_separate_limit(), login_client: client })
+        Ok(Self {
+            config,
+            first_login_client: client.with_separate_limit(),
+            login_client: client.with_separate_limit(),
+            permission_client: client,
+        })
     }
 
     /// Returns the tags of a user. Without a password, asks only whether the user is known.
@@ -47,6 +54,7 @@ impl HttpBackend {
         user: &str,
         password: Option<&[u8]>,
         client_id: Option<&str>,
+        is_established: bool,
     ) -> Result<Vec<String>, LoginRefusal> {
         let mut form = encode(&[("username", user)]) + &client_parameter(client_id);
         if let Some(password) = password {
@@ -57,7 +65,8 @@ impl HttpBackend {
             form.push_str("&password=");
             form.extend(form_urlencoded::byte_serialize(password));
         }
-        self.request(&self.login_client, user, &self.config.user_path, form).await
+        let client = if is_established { &self.login_client } else { &self.first_login_client };
+        self.request(client, user, &self.config.user_path, form).await
     }
 
     /// Returns the words that follow `allow` in the response.
@@ -203,7 +212,7 @@ impl HttpUser {
     }
 
     async fn ask(&self, question: &Question, outage: OnOutage) -> bool {
-        let HttpBackend { config, login_client, permission_client } = &*self.backend;
+        let HttpBackend { config, login_client, permission_client, .. } = &*self.backend;
         let (endpoint, parameters) = question;
         let (client, url) = match endpoint {
             // A flood of logins must not be able to postpone a revocation.

@@ -78,7 +78,15 @@ pub(crate) async fn config(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
 
 pub(crate) fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
     let address = Ipv4Addr::LOCALHOST.into();
-    Login { user, secret, address, from_loopback: false, loopback_users: &[], client_id: None }
+    Login {
+        user,
+        secret,
+        address,
+        from_loopback: false,
+        loopback_users: &[],
+        client_id: None,
+        is_established: false,
+    }
 }
 
 async fn may_read(principal: &Principal, state: &State, queue: &str) -> bool {
@@ -195,6 +203,10 @@ async fn stalled_logins_delay_neither_another_user_nor_permission_checks() {
             streams.push(stalled.recv().await.unwrap());
         }
     }
+    let again =
+        chain.authenticate(&state, Login { is_established: true, ..login("app", EXTERNAL) });
+    let again = timeout(Duration::from_secs(10), again).await.unwrap().unwrap();
+    assert!(timeout(Duration::from_secs(10), again.access(&state, "/")).await.unwrap().is_ok());
     let check = user.authorize(&access, |access| access.check_queue(Right::Read, "allowed"));
     assert!(timeout(Duration::from_secs(10), check).await.unwrap().is_ok());
     drop(streams);

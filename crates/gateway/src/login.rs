@@ -51,6 +51,7 @@ pub async fn authenticate(
         from_loopback,
         client_id,
         loopback_users: &cx.config.loopback_users,
+        is_established: false,
     };
     let result = if matches!(secret, Secret::Password(_)) {
         check_throttled(cx, login).await
@@ -103,6 +104,7 @@ async fn check_throttled(
         let token_only = Login { user: "", ..login };
         return cx.authenticator.authenticate(&state, token_only).await.ok().map(Ok);
     };
+    let login = Login { is_established: ticket.is_established, ..login };
     let result = cx.authenticator.authenticate(&state, login).await;
     let is_claimed_user = |user: &Principal| match incarnation {
         Some(_) => user.account().map(|account| account.incarnation) == incarnation,

@@ -131,8 +131,13 @@ impl Throttle {
                     if is_new_external {
                         table.bucket(shared_key).pending += 1;
                     }
-                    let outcome = Outcome::Failure;
-                    return Some(Ticket { throttle: self, key, is_new_external, outcome });
+                    return Some(Ticket {
+                        throttle: self,
+                        key,
+                        is_established: own.established,
+                        is_new_external,
+                        outcome: Outcome::Failure,
+                    });
                 }
             }
             tokio::time::sleep(PENDING_POLL_INTERVAL).await;
@@ -154,6 +159,8 @@ pub(super) enum Outcome {
 pub(super) struct Ticket<'a> {
     throttle: &'a Throttle,
     key: Key,
+    /// See [`Bucket::established`].
+    pub(super) is_established: bool,
     /// Whether the check also counts against [`Subject::NewExternal`].
     is_new_external: bool,
     outcome: Outcome,

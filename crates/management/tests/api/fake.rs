@@ -464,6 +464,7 @@ impl AdminApi for FakeNode {
             address: address.ip,
             from_loopback: address.is_local(),
             loopback_users: &loopback_users,
+            is_established: false,
         };
         Authenticator::default().authenticate(&state, login).await
     }
