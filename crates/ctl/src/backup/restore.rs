@@ -377,6 +377,7 @@ impl Restore {
         self.send_commands(cx, &[Command::PutGlobalParameter(marker)])?;
         self.run_id = run_id;
         self.apply(cx, &plan.objects)?;
+        let (_, created) = fetch_definitions(cx)?;
 
         let mut progress = Progress::new("Restoring", backup.queues.len());
         let mut sent = SentCounts::new();
@@ -420,7 +421,7 @@ impl Restore {
             // Another restore in the same second would choose the same offsets.
             thread::sleep(Duration::from_millis(1000 - now_ms() % 1000));
         }
-        self.check_queues(cx, backup)?;
+        self.check_queues(cx, backup, &created)?;
         // Expiry and consumers also remove messages, so a shortfall is not an error.
         match cx.client.get("queues?columns=vhost,name,messages") {
             Ok(queues) => {
@@ -433,19 +434,26 @@ impl Restore {
         cx.print_info("Restoring users and permissions ...")?;
         self.apply(cx, &plan.access)?;
         // A queue can also expire while the users are restored.
-        for queue in self.check_queues(cx, backup)? {
+        for queue in self.check_queues(cx, backup, &created)? {
             eprintln!("Warning: {queue} has expired, along with any messages");
         }
         self.send_commands(cx, &plan.finish)?;
         Ok(progress)
     }
 
-    /// Fails if a queue is missing, except for the tolerated expired queues, which are returned.
-    fn check_queues(&self, cx: &CommandContext<'_>, backup: &Backup) -> Result<Vec<String>> {
+    /// Fails if a queue is no longer the one in `created`, except for the tolerated expired queues,
+    /// which are returned.
+    fn check_queues(
+        &self,
+        cx: &CommandContext<'_>,
+        backup: &Backup,
+        created: &State,
+    ) -> Result<Vec<String>> {
         let mut expired = Vec::new();
         let (_, target) = fetch_definitions(cx)?;
         for SavedQueue { queue, dead, .. } in &backup.queues {
-            if target.queue(&queue.vhost, &queue.name).is_some() {
+            let created = created.queue(&queue.vhost, &queue.name);
+            if created.is_some_and(|queue| target.queue_by_id(queue.id).is_some()) {
                 continue;
             }
             if backup.definitions.effective_queue(queue).expires.is_none() {
