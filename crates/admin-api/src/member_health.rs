@@ -4,7 +4,7 @@
 //! that was committed when the probe began. The caller samples the nodes again while a voter lags,
 //! up to a timeout. Lag is thus measured in time, whatever the rate and size of entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use model::id::{NodeId, QueueId};
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,8 @@ pub struct NodeProgress {
     pub disk_headroom: u64,
     /// Omits failed and lost replicas.
     pub replicas: Vec<ReplicaProgress>,
+    /// The IDs of the nodes to which it has no connection.
+    pub disconnected: Vec<u64>,
 }
 
 impl NodeProgress {
@@ -84,6 +86,8 @@ pub struct ClusterHealth {
     groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, Voter>>,
     /// The commit index of each group in its first sample.
     targets: BTreeMap<Option<QueueId>, u64>,
+    /// Pairs of nodes that responded, but are not connected. The lower ID comes first.
+    broken_links: BTreeSet<(NodeId, NodeId)>,
 }
 
 impl ClusterHealth {
@@ -91,9 +95,13 @@ impl ClusterHealth {
     pub fn update(&mut self, sample: &BTreeMap<NodeId, NodeProgress>) {
         self.nodes = sample.iter().map(|(node, progress)| (*node, progress.health())).collect();
         self.groups.clear();
+        self.broken_links.clear();
         let mut groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, &ReplicaProgress>> =
             BTreeMap::new();
         for (node, progress) in sample {
+            let peers = progress.disconnected.iter().copied().map(NodeId);
+            let running = peers.filter(|peer| sample.contains_key(peer));
+            self.broken_links.extend(running.map(|peer| link(*node, peer)));
             for replica in &progress.replicas {
                 groups.entry(replica.queue.map(QueueId)).or_default().insert(*node, replica);
             }
@@ -169,13 +177,24 @@ impl ClusterHealth {
         self.voter(queue, node).is_some_and(|voter| voter.health == MemberHealth::Down)
     }
 
-    /// Whether `node` runs a voter of `group` and the other ready voters are not a majority.
+    /// Whether `node` runs a voter of `group` and no other ready voter reaches a majority without it.
     pub fn is_critical(&self, group: Option<QueueId>, node: NodeId) -> bool {
         let Some(voters) = self.groups.get(&group) else { return false };
-        let others =
-            voters.iter().filter(|(id, voter)| **id != node && voter.health == MemberHealth::Ready);
+        let others = || {
+            voters.iter().filter(|(id, voter)| **id != node && voter.health == MemberHealth::Ready)
+        };
+        let can_lead = |leader: NodeId| {
+            let reached =
+                others().filter(|(id, _)| !self.broken_links.contains(&link(leader, **id)));
+            reached.count() > voters.len() / 2
+        };
         voters.get(&node).is_some_and(|voter| voter.health != MemberHealth::Down)
-            && others.count() <= voters.len() / 2
+            && !others().any(|(id, _)| can_lead(*id))
+    }
+
+    /// The pairs of running nodes that are not connected.
+    pub fn broken_links(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.broken_links.iter().copied()
     }
 
     /// Each node that has a voter with a warning, and that warning.
@@ -183,6 +202,10 @@ impl ClusterHealth {
         let voters = self.groups.values().flatten();
         voters.filter_map(|(node, voter)| Some((*node, voter.health.warning()?))).collect()
     }
+}
+
+fn link(a: NodeId, b: NodeId) -> (NodeId, NodeId) {
+    (a.min(b), a.max(b))
 }
 
 #[cfg(test)]
@@ -211,6 +234,13 @@ mod tests {
         for (last, matched) in [(10, 10), (10, 100), (200, 10)] {
             assert_eq!(critical_nodes(&sample(100, last, matched)), [1, 2]);
         }
+    }
+
+    #[test]
+    fn node_between_two_disconnected_voters_is_critical() {
+        let mut nodes = sample(100, 100, 100);
+        nodes.entry(NodeId(3)).or_default().disconnected = vec![1, 4];
+        assert_eq!(critical_nodes(&nodes), [2]);
     }
 
     #[test]

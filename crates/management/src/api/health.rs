@@ -232,6 +232,9 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
         for (node, warning) in health.node_warnings() {
             parts.push(format!("members on {} are not counted ({warning})", names.name_of(node)));
         }
+        for (a, b) in health.broken_links() {
+            parts.push(format!("{} cannot reach {}", names.name_of(a), names.name_of(b)));
+        }
         parts.join("; ")
     };
     let affected = cx.state.all_queues().filter(|queue| is_critical(Some(queue.id)));

@@ -91,6 +91,9 @@ fn explain_majority(
             others.push(format!(" {} is not counted ({reason}).", names.name_of(id)));
         }
     }
+    for (a, b) in health.broken_links() {
+        others.push(format!(" But {} cannot reach {}.", names.name_of(a), names.name_of(b)));
+    }
     format!("{ready} of {voters} voters could still acknowledge writes.{}", others.concat())
 }
 
