@@ -347,6 +347,23 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
     }
 }
 
+#[test]
+fn the_last_copy_of_a_journal_is_not_given_up_by_accident() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, "kept");
+    cluster.kill(0);
+    until("the failed node is removed", || {
+        cluster.api(2).delete("journals/j/backup").status == 204
+    });
+    await_active(&cluster, 1);
+    assert_eq!(cluster.channel(1).await_get(1, "q").text(), "kept");
+
+    assert!(cluster.node(1).stop().success());
+    let directory = &cluster.node(1).directory;
+    let refused = Command::new(node::binary()).arg("reincarnate").arg(directory).output().unwrap();
+    assert!(!refused.status.success(), "{refused:?}");
+}
+
 /// After `recover-metadata`, the survivor's journals are blocked until `journal adopt` is run.
 #[test]
 fn survivor_of_majority_loss_can_adopt_its_journals() {

@@ -125,8 +125,17 @@ fn report_losses(
             queue.name, queue.vhost
         ));
     }
+    let is_only_copy = |name| state.journal(name).is_some_and(|it| it.nodes().eq([local_id]));
+    let mut is_in_named_journal = false;
+    for queue in state.all_queues().filter(|it| it.journal.as_deref().is_some_and(is_only_copy)) {
+        is_in_named_journal = true;
+        print(&format!(
+            "Classic queue '{}' in vhost '{}' will be lost: its journal has no backup.",
+            queue.name, queue.vhost
+        ));
+    }
     let OpenedStorage { journal, recovery, .. } = opened;
     drop(recovery);
     close_journal(journal)?;
-    Ok(messages > 0 || members > 0)
+    Ok(messages > 0 || members > 0 || is_in_named_journal)
 }

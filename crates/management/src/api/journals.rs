@@ -125,6 +125,15 @@ async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/journals/{name}/backup", responses((status = 204)))]
 async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
+    // The metadata names a failed node as active until the backup has taken over.
+    let info = fetch_info(&cx, &cx.state, name).await?;
+    let is_served = info.active_member().is_some_and(|member| member.node == info.journal.home());
+    if info.journal.paired && info.journal.backup.0 != 0 && !is_served {
+        return Err(ApiError::bad_request(format!(
+            "cannot remove the backup of journal '{name}': no node serves it, so the backup may \
+             have the only usable copy. Wait for the failover, or start the active node"
+        )));
+    }
     change(&cx, JournalChange::RemoveBackup { name: name.into() }).await
 }
 
