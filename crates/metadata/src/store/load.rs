@@ -132,6 +132,7 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
                 state.vhosts.get_mut(&vhost).ok_or_else(|| corrupt_record(key, &MISSING_VHOST))?;
             Arc::make_mut(vhost).session_states.insert(queue, session);
         }
+        record::LOST_SESSION => {}
         _ => return Err(corrupt_record(key, &"unknown record type")),
     }
     Ok(())

@@ -58,6 +58,8 @@ pub(super) const FORGOTTEN: u8 = b'W';
 pub(super) const CLIENT_CLAIM: u8 = b'X';
 pub(super) const LAST_INCARNATION: u8 = b'Y';
 pub(super) const SESSION_STATE: u8 = b'Z';
+/// No longer written, but backups may contain it.
+pub(super) const LOST_SESSION: u8 = b'a';
 
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]

@@ -162,6 +162,14 @@ fn refused_command_advances_position() {
 }
 
 #[test]
+fn a_record_of_older_backups_is_skipped() {
+    let kv = MemoryStore::new();
+    store::save_all(&kv, &state(), 3).unwrap();
+    kv.put(b"a\0\x011", b"\x011").unwrap();
+    check_round_trip(&kv, &state(), 3);
+}
+
+#[test]
 fn corrupt_records_are_reported() {
     let kv = MemoryStore::new();
     store::save_all(&kv, &state(), 3).unwrap();
