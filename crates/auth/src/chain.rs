@@ -41,7 +41,7 @@ pub struct Login<'a> {
     pub loopback_users: &'a [String],
     /// The client ID of an MQTT client, on which its permissions may depend.
     pub client_id: Option<&'a str>,
-    /// Whether the user has logged in from this address before.
+    /// Whether the user has logged in from this address before, or needs no password.
     pub is_established: bool,
 }
 

@@ -51,7 +51,7 @@ pub async fn authenticate(
         from_loopback,
         client_id,
         loopback_users: &cx.config.loopback_users,
-        is_established: false,
+        is_established: !matches!(secret, Secret::Password(_)),
     };
     let result = if matches!(secret, Secret::Password(_)) {
         check_throttled(cx, login).await

@@ -72,7 +72,8 @@ impl Bucket {
     }
 }
 
-/// A bounded map: buckets that go unused for a whole generation are dropped.
+/// A bounded map: buckets that go unused for a whole generation are dropped, except for a limited
+/// number of established ones.
 #[derive(Debug, Default)]
 struct Table {
     current: HashMap<Key, Bucket>,
@@ -88,7 +89,10 @@ impl Table {
 
     fn bucket(&mut self, key: Key) -> &mut Bucket {
         if self.current.len() >= GENERATION_SIZE {
-            self.previous = std::mem::take(&mut self.current);
+            // A flood of new names must not evict the users who have been connected all along.
+            let established = self.previous.drain().filter(|(_, bucket)| bucket.established);
+            let kept = established.take(GENERATION_SIZE / 2).collect();
+            self.previous = std::mem::replace(&mut self.current, kept);
         }
         self.current
             .entry(key)
@@ -307,14 +311,16 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded_and_keeps_active_sources() {
+    fn the_table_is_bounded_and_keeps_active_sources_and_established_users() {
         let key = |number| (Ipv4Addr::from_bits(number).into(), Subject::Source);
         let mut table = Table::default();
-        table.bucket(key(0)).established = true;
-        for number in 1..80_000 {
+        table.bucket(key(0)).pending = 1;
+        table.bucket(key(1)).established = true;
+        for number in 2..80_000 {
             table.bucket(key(number));
-            assert!(table.bucket(key(0)).established);
+            assert_eq!(table.bucket(key(0)).pending, 1);
         }
+        assert!(table.get(key(1)).established);
         assert!(table.current.len() + table.previous.len() <= 2 * GENERATION_SIZE);
     }
 }
