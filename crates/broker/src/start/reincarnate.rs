@@ -130,7 +130,7 @@ fn report_losses(
     for queue in state.all_queues().filter(|it| it.journal.as_deref().is_some_and(is_only_copy)) {
         is_in_named_journal = true;
         print(&format!(
-            "Classic queue '{}' in vhost '{}' will be lost: its journal has no backup.",
+            "Classic queue '{}' in vhost '{}' will be unavailable: its journal has no other copy.",
             queue.name, queue.vhost
         ));
     }
