@@ -33,6 +33,7 @@ pub struct Timers {
     last_read_total: u64,
     /// When input was last received, or reading was paused.
     last_received_at: u64,
+    last_paused_at: u64,
     /// When the connection was last not blocked. The probe interval grows from this time.
     last_unblocked_at: u64,
     next_probe: u64,
@@ -61,6 +62,7 @@ impl Timers {
             next_receive_check: NEVER,
             last_read_total: 0,
             last_received_at: now,
+            last_paused_at: now,
             last_unblocked_at: now,
             next_probe: now + MIN_PROBE_INTERVAL_MS,
         }
@@ -69,6 +71,12 @@ impl Timers {
     /// The time last set by the driver.
     pub fn now(&self) -> u64 {
         self.now
+    }
+
+    /// When reading was last paused, or output was waiting to be written. The client may have been
+    /// unable to respond until then.
+    pub fn last_paused_at(&self) -> u64 {
+        self.last_paused_at
     }
 
     /// Milliseconds since the Unix epoch.
@@ -120,6 +128,9 @@ impl Timers {
         outbox: &Outbox,
     ) -> Due {
         self.now = now;
+        if !is_reading || !outbox.is_empty() {
+            self.last_paused_at = now;
+        }
         let close = self.close.take_if(|(at, _)| *at <= now).map(|(_, reason)| reason);
         let mut due = Due { close, ..Due::default() };
         if self.protocol_deadline <= now {

@@ -440,7 +440,13 @@ impl Protocol for Session {
     }
 
     fn on_deadline(&mut self) {
-        self.window.on_release_timeout();
+        let timers = &mut self.core.timers;
+        let deadline = timers.last_paused_at() + self.window.release_timeout_ms();
+        if deadline <= timers.now() {
+            self.window.on_release_timeout();
+        } else if self.window.awaits_release() {
+            timers.protocol_deadline = deadline;
+        }
     }
 
     fn withheld_bytes(&self) -> u64 {

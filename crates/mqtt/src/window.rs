@@ -138,8 +138,7 @@ impl Window {
         mut qos: QoS,
         fingerprint: Option<u32>,
     ) -> Result<(NonZeroU16, QoS), Wait> {
-        let awaits_release = self.releasing.is_some() && self.reaction != Reaction::DoesNotAnswer;
-        if self.in_flight.len() >= self.limit.into() || awaits_release {
+        if self.in_flight.len() >= self.limit.into() || self.awaits_release() {
             return Err(Wait::default());
         }
         let id = seq.map_or_else(|| self.next_free_id(), derive_id);
@@ -151,8 +150,6 @@ impl Window {
         let is_held = other.is_some_and(|(_, it)| it.stage != Stage::Completed);
         if is_held {
             self.doubtful.set(id, true);
-            // A release that has timed out has left this ID out, so a late answer must not count.
-            self.releasing = None;
         }
         let is_new = qos == QoS::ExactlyOnce && !self.inherited.contains_key(&id);
         if is_held || (is_new && self.doubtful.contains(id)) {
@@ -191,6 +188,10 @@ impl Window {
         Wait { release }
     }
 
+    pub(crate) fn awaits_release(&self) -> bool {
+        self.releasing.is_some() && self.reaction != Reaction::DoesNotAnswer
+    }
+
     /// How long messages wait for the answer to a release. A later answer restores QoS 2.
     pub(crate) fn release_timeout_ms(&self) -> u64 {
         if self.reaction == Reaction::Answers { 60_000 } else { 1000 }
@@ -216,7 +217,8 @@ impl Window {
     /// Handles `PUBCOMP`, and returns the delivery that it completes.
     pub(crate) fn on_completed(&mut self, id: NonZeroU16) -> Option<InFlight> {
         if self.releasing.take_if(|last| *last == id).is_some() {
-            self.doubtful.set(id, false);
+            // After a timeout, an ID that the release has left out may have become doubtful.
+            self.doubtful.set(id, self.reaction == Reaction::DoesNotAnswer);
             self.reaction = Reaction::Answers;
         }
         match self.inherited.get_mut(&id).filter(|it| it.stage == Stage::Released) {
@@ -246,6 +248,7 @@ impl Window {
             unfinished: self.inherited.clone().into_iter().chain(current).collect(),
             doubtful: self.doubtful,
             reaction: match (self.reaction, self.releasing) {
+                (Reaction::Answers, Some(_)) => Reaction::Unknown,
                 (Reaction::Unknown, Some(_)) => Reaction::Disconnected,
                 (Reaction::Disconnected, Some(_)) => Reaction::DoesNotAnswer,
                 (Reaction::DoesNotAnswer, _) => Reaction::Disconnected,

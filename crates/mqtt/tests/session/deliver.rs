@@ -85,12 +85,9 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
         ("crash", "", false),
         ("crash redeliver answer PUBREC PUBCOMP", "BLOCK; a=x q2 #7 dup; PUBREL #7", true),
         ("crash reconnect fresh", "BLOCK", false),
-        // Some clients ignore the release, or disconnect.
-        ("crash fresh timeout", "BLOCK; a=x q1 #7", false),
-        ("crash fresh timeout PUBACK answer fresh", "BLOCK; a=x q1 #7; a=x q2 #7", true),
+        // Some clients disconnect at the release.
         ("crash fresh reconnect redeliver", "BLOCK", false),
         ("crash fresh reconnect redeliver reconnect redeliver PUBACK", "a=x q1 #7 dup", true),
-        ("crash fresh timeout reconnect redeliver", "BLOCK", false),
         ("PUBREC reconnect PUBCOMP other", "PUBREL #7; a=y q2 #7 dup", false),
         ("PUBREC reconnect PUBCOMP fresh", "PUBREL #7; a=x q2 #7", false),
     ] {
@@ -102,7 +99,6 @@ fn a_delivery_with_qos_2_continues_on_the_next_connection() {
                 "reconnect" => harness.reconnect(),
                 "crash" => harness.crash(),
                 "answer" => harness.ack("PUBCOMP", 127),
-                "timeout" => harness.at_second(1),
                 "redeliver" => harness.redeliver(7, &first),
                 "other" => harness.redeliver(7, &message("a", 2, "y")),
                 "fresh" => harness.deliver(QOS_1, 7, &first),
@@ -131,25 +127,46 @@ fn each_block_of_ids_is_released_once_before_its_first_use_with_qos_2() {
     let message = message("a", 2, "x");
     assert_eq!(harness.deliver(QOS_1, 2, &message).responses(), releases(1..128));
     assert_eq!(harness.ack("PUBCOMP", 1).ack("PUBCOMP", 127).responses(), "a=x q2 #2");
-    // A client that has answered once keeps its QoS if a connection ends during a release.
-    for _ in 0..3 {
-        harness.reconnect().redeliver(3, &message).redeliver(128, &message);
-        let expected = format!("a=x q2 #3 dup; {}", releases(128..256));
-        assert_eq!(harness.responses().split_once("; ").unwrap().1, expected);
-    }
+    // A client that has answered once gets more time.
+    assert_eq!(harness.deliver(QOS_1, 128, &message).responses(), releases(128..256));
     assert_eq!(harness.at_second(59).responses(), "");
-    assert_eq!(harness.at_second(60).responses(), "a=x q1 #128 dup");
+    assert_eq!(harness.at_second(60).responses(), "a=x q1 #128");
 }
 
 #[test]
-fn a_late_answer_does_not_release_an_id_that_was_left_out() {
+fn a_client_that_stops_answering_gets_qos_1_after_three_connections() {
+    let (mut harness, message) = (established_session(), message("a", 2, "x"));
+    harness.crash().deliver(QOS_1, 1, &message).ack("PUBCOMP", 127).responses();
+    for _ in 0..3 {
+        assert!(harness.redeliver(128, &message).responses().ends_with(&releases(128..256)));
+        harness.reconnect();
+    }
+    assert!(harness.redeliver(128, &message).responses().ends_with("a=x q1 #128 dup"));
+}
+
+#[test]
+fn a_release_times_out_only_while_the_client_can_answer() {
+    let mut harness = established_session();
+    harness.crash().deliver(QOS_1, 1, &message("a", 2, "x"));
+    assert!(harness.at_second(1).responses().ends_with("PUBREL #127"), "it was not written yet");
+    harness.session.on_tick(2000, 0, false);
+    assert_eq!(harness.write(&[]).responses(), "");
+    assert_eq!(harness.at_second(3).responses(), "a=x q1 #1");
+    harness.reconnect().redeliver(1, &message("a", 2, "x"));
+    assert!(harness.responses().ends_with("PUBREL #127"), "the next connection tries again");
+}
+
+#[test]
+fn a_late_answer_restores_qos_2_but_releases_nothing() {
     let (mut harness, old, new) =
         (established_session(), message("a", 2, "old"), message("a", 2, "new"));
     harness.deliver(QOS_1, 1, &old).deliver(QOS_1, 2, &old).reconnect();
-    harness.redeliver(1, &new).at_second(1).responses();
-    assert_eq!(harness.redeliver(2, &new).responses(), "a=new q1 #2 dup");
+    harness.redeliver(1, &new).responses();
+    let responses = harness.at_second(1).redeliver(2, &new).responses();
+    assert_eq!(responses, "a=new q1 #1 dup; a=new q1 #2 dup");
     harness.ack("PUBCOMP", 127).ack("PUBACK", 2).deliver(QOS_1, 49_152 + 2, &new);
-    assert_eq!(harness.responses(), "a=new q1 #2");
+    assert_eq!(harness.responses(), releases(1..128));
+    assert_eq!(harness.ack("PUBCOMP", 127).responses(), "a=new q2 #2");
 }
 
 #[test]

@@ -101,7 +101,6 @@ impl Harness {
         self.lose_connection().resume()
     }
 
-    /// Advances the time until the client must have read its `CONNACK`.
     /// Sets the clock, which starts at 0 for each connection.
     pub(crate) fn at_second(&mut self, second: u64) -> &mut Self {
         self.session.on_tick(second * 1000, 0, true);
