@@ -49,8 +49,10 @@ const YIELD_BYTES: u64 = 64 * 1024;
 const MAX_REMOTE_BATCH_MS: u64 = 10;
 /// The same for any batch with requests that have a reply. Each batch may wait for a disk sync.
 const MAX_BATCH_MS: u64 = 250;
-/// How long a connection handles events before it lets other tasks run.
+/// How long a connection may run for each turn that other tasks get.
 const TIME_SLICE: Duration = Duration::from_millis(1);
+/// Limits the effect of a batch during which the process was suspended.
+const MAX_SKIPPED_TURNS: u128 = 250;
 const EVENTS_PER_TIME_CHECK: usize = 16;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
@@ -174,7 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let mut timer_at = 0;
         self.decode_websocket();
         loop {
-            self.process_batch().await;
+            self.process_batch_in_turn().await;
             if self.session.wants_close() || (self.closure.is_some() && !self.backpressured) {
                 let error = self.closure.and_then(|closure| closure.error);
                 if let Some(error) = error {
@@ -194,6 +196,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 Ok(WakeReason::EndOfStream) => return None,
                 Err(error) => return Some(error.to_string()),
             }
+        }
+    }
+
+    /// Processes a batch, and then lets other tasks run once for each time slice that it has used.
+    /// Input that is expensive to process therefore slows down only its own connection.
+    async fn process_batch_in_turn(&mut self) {
+        let (mut batch, mut slices) = (pin!(self.process_batch()), 0);
+        poll_fn(|cx| {
+            let started_at = Instant::now();
+            let result = batch.as_mut().poll(cx);
+            slices += started_at.elapsed().as_micros() / TIME_SLICE.as_micros();
+            result
+        })
+        .await;
+        for _ in 0..slices.min(MAX_SKIPPED_TURNS) {
+            tokio::task::yield_now().await;
         }
     }
 

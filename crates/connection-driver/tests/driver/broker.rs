@@ -27,6 +27,8 @@ pub(crate) struct BrokerState {
     pub(crate) full_after: AtomicUsize,
     /// Whether each publish waits a second for permission.
     pub(crate) slow_permissions: AtomicBool,
+    /// Whether each publish occupies its thread for 30 ms.
+    pub(crate) expensive_publishes: AtomicBool,
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
     pub(crate) has_storage_limit: AtomicBool,
@@ -84,6 +86,9 @@ impl ClientSession for EchoBroker {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         let Publish { channel, confirm, message, .. } = publish;
         self.shared.record(format!("publish {}", message.body().len()));
+        if self.shared.expensive_publishes.load(Ordering::SeqCst) {
+            std::thread::sleep(Duration::from_millis(30));
+        }
         let remaining = self.shared.full_after.load(Ordering::SeqCst);
         if remaining > 0 {
             self.shared.full_after.store(remaining - 1, Ordering::SeqCst);

@@ -136,6 +136,25 @@ async fn partial_messages_are_reserved_and_evicted_for_an_active_publisher() {
     }
 }
 
+#[tokio::test]
+async fn expensive_input_costs_its_connection_turns() {
+    for variant in variants() {
+        let (mut peer, server) = variant.connect().await;
+        server.shared.expensive_publishes.store(true, Ordering::SeqCst);
+        peer.publish(1, 0).await;
+        server.wait_for("publish").await;
+        let (mut ack, mut turns) = (pin!(peer.next()), 0);
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut ack => break,
+                () = tokio::task::yield_now() => turns += 1,
+            }
+        }
+        assert!(turns >= 20, "{turns}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn an_oversized_login_is_refused_before_it_is_read() {
     for variant in variants() {
