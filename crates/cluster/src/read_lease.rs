@@ -40,6 +40,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a login waits for the lease. It covers an election or the transfer of leadership after
 /// a broken link, and is shorter than the default handshake timeout.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long work that no client waits for pauses after the lease has ended, for the same reasons.
+const PAUSE_TIMEOUT: Millis = Millis(5000);
 /// How long a stopping node tries to give up its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -49,6 +51,8 @@ pub struct ReadLease {
     table: watch::Sender<Table>,
     /// A copy of [`Table::valid_until`] for the message path.
     valid_until: AtomicU64,
+    /// The same, but kept when the lease is given up.
+    last_valid_until: AtomicU64,
     /// Requests a renewal now, because its grant says which nodes hold no lease.
     renew_now: Notify,
 }
@@ -59,6 +63,7 @@ impl ReadLease {
         Self {
             table: watch::Sender::new(Table::new(local_id, applied, lease_clock::now())),
             valid_until: AtomicU64::new(0),
+            last_valid_until: AtomicU64::new(0),
             renew_now: Notify::new(),
         }
     }
@@ -72,6 +77,12 @@ impl ReadLease {
     /// Returns whether the local metadata includes every completed change.
     pub fn is_valid(&self) -> bool {
         lease_clock::now() < self.valid_until()
+    }
+
+    /// Returns whether the lease has ended so recently that it may be about to be renewed.
+    pub fn has_just_ended(&self) -> bool {
+        let (now, last) = (lease_clock::now(), self.last_valid_until.load(Ordering::Acquire));
+        now >= self.valid_until() && last > 0 && now.0.saturating_sub(last) < PAUSE_TIMEOUT.0
     }
 
     /// Returns the last change that this node has applied.
@@ -109,6 +120,9 @@ impl ReadLease {
         let mut result = None;
         self.table.send_modify(|table| {
             result = Some(change(table, lease_clock::now()));
+            if table.valid_until > Millis(0) {
+                self.last_valid_until.store(table.valid_until.0, Ordering::Release);
+            }
             self.valid_until.store(table.valid_until.0, Ordering::Release);
         });
         result.expect("the closure was called")

@@ -313,7 +313,9 @@ impl QueueType for ClassicQueues {
             QueueOp::Tick => match self.mark_dirty(cx, id) {
                 Some(queue) => {
                     queue.deadline = None;
-                    queue.apply(cx, CoreCommand::Tick);
+                    if !cx.cluster.awaits_metadata() {
+                        queue.apply(cx, CoreCommand::Tick);
+                    }
                 }
                 None => self.tick_deleted(cx, id),
             },
@@ -376,7 +378,7 @@ impl QueueType for ClassicQueues {
         queue.on_submitted(lsn, cx.durable_lsn);
         queue.update_pages(cx, &scans);
         queue.report_stats(cx);
-        let deadline = queue.next_deadline();
+        let deadline = queue.next_deadline().map(|deadline| cx.after_metadata(deadline));
         cx.set_deadline(id, &mut queue.deadline, deadline);
     }
 

@@ -472,6 +472,7 @@ impl QuorumQueue {
     /// When [`Self::tick`] must be called next.
     fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
         let machine = self.replica.as_ref().and_then(Replica::deadline);
+        let machine = machine.map(|deadline| cx.after_metadata(deadline));
         let refused = self.replica.as_ref().filter(|replica| replica.has_rejected_entry());
         let proposal_retry =
             refused.map(|_| Timestamp(self.proxy.used_at.0 + PROPOSE_RETRY_DELAY.0));
@@ -490,7 +491,7 @@ impl QuorumQueue {
     fn tick(&mut self, cx: &ShardContext) {
         let now = cx.now;
         if let Some(replica) = &mut self.replica {
-            if replica.deadline().is_some_and(|deadline| deadline <= now) {
+            if replica.deadline().is_some_and(|deadline| cx.after_metadata(deadline) <= now) {
                 replica.tick();
             }
             replica.expire_retry_timers(now);

@@ -29,6 +29,7 @@ use crate::totals::{Counters, Totals};
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
 /// messages are not copied.
 const MIN_PINNED_BUFFERS: u64 = 16;
+const METADATA_POLL_INTERVAL: Millis = Millis(50);
 
 /// A request from a shard to the queue reaper.
 #[derive(Debug)]
@@ -147,6 +148,12 @@ impl ShardContext {
         if !std::mem::replace(is_dirty, true) {
             self.dirty.push(queue);
         }
+    }
+
+    /// Postpones a `deadline` that is due while the node [awaits metadata](ClusterStatus::awaits_metadata).
+    pub fn after_metadata(&self, deadline: Timestamp) -> Timestamp {
+        let must_wait = deadline <= self.now && self.cluster.awaits_metadata();
+        if must_wait { self.now + METADATA_POLL_INTERVAL } else { deadline }
     }
 
     /// Replaces a queue's `current` deadline. The queue clears `current` when the deadline fires.

@@ -452,7 +452,7 @@ impl Forwarder {
             // The random delay gives each waiting queue the same chance of the next turn.
             self.paused_until = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
         }
-        self.deadline = Some(self.paused_until).filter(|until| cx.now < *until);
+        self.deadline = Some(cx.after_metadata(self.paused_until)).filter(|until| cx.now < *until);
         self.deadline.is_none()
     }
 

@@ -354,13 +354,25 @@ fn only_large_fanout_loops_are_cut() {
 }
 
 #[test]
+fn a_letter_waits_for_a_binding_that_the_node_is_about_to_learn() {
+    let mut fixture = Fixture::new(false);
+    fixture.cx.cluster = Arc::new(context::StubCluster { awaits_metadata: true, has_alarm: false });
+    let old = fixture.declare("a");
+    fixture.expire(1, 1);
+    assert!(fixture.serve(old, Some(true)).is_empty());
+    let new = fixture.declare("b");
+    fixture.cx.cluster = Arc::new(context::StubCluster::default());
+    assert_eq!(fixture.serve(new, Some(true)), [1]);
+}
+
+#[test]
 fn during_an_alarm_a_letter_for_several_queues_waits() {
     let mut fixture = Fixture::new(true);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
     let (a, _) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(2, 1);
     assert!(fixture.serve(a, Some(true)).is_empty());
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false });
+    fixture.cx.cluster = Arc::new(context::StubCluster::default());
     assert_eq!(fixture.serve(a, Some(true)), [1, 2]);
 }
 
@@ -370,7 +382,7 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
     let (a, b) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(1, 1);
     fixture.run_batch(1);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
     assert_eq!((fixture.serve(a, Some(false)), fixture.serve(b, Some(false))), (vec![1], vec![1]));
     assert!(fixture.serve(a, Some(true)).is_empty());
     fixture.draining = vec![a];
@@ -402,7 +414,7 @@ fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
 #[test]
 fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     let mut fixture = Fixture::new(false);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
     let a = fixture.declare("a");
     fixture.expire(1, 300_000);
     assert_eq!(fixture.serve(a, Some(true)), [1], "one target needs no more space");
@@ -416,7 +428,7 @@ fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     assert_eq!(fixture.serve(a, Some(true)), [2, 3], "b has not confirmed its allowance");
     fixture.draining = vec![b];
     assert_eq!(fixture.serve(b, Some(true)), [2, 3]);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false });
+    fixture.cx.cluster = Arc::new(context::StubCluster::default());
     assert_eq!(fixture.serve(b, Some(true)), [4, 5, 6]);
 }
 

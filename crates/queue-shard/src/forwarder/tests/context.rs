@@ -48,9 +48,10 @@ impl ShardStorage for NoopBackend {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StubCluster {
     pub(super) has_alarm: bool,
+    pub(super) awaits_metadata: bool,
 }
 
 impl ClusterStatus for StubCluster {
@@ -60,6 +61,10 @@ impl ClusterStatus for StubCluster {
 
     fn has_current_metadata(&self) -> bool {
         true
+    }
+
+    fn awaits_metadata(&self) -> bool {
+        self.awaits_metadata
     }
 
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
@@ -90,7 +95,7 @@ pub(super) fn test_context() -> ShardContext {
         inbox,
         shards,
         router: Arc::new(Router::new(state)),
-        cluster: Arc::new(StubCluster { has_alarm: false }),
+        cluster: Arc::new(StubCluster::default()),
         publish_timeout: Millis(1),
         ack_delay: Millis(0),
         delete_requests: tokio::sync::mpsc::unbounded_channel().0,
