@@ -48,11 +48,10 @@ impl ClassicQueue {
             }
             HolderId::Move => return Holder::Move,
         };
-        let Some(index) = self.consumer_index(consumer) else {
+        let Some(view) = self.consumers.get(&consumer).map(|consumer| &consumer.view) else {
             let cancelled = self.cancelled_holders.iter().find(|(id, _)| *id == consumer);
             return Holder::CancelledConsumer { connection: cancelled.map(|(_, id)| id.0) };
         };
-        let view = &self.consumers[index].view;
         Holder::Consumer {
             connection: view.connection.0,
             channel: view.channel,

@@ -36,7 +36,7 @@ impl ClassicQueue {
         incoming: Option<IncomingMessage<'_>>,
     ) {
         let PendingDelivery::Deliver { consumer, seq, .. } = pending else { return };
-        let Some(index) = self.consumer_index(consumer) else { return };
+        let Some(no_ack) = self.consumers.get(&consumer).map(|it| it.view.no_ack) else { return };
         if self.outgoing.is_empty() {
             let message = match incoming {
                 Some(incoming) if incoming.seq == seq => Some(incoming.message.clone()),
@@ -47,7 +47,7 @@ impl ClassicQueue {
                 return;
             }
         }
-        self.outgoing.push(pending, self.consumers[index].view.no_ack);
+        self.outgoing.push(pending, no_ack);
         self.start_read(cx);
     }
 
@@ -56,8 +56,7 @@ impl ClassicQueue {
         else {
             return;
         };
-        let Some(index) = self.consumer_index(consumer) else { return };
-        let recipient = &self.consumers[index];
+        let Some(recipient) = self.consumers.get(&consumer) else { return };
         if recipient.view.no_ack {
             self.counters.delivered_no_ack += 1;
         } else {

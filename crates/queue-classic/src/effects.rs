@@ -86,7 +86,7 @@ impl ClassicQueue {
                 Effect::ActiveChanged { consumer } => self.active_consumer = consumer,
                 Effect::Expired => cx.request_delete(self.spec.id, DeleteConditions::EXPIRED),
                 // Cancelled consumers must receive their pending deliveries first.
-                Effect::LastConsumerGone if self.cancelling_count > 0 => {
+                Effect::LastConsumerGone if !self.cancelling.is_empty() => {
                     self.last_consumer_gone = true;
                 }
                 Effect::LastConsumerGone => self.request_auto_delete(cx),

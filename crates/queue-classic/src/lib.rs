@@ -85,9 +85,11 @@ pub struct ClassicQueue {
     spilled: SpilledSet,
     /// The memory usage already included in the shard's total.
     reported_usage: MemoryUsage,
-    consumers: Vec<Consumer>,
-    /// Number of consumers whose cancellation is waiting for pending deliveries.
-    cancelling_count: usize,
+    /// Boxed, because the first entry allocates room for eleven.
+    consumers: BTreeMap<ConsumerId, Box<Consumer>>,
+    /// The cancelled consumers that still have pending deliveries. The reply says whether the queue
+    /// must be auto-deleted.
+    cancelling: Vec<(ConsumerId, ReplyTo)>,
     /// Whether an auto-delete is deferred until the pending cancellations finish.
     last_consumer_gone: bool,
     /// Cancelled consumers that may still hold unsettled messages.
@@ -143,8 +145,8 @@ impl ClassicQueue {
             bodies: BodyCache::default(),
             spilled: SpilledSet::default(),
             reported_usage: MemoryUsage::default(),
-            consumers: Vec::new(),
-            cancelling_count: 0,
+            consumers: BTreeMap::new(),
+            cancelling: Vec::new(),
             last_consumer_gone: false,
             cancelled_holders: Vec::new(),
             get_holders: BTreeMap::new(),
@@ -363,7 +365,7 @@ impl ClassicQueue {
             return DeleteResult::NotEmpty;
         }
         // Cancelled consumers that are still being sent their messages count as users.
-        if conditions.unused && self.cancelling_count > 0 {
+        if conditions.unused && !self.cancelling.is_empty() {
             return DeleteResult::InUse;
         }
         if conditions.expired && !self.state_machine.has_expired() {
@@ -384,16 +386,15 @@ impl ClassicQueue {
                 }
             }
             self.paging.cancel(|_| true);
-            for consumer in std::mem::take(&mut self.consumers) {
+            for consumer in std::mem::take(&mut self.consumers).into_values() {
                 cx.outboxes.release(consumer.outbox);
-                if let Some(reply_to) = consumer.cancel_reply {
-                    reply_to.send(Reply::Cancelled(false));
-                }
+            }
+            for (_, reply_to) in std::mem::take(&mut self.cancelling) {
+                reply_to.send(Reply::Cancelled(false));
             }
             self.puts.clear();
             self.releases.clear();
             self.meta_updates.clear();
-            self.cancelling_count = 0;
         }
         result
     }
@@ -466,7 +467,7 @@ impl ClassicQueue {
     }
 
     pub fn view(&self, cx: &ShardContext) -> QueueView {
-        let consumers = self.consumers.iter().map(|consumer| consumer.view.clone()).collect();
+        let consumers = self.consumers.values().map(|consumer| consumer.view.clone()).collect();
         let (mut transient, spilled) = (self.bodies.memory_only(), self.spilled.totals());
         transient.add(spilled.messages, spilled.bytes);
         let head_timestamp =

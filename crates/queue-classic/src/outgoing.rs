@@ -91,12 +91,15 @@ impl DeliveryQueue {
         self.queue.iter().map(PendingDelivery::seq)
     }
 
-    /// Removes a consumer's deliveries and returns `(seq, was retained)` for each.
-    pub(super) fn remove_consumer(&mut self, consumer: ConsumerId) -> Vec<(Seq, bool)> {
+    /// Removes the deliveries of the selected consumers, and returns `(seq, was retained)` for each.
+    pub(super) fn remove_consumers(
+        &mut self,
+        is_selected: impl Fn(ConsumerId) -> bool,
+    ) -> Vec<(Seq, bool)> {
         let Self { queue, retained } = self;
         let mut dropped = Vec::new();
         queue.retain(|pending| {
-            let keep = pending.consumer() != Some(consumer);
+            let keep = !pending.consumer().is_some_and(&is_selected);
             if !keep {
                 dropped.push((pending.seq(), retained.remove(&pending.seq().0)));
             }
@@ -211,12 +214,12 @@ mod tests {
             [(Seq(3), Seq(3)), (Seq(6), Seq(9))]
         );
         assert_eq!(outgoing.releasable_ranges(Seq(4), Seq(5)), []);
-        assert_eq!(outgoing.remove_consumer(ConsumerId(1)), [(Seq(1), false), (Seq(3), false)]);
+        assert_eq!(outgoing.remove_consumers(|id| id.0 == 1), [(Seq(1), false), (Seq(3), false)]);
         assert_eq!(outgoing.consumers(), [ConsumerId(2)].into());
         let taken = outgoing.take(&[Seq(4), Seq(1)].into());
         assert_eq!(taken.iter().map(PendingDelivery::seq).collect::<Vec<_>>(), [Seq(4)]);
         assert_eq!(outgoing.releasable_ranges(Seq(2), Seq(5)), [(Seq(3), Seq(4))]);
-        assert_eq!(outgoing.remove_consumer(ConsumerId(2)), [(Seq(2), true), (Seq(5), true)]);
+        assert_eq!(outgoing.remove_consumers(|id| id.0 == 2), [(Seq(2), true), (Seq(5), true)]);
         assert!(outgoing.is_empty() && !outgoing.has_retained());
     }
 }

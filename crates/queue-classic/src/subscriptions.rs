@@ -21,18 +21,10 @@ use crate::paging::Request;
 pub(super) struct Consumer {
     pub(super) outbox: OutboxId,
     pub(super) view: ConsumerView,
-    /// Set while a cancelled consumer still has pending deliveries. The reply says whether the
-    /// queue must be auto-deleted.
-    pub(super) cancel_reply: Option<ReplyTo>,
     _credit: BaseCredit,
 }
 
 impl ClassicQueue {
-    /// The position of a consumer in `consumers`, which is sorted by ID.
-    pub(super) fn consumer_index(&self, id: ConsumerId) -> Option<usize> {
-        self.consumers.binary_search_by_key(&id, |consumer| consumer.view.id).ok()
-    }
-
     /// Handles `basic.consume`.
     pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
         self.last_used_at = cx.now;
@@ -73,9 +65,7 @@ impl ClassicQueue {
             timeout: timeout.map(|timeout| timeout.0),
         };
         let outbox = cx.outboxes.acquire(&connection);
-        let entry = Consumer { outbox, view, cancel_reply: None, _credit: credit };
-        let index = self.consumers.partition_point(|existing| existing.view.id < entry.view.id);
-        self.consumers.insert(index, entry);
+        self.consumers.insert(view.id, Box::new(Consumer { outbox, view, _credit: credit }));
         // The reply precedes the first deliveries, which are flushed at the end of the batch.
         if !reply_to.try_send(Reply::Consumed(ConsumeResult::Subscribed)) {
             self.detach(cx, &Detach { consumers: [spec.consumer].into(), ..Detach::default() });
@@ -87,21 +77,22 @@ impl ClassicQueue {
     /// Handles `basic.cancel`. Assigned but unsent messages are requeued. A `no_ack` consumer
     /// instead receives them before the reply, because the state machine has already removed them.
     pub fn cancel(&mut self, cx: &mut ShardContext, consumer: ConsumerId, reply_to: ReplyTo) {
-        let Some(index) = self.consumer_index(consumer) else {
+        let Some(&ConsumerView { no_ack, connection, .. }) =
+            self.consumers.get(&consumer).map(|it| &it.view)
+        else {
             reply_to.send(Reply::Cancelled(false));
             return;
         };
         let mut unsent = Vec::new();
-        if !self.consumers[index].view.no_ack {
-            for (seq, _) in self.outgoing.remove_consumer(consumer) {
+        if !no_ack {
+            for (seq, _) in self.outgoing.remove_consumers(|id| id == consumer) {
                 command::push_seq(&mut unsent, Some(consumer), seq);
             }
         }
-        if self.consumers[index].cancel_reply.is_some() {
+        if self.cancelling.iter().any(|(id, _)| *id == consumer) {
             reply_to.send(Reply::Cancelled(false));
         } else {
-            self.cancelling_count += 1;
-            self.consumers[index].cancel_reply = Some(reply_to);
+            self.cancelling.push((consumer, reply_to));
         }
         self.apply(cx, CoreCommand::Cancel { consumer });
         if !unsent.is_empty() {
@@ -109,7 +100,7 @@ impl ClassicQueue {
         }
         self.cancelled_holders.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
         if self.state_machine.unsettled_count_for(consumer) > 0 {
-            self.cancelled_holders.push((consumer, self.consumers[index].view.connection));
+            self.cancelled_holders.push((consumer, connection));
         }
         self.finish_cancellations(cx);
     }
@@ -131,8 +122,7 @@ impl ClassicQueue {
     }
 
     fn detach(&mut self, cx: &mut ShardContext, detach: &Detach) {
-        let unsent: Vec<_> =
-            detach.consumers.iter().flat_map(|id| self.outgoing.remove_consumer(*id)).collect();
+        let unsent = self.outgoing.remove_consumers(|id| detach.consumers.contains(&id));
         for seq in &detach.gets {
             self.get_holders.remove(&seq.0);
         }
@@ -141,8 +131,7 @@ impl ClassicQueue {
         }
         self.apply(cx, CoreCommand::Detach(Box::new(detach.clone())));
         self.finish_cancellations(cx);
-        // From the back of the list, so that removing many consumers moves few others.
-        for &consumer in detach.consumers.iter().rev() {
+        for &consumer in &detach.consumers {
             self.remove_consumer(cx, consumer);
         }
         self.cancelled_holders.retain(|(id, _)| !detach.consumers.contains(id));
@@ -155,22 +144,17 @@ impl ClassicQueue {
 
     /// Completes the cancellation of consumers that have no pending deliveries left.
     pub(super) fn finish_cancellations(&mut self, cx: &mut ShardContext) {
-        if self.cancelling_count == 0 {
+        if self.cancelling.is_empty() {
             return;
         }
         let waiting = self.outgoing.consumers();
-        let is_done =
-            |entry: &Consumer| entry.cancel_reply.is_some() && !waiting.contains(&entry.view.id);
-        while let Some(index) = self.consumers.iter().position(is_done) {
-            let consumer = self.consumers[index].view.id;
-            self.cancelling_count -= 1;
+        while let Some(index) = self.cancelling.iter().position(|(id, _)| !waiting.contains(id)) {
+            let (consumer, reply_to) = self.cancelling.remove(index);
             let should_delete =
-                self.cancelling_count == 0 && std::mem::take(&mut self.last_consumer_gone);
-            let cancel_reply = self.consumers[index].cancel_reply.take();
+                self.cancelling.is_empty() && std::mem::take(&mut self.last_consumer_gone);
             // Buffered deliveries must reach the connection before the reply.
             cx.outboxes.flush();
-            let replied = cancel_reply
-                .is_some_and(|reply_to| reply_to.try_send(Reply::Cancelled(should_delete)));
+            let replied = reply_to.try_send(Reply::Cancelled(should_delete));
             if should_delete && !replied {
                 self.request_auto_delete(cx);
             }
@@ -190,8 +174,7 @@ impl ClassicQueue {
         failed: bool,
     ) {
         self.paging.cancel(|request| request.connection().is_some_and(&is_closed));
-        let live =
-            self.consumers.iter().map(|existing| (existing.view.id, existing.view.connection));
+        let live = self.consumers.iter().map(|(id, consumer)| (*id, consumer.view.connection));
         let consumers = live.chain(self.cancelled_holders.iter().copied());
         let consumers =
             consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
@@ -203,8 +186,7 @@ impl ClassicQueue {
     }
 
     pub(super) fn remove_consumer(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {
-        if let Some(index) = self.consumer_index(consumer) {
-            let removed = self.consumers.remove(index);
+        if let Some(removed) = self.consumers.remove(&consumer) {
             cx.outboxes.release(removed.outbox);
         }
     }
@@ -215,8 +197,7 @@ impl ClassicQueue {
         consumer: ConsumerId,
         event: impl FnOnce(ChannelId) -> Event,
     ) {
-        if let Some(index) = self.consumer_index(consumer) {
-            let recipient = &self.consumers[index];
+        if let Some(recipient) = self.consumers.get(&consumer) {
             cx.outboxes.push(recipient.outbox, event(recipient.view.channel));
         }
     }
@@ -227,8 +208,7 @@ impl ClassicQueue {
         consumer: ConsumerId,
         returned: u64,
     ) {
-        let Some(index) = self.consumer_index(consumer) else { return };
-        let recipient = &self.consumers[index];
+        let Some(recipient) = self.consumers.get(&consumer) else { return };
         let timeout = recipient.view.timeout.unwrap_or_default();
         tracing::warn!(
             queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.view.tag,

@@ -260,24 +260,38 @@ impl Consumers {
         slot
     }
 
-    /// Marks a consumer as cancelled. [`Consumers::remove_if_drained`] removes it.
-    pub(crate) fn cancel(&mut self, slot: ConsumerSlot) {
-        let consumer = self.at_mut(slot);
-        debug_assert!(!consumer.cancelled, "consumer cancelled twice");
-        consumer.cancelled = true;
-        consumer.overdue.clear();
-        let awaiting_demand = consumer.needs_grants() && !consumer.demand_sent;
-        let priority = consumer.subscription.priority;
-        self.live_count -= 1;
-        self.awaiting_demand -= usize::from(awaiting_demand);
-        if self.exclusive == Some(slot) {
-            self.exclusive = None;
+    /// Marks consumers as cancelled, with one pass over the others. [`Consumers::remove_if_drained`]
+    /// removes them.
+    pub(crate) fn cancel(&mut self, slots: &[ConsumerSlot]) {
+        let (mut changed_rings, mut has_empty_group) = (BTreeSet::new(), false);
+        for &slot in slots {
+            let consumer = self.at_mut(slot);
+            debug_assert!(!consumer.cancelled, "consumer cancelled twice");
+            consumer.cancelled = true;
+            consumer.overdue.clear();
+            let awaiting_demand = consumer.needs_grants() && !consumer.demand_sent;
+            let priority = consumer.subscription.priority;
+            if std::mem::take(&mut consumer.in_rotation) {
+                changed_rings.insert(priority);
+            }
+            self.live_count -= 1;
+            self.awaiting_demand -= usize::from(awaiting_demand);
+            self.exclusive.take_if(|exclusive| *exclusive == slot);
+            let index = self.group_index(priority);
+            self.groups[index].members -= 1;
+            has_empty_group |= self.groups[index].members == 0;
         }
-        self.update_rotation(slot);
-        let index = self.group_index(priority);
-        self.groups[index].members -= 1;
-        if self.groups[index].members == 0 {
-            self.groups.remove(index);
+        for priority in changed_rings {
+            let index = self.group_index(priority);
+            let mut ring = std::mem::take(&mut self.groups[index].ring);
+            ring.retain(|slot| self.at(*slot).in_rotation);
+            if ring.is_empty() {
+                self.ready_priorities.remove(&priority);
+            }
+            self.groups[index].ring = ring;
+        }
+        if has_empty_group {
+            self.groups.retain(|group| group.members > 0);
         }
     }
 

@@ -547,14 +547,13 @@ impl Queue {
 
     /// Cancels all consumers in `slots` before dispatching to the remaining ones.
     fn unsubscribe(&mut self, now: Timestamp, slots: &[ConsumerSlot], effects: &mut Vec<Effect>) {
-        let mut any_cancelled = false;
-        for &slot in slots {
-            if !self.consumers.at(slot).cancelled {
-                self.consumers.cancel(slot);
-                self.unassign(slot);
-                any_cancelled = true;
-            }
+        let mut live = slots.to_vec();
+        live.retain(|slot| !self.consumers.at(*slot).cancelled);
+        self.consumers.cancel(&live);
+        for &slot in &live {
+            self.unassign(slot);
         }
+        let any_cancelled = !live.is_empty();
         if any_cancelled {
             self.elect_active(effects);
         }

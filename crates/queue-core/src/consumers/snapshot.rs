@@ -130,7 +130,7 @@ impl Consumers {
         let slot = self.insert(consumer.subscription);
         *self.at_mut(slot) = Consumer { cancelled: false, demand_sent: false, ..consumer };
         if cancelled {
-            self.cancel(slot);
+            self.cancel(&[slot]);
             // A cancelled exclusive consumer must not displace a live one restored earlier.
             self.exclusive = exclusive;
         } else if demand_sent {
