@@ -73,6 +73,8 @@ struct Client {
     /// Whether it may hold packet IDs of an earlier session, here or on another broker. It discards
     /// them when it reads in the `CONNACK` that its session is new, but need not wait for that.
     may_hold_old_ids: bool,
+    /// When the last block of packet IDs was released.
+    released_at: u64,
 }
 
 #[derive(Debug)]
@@ -130,6 +132,7 @@ impl Session {
                 has_session: false,
                 publishes_will: true,
                 may_hold_old_ids: false,
+                released_at: 0,
             },
             has_channel: false,
             actions: VecDeque::new(),
@@ -440,13 +443,7 @@ impl Protocol for Session {
     }
 
     fn on_deadline(&mut self) {
-        let timers = &mut self.core.timers;
-        let deadline = timers.last_paused_at() + self.window.release_timeout_ms();
-        if deadline <= timers.now() {
-            self.window.on_release_timeout();
-        } else if self.window.awaits_release() {
-            timers.protocol_deadline = deadline;
-        }
+        self.check_release_timeout();
     }
 
     fn withheld_bytes(&self) -> u64 {

@@ -192,9 +192,8 @@ impl Window {
         self.releasing.is_some() && self.reaction != Reaction::DoesNotAnswer
     }
 
-    /// How long messages wait for the answer to a release. A later answer restores QoS 2.
-    pub(crate) fn release_timeout_ms(&self) -> u64 {
-        if self.reaction == Reaction::Answers { 60_000 } else { 1000 }
+    pub(crate) fn has_answered_release(&self) -> bool {
+        self.reaction == Reaction::Answers
     }
 
     pub(crate) fn on_release_timeout(&mut self) {

@@ -17,6 +17,11 @@ use crate::packet::{self, Failure};
 use crate::subscription::Source;
 use crate::window::{self, InFlight, Origin, Stage};
 
+/// How long messages wait for a client that may ignore unknown `PUBREL`s, once it can answer.
+const RELEASE_TIMEOUT_MS: u64 = 1000;
+/// How long they wait in any case.
+const MAX_RELEASE_TIMEOUT_MS: u64 = 60_000;
+
 /// The messages that cannot be sent yet. Retained ones go first, so that an old value of a topic never
 /// follows a new one.
 #[derive(Debug, Default)]
@@ -236,14 +241,29 @@ impl Session {
     ) -> Result<(NonZeroU16, QoS), WindowFull> {
         self.window.assign_id(seq, qos, fingerprint).map_err(|wait| {
             if !wait.release.is_empty() {
-                let timers = &mut self.core.timers;
-                timers.protocol_deadline = timers.now() + self.window.release_timeout_ms();
+                self.client.released_at = self.core.timers.now();
+                self.check_release_timeout();
             }
             for id in wait.release {
                 self.write(Packet::PublishRelease(packet::release(id, true)));
             }
             WindowFull
         })
+    }
+
+    /// Ends the wait for the answer to a release, or sets the timer that does. A later answer
+    /// restores QoS 2.
+    pub(super) fn check_release_timeout(&mut self) {
+        let (timers, released_at) = (&mut self.core.timers, self.client.released_at);
+        let mut deadline = released_at + MAX_RELEASE_TIMEOUT_MS;
+        if !self.window.has_answered_release() {
+            deadline = deadline.min(timers.last_paused_at().max(released_at) + RELEASE_TIMEOUT_MS);
+        }
+        if deadline <= timers.now() {
+            self.window.on_release_timeout();
+        } else if self.window.awaits_release() {
+            timers.protocol_deadline = deadline;
+        }
     }
 
     /// Returns `false` if the packet is larger than the client accepts.

@@ -154,6 +154,8 @@ fn a_release_times_out_only_while_the_client_can_answer() {
     assert_eq!(harness.at_second(3).responses(), "a=x q1 #1");
     harness.reconnect().redeliver(1, &message("a", 2, "x"));
     assert!(harness.responses().ends_with("PUBREL #127"), "the next connection tries again");
+    harness.session.on_tick(60_000, 0, false);
+    assert_eq!(harness.write(&[]).responses(), "a=x q1 #1 dup", "a pause does not last for ever");
 }
 
 #[test]
