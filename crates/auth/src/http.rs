@@ -28,7 +28,7 @@ const MAX_REQUESTS_PER_OPERATION: usize = 256;
 #[derive(Debug)]
 pub(crate) struct HttpBackend {
     config: HttpConfig,
-    /// For the logins of unknown clients, which anyone can cause.
+    /// For the password logins of unknown clients, which anyone can cause under any name.
     first_login_client: HttpClient,
     /// For other logins, and for the virtual host check that follows each one.
     login_client: HttpClient,

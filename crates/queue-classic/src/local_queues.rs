@@ -313,7 +313,7 @@ impl QueueType for ClassicQueues {
             QueueOp::Tick => match self.mark_dirty(cx, id) {
                 Some(queue) => {
                     queue.deadline = None;
-                    if !cx.cluster.awaits_metadata() {
+                    if !cx.awaits_metadata() {
                         queue.apply(cx, CoreCommand::Tick);
                     }
                 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use journal::op::{Lsn, Op};
 use model::id::QueueId;
@@ -82,6 +83,8 @@ pub struct ShardContext {
     pub bodies_loaded: bool,
     pub(super) forwarding_time: TimeBudget,
     pub(super) posted_letters: PostedLetters,
+    /// The last result of [`Self::awaits_metadata`].
+    awaited_metadata: AtomicBool,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -136,6 +139,7 @@ impl ShardContext {
             bodies_loaded: false,
             forwarding_time: TimeBudget::default(),
             posted_letters: PostedLetters::default(),
+            awaited_metadata: AtomicBool::new(false),
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }
@@ -150,9 +154,18 @@ impl ShardContext {
         }
     }
 
-    /// Postpones a `deadline` that is due while the node [awaits metadata](ClusterStatus::awaits_metadata).
+    /// Extends [`ClusterStatus::awaits_metadata`] until the queues have the settings that it brought.
+    pub fn awaits_metadata(&self) -> bool {
+        // New settings are posted before the metadata counts as current, so the order matters.
+        let awaits = self.cluster.awaits_metadata()
+            || (self.awaited_metadata.load(Ordering::Relaxed) && self.inbox.has_pending_settings());
+        self.awaited_metadata.store(awaits, Ordering::Relaxed);
+        awaits
+    }
+
+    /// Postpones a `deadline` that is due while the shard [awaits metadata](Self::awaits_metadata).
     pub fn after_metadata(&self, deadline: Timestamp) -> Timestamp {
-        let must_wait = deadline <= self.now && self.cluster.awaits_metadata();
+        let must_wait = deadline <= self.now && self.awaits_metadata();
         if must_wait { self.now + METADATA_POLL_INTERVAL } else { deadline }
     }
 

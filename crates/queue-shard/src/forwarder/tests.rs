@@ -362,6 +362,10 @@ fn a_letter_waits_for_a_binding_that_the_node_is_about_to_learn() {
     assert!(fixture.serve(old, Some(true)).is_empty());
     let new = fixture.declare("b");
     fixture.cx.cluster = Arc::new(context::StubCluster::default());
+    fixture.cx.inbox.post(Batch::single(Command::configure(Box::new(fixture.spec.clone()))));
+    assert!(fixture.cx.awaits_metadata(), "the queue has not applied its new settings");
+    fixture.cx.inbox.drain_into(&mut VecDeque::new());
+    fixture.cx.inbox.on_settings_applied();
     assert_eq!(fixture.serve(new, Some(true)), [1]);
 }
 
