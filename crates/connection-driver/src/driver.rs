@@ -41,6 +41,9 @@ const MIN_READ_BYTES: usize = 4 * 1024;
 const MAX_READ_BYTES: usize = 128 * 1024;
 /// The most that one read takes if the buffer has more room than was asked for.
 const MAX_READ_AHEAD_BYTES: usize = 2 * MAX_READ_BYTES;
+/// The input that a client may send before it has logged in, in frames of the initial size. Empty
+/// frames and heartbeats would otherwise be unlimited.
+const LOGIN_FRAMES: u64 = 8;
 /// Input after which a connection lets other tasks run. Being smaller than a consumer's window, it
 /// gives deliveries priority when the node is the bottleneck.
 const YIELD_BYTES: u64 = 64 * 1024;
@@ -177,6 +180,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         self.decode_websocket();
         loop {
             self.process_batch_in_turn().await;
+            let core = self.session.core();
+            let limit = LOGIN_FRAMES * u64::from(core.limits.initial_frame_size);
+            if core.user.is_empty() && self.read_total > limit && !self.session.wants_close() {
+                self.session
+                    .close_now(&format!("the client sent over {limit} bytes without logging in"));
+            }
             if self.session.wants_close() || (self.closure.is_some() && !self.backpressured) {
                 let error = self.closure.and_then(|closure| closure.error);
                 if let Some(error) = error {

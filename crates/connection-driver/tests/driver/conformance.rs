@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::driver::ServerHandle;
 use crate::memory::{budget, request_credit};
-use crate::peer::variants;
+use crate::peer::{BINARY, variants, websocket_frame};
 use crate::protocols::{MIB, Protocol, Received};
 
 const OUT_OF_MEMORY: [&str; 3] = ["506", "resource_error", "0x97"];
@@ -152,6 +152,16 @@ async fn expensive_input_costs_its_connection_turns() {
             }
         }
         assert!(turns >= 20, "{turns}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_input_before_a_login_is_limited() {
+    for variant in variants().filter(|it| it.is_websocket) {
+        let (mut peer, server) = variant.start(MIB, &MemoryBudget::default());
+        peer.upgrade("").await;
+        peer.write(&websocket_frame(BINARY, &[]).repeat(20_000)).await;
+        assert!(server.closed_within(5).await.contains("without logging in"));
     }
 }
 
