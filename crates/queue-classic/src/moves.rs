@@ -17,7 +17,9 @@ impl ClassicQueue {
         command: MoveCommand,
         reply_to: ReplyTo,
     ) {
-        if !self.pages_for_move(&command).is_empty() {
+        // A removal must not overtake the acquisition before it, which would then never end.
+        let is_earlier = |request: &Request| matches!(request, Request::Move(earlier, _) if earlier.connection == command.connection);
+        if !self.pages_for_move(&command).is_empty() || self.paging.waiting.iter().any(is_earlier) {
             return self.paging.waiting.push(Request::Move(command, reply_to));
         }
         let MoveCommand { connection, step, mut seqs } = command;
