@@ -12,7 +12,7 @@ use e2e::codec::{Table, Value};
 use e2e::content::{Delivery, Properties};
 use e2e::node::directory_size;
 use e2e::table;
-use e2e::wait::{scaled_count, until, until_equal};
+use e2e::wait::{scaled_count, until, until_equal, until_some};
 use e2e::workload::WorkloadSpec;
 use serde_json::json;
 
@@ -738,7 +738,10 @@ fn dead_lettering_continues_during_membership_changes() {
             for (queue, _) in ["q", "dead"].iter().cycle().zip(0..2 * changes) {
                 for (method, action) in [("DELETE", "delete"), ("POST", "add")] {
                     let path = format!("queues/quorum/%2F/{queue}/replicas/{action}");
-                    let response = api.call(method, &path, Some(&node));
+                    // An election during the change makes its outcome unknown.
+                    let response = until_some("the change has an outcome", || {
+                        Some(api.call(method, &path, Some(&node))).filter(|it| it.status != 503)
+                    });
                     assert!(
                         response.status < 300,
                         "{path}: {} {}",
