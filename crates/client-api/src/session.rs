@@ -29,13 +29,19 @@ pub trait ClientSession: Send {
         false
     }
 
-    /// Whether publishes need [`ClientSession::authorize_and_publish`].
+    /// Whether an external service authorises the requests.
     fn has_remote_permissions(&self) -> bool {
         false
     }
 
-    /// Like [`ClientSession::publish`], after asking an external service for permission, or creating the
-    /// store for a retained message. The connection neither reads nor writes meanwhile, which preserves the order of its requests.
+    /// If `false`, the next publish needs [`ClientSession::authorize_and_publish`].
+    fn can_publish_at_once(&mut self) -> bool {
+        !self.has_remote_permissions()
+    }
+
+    /// Like [`ClientSession::publish`], after waiting for current metadata, asking an external service for
+    /// permission, or creating the store for a retained message. The connection neither reads nor writes
+    /// meanwhile, which preserves the order of its requests.
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(std::future::ready(self.publish(publish)))
     }

@@ -636,7 +636,7 @@ impl MetadataStore {
 
 /// Returns whether the result of `command` waits until other nodes have applied it. Locks must be
 /// renewed promptly after a node has failed, and their users read them through the log.
-fn needs_propagation(command: &Command) -> bool {
+pub(crate) fn needs_propagation(command: &Command) -> bool {
     !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId { .. })
 }
 

@@ -25,11 +25,12 @@ use model::time::Millis;
 use peer::responder::Responder;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 pub use self::table::Change;
 pub(crate) use self::table::Table;
 use self::table::{Grant, LEASE, Renewal};
+use crate::metadata_store::needs_propagation;
 use crate::proposal::Proposal;
 use crate::{Cluster, METADATA_GROUP, channel};
 
@@ -37,11 +38,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between failed renewals, and between questions to the leader about a lagging node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a login waits for the lease. It covers an election or the transfer of leadership after
+/// How long a client waits for the lease. It covers an election or the transfer of leadership after
 /// a broken link, and is shorter than the default handshake timeout.
-const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long work that no client waits for pauses after the lease has ended, for the same reasons.
-const PAUSE_TIMEOUT: Millis = Millis(5000);
+const CLIENT_TIMEOUT: Millis = Millis(5000);
 /// How long a stopping node tries to give up its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -51,8 +50,8 @@ pub struct ReadLease {
     table: watch::Sender<Table>,
     /// A copy of [`Table::valid_until`] for the message path.
     valid_until: AtomicU64,
-    /// The same, but kept when the lease is given up.
-    last_valid_until: AtomicU64,
+    /// When [`Self::wait_valid`] stops waiting in the current outage; 0 if nothing has waited in it.
+    wait_until: AtomicU64,
     /// Requests a renewal now, because its grant says which nodes hold no lease.
     renew_now: Notify,
 }
@@ -63,26 +62,33 @@ impl ReadLease {
         Self {
             table: watch::Sender::new(Table::new(local_id, applied, lease_clock::now())),
             valid_until: AtomicU64::new(0),
-            last_valid_until: AtomicU64::new(0),
+            wait_until: AtomicU64::new(0),
             renew_now: Notify::new(),
         }
     }
 
-    /// Returns the end of the lease on the [`lease_clock`]. Until then, any state that is loaded
-    /// *after* this call includes every completed change.
-    pub fn valid_until(&self) -> Millis {
+    fn valid_until(&self) -> Millis {
         Millis(self.valid_until.load(Ordering::Acquire))
     }
 
-    /// Returns whether the local metadata includes every completed change.
+    /// Returns whether any state that is loaded *after* this call includes every completed change.
     pub fn is_valid(&self) -> bool {
         lease_clock::now() < self.valid_until()
     }
 
-    /// Returns whether the lease has ended so recently that it may be about to be renewed.
-    pub fn has_just_ended(&self) -> bool {
-        let (now, last) = (lease_clock::now(), self.last_valid_until.load(Ordering::Acquire));
-        now >= self.valid_until() && last > 0 && now.0.saturating_sub(last) < PAUSE_TIMEOUT.0
+    /// Like [`Self::is_valid`], after waiting for the lease. All callers together wait for at most
+    /// five seconds of one outage.
+    pub async fn wait_valid(&self) -> bool {
+        while !self.is_valid() {
+            let now = lease_clock::now();
+            let (until, order) = ((now + CLIENT_TIMEOUT).0, Ordering::Relaxed);
+            if self.wait_until.compare_exchange(0, until, order, order).is_err_and(|at| at <= now.0)
+            {
+                return false;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        true
     }
 
     /// Returns the last change that this node has applied.
@@ -119,9 +125,10 @@ impl ReadLease {
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Table, Millis) -> T) -> T {
         let mut result = None;
         self.table.send_modify(|table| {
-            result = Some(change(table, lease_clock::now()));
-            if table.valid_until > Millis(0) {
-                self.last_valid_until.store(table.valid_until.0, Ordering::Release);
+            let now = lease_clock::now();
+            result = Some(change(table, now));
+            if now < table.valid_until {
+                self.wait_until.store(0, Ordering::Relaxed);
             }
             self.valid_until.store(table.valid_until.0, Ordering::Release);
         });
@@ -145,7 +152,7 @@ impl ReadLease {
             }
             tracing::warn!(
                 "cannot confirm that the metadata is current; this node is not ready, may refuse \
-                 logins, and nacks messages that it cannot route. Check that it reaches a majority \
+                 logins, nacks publishes and keeps dead letters. Check that it reaches a majority \
                  of the nodes"
             );
             self.wait_for(|_| self.is_valid()).await;
@@ -166,9 +173,9 @@ impl Cluster {
     /// Returns 541 if the node may have missed a change of users or permissions, and obtains no
     /// lease within five seconds or has lost the majority.
     pub async fn admit_client(&self) -> Result<(), Refusal> {
-        let deadline = Instant::now() + LOGIN_TIMEOUT;
-        while !self.read_lease().is_valid() && !self.has_all_access_changes().await {
-            if Instant::now() >= deadline || self.metadata_group.proposer.has_lost_majority() {
+        let deadline = lease_clock::now() + CLIENT_TIMEOUT;
+        while !self.read_lease().is_valid() && !self.has_all_changes(changes_access).await {
+            if lease_clock::now() >= deadline || self.metadata_group.proposer.has_lost_majority() {
                 return Err(Refusal::unavailable(format!(
                     "node '{}' cannot confirm its users and permissions with a majority of the \
                      cluster; use another node or try again",
@@ -180,23 +187,47 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns whether the local log proves that every completed change of users and permissions
-    /// has been applied here.
-    async fn has_all_access_changes(&self) -> bool {
-        let local = self.local.node;
-        let applied = self.read_lease().table.borrow().applied;
-        if !is_in_every_majority(local, &self.host.voters(METADATA_GROUP)) {
+    /// Returns whether the local log proves that every completed change that `is_relevant` has been
+    /// applied here.
+    async fn has_all_changes(&self, is_relevant: fn(&Command) -> bool) -> bool {
+        let (applied, led_term) = {
+            let table = self.read_lease().table.borrow();
+            (table.applied, table.led_term)
+        };
+        let status = self.host.status(METADATA_GROUP).filter(|status| !status.is_changing);
+        let Some(status) = status else { return false };
+        if !is_in_every_majority(self.local.node, &self.host.voters(METADATA_GROUP)) {
             return false;
         }
+        // No other leader can commit these entries without appending one of its own.
+        if Some(status.last_term) == led_term && status.committed <= Some(applied) {
+            return true;
+        }
         let unapplied = self.host.proposals_after(METADATA_GROUP, applied).await;
-        unapplied.is_ok_and(|proposals| {
-            !proposals.into_iter().any(|proposal| may_have_changed_access(local, proposal))
-        })
+        unapplied.is_ok_and(|proposals| !proposals.into_iter().any(|it| contains(it, is_relevant)))
     }
 
     /// Keeps this node's lease valid until the node stops.
     pub async fn hold_read_lease(self: Arc<Self>) {
-        tokio::join!(self.renew_read_lease(), self.read_lease().log_outages());
+        let lease = self.read_lease();
+        tokio::join!(self.renew_read_lease(), self.extend_by_log(), lease.log_outages());
+    }
+
+    /// Keeps a node current that is in every majority and gets no grants, such as the survivor of a
+    /// cluster of two. The leader always assumes that such a node holds a lease.
+    async fn extend_by_log(&self) {
+        let lease = self.read_lease();
+        lease.wait_for(|_| lease.is_valid()).await;
+        loop {
+            lease.wait_for(|table| table.other_members().next().is_some()).await;
+            sleep(RENEWAL_INTERVAL).await;
+            let checked_at = lease_clock::now();
+            let ends_soon = lease.valid_until() < checked_at + Millis(LEASE.0 / 2);
+            if ends_soon && self.has_all_changes(needs_propagation).await {
+                let metadata = &self.metadata_group.replica.metadata;
+                metadata.update_lease(|table, _| table.on_log_checked(checked_at));
+            }
+        }
     }
 
     async fn renew_read_lease(&self) {
@@ -266,6 +297,10 @@ impl Cluster {
 
     async fn grant(&self, term: u64) -> Option<Grant> {
         let read_index = self.host.read_index(METADATA_GROUP).await.ok()?;
+        let voters = self.host.voters(METADATA_GROUP);
+        for &voter in voters.iter().filter(|voter| is_in_every_majority(**voter, &voters)) {
+            self.read_lease().update(|table, now| table.assume_lease(voter, now));
+        }
         self.read_lease().table.borrow().grant(term, read_index, lease_clock::now())
     }
 }
@@ -275,22 +310,21 @@ fn is_in_every_majority(node: NodeId, voters: &[NodeId]) -> bool {
     voters.len() <= 2 && voters.contains(&node)
 }
 
-/// Returns whether a proposal that `local` has stored but not applied may be a completed change of
-/// users or permissions. A node applies its own proposals before they complete.
-fn may_have_changed_access(local: NodeId, proposal: Bytes) -> bool {
-    let Ok(Proposal { sender, commands, .. }) = Proposal::decode(proposal) else { return true };
-    let changes_access = |command| {
-        matches!(
-            command,
-            Command::PutUser(_)
-                | Command::DeleteUser { .. }
-                | Command::PutPermission(_)
-                | Command::DeletePermission { .. }
-                | Command::PutTopicPermission(_)
-                | Command::DeleteTopicPermission { .. }
-                | Command::DeleteVhost { .. }
-        )
-    };
-    sender.node != local
-        && commands.iter().any(|command| Command::decode(command).is_ok_and(changes_access))
+/// Returns whether a proposal may contain a command that `is_relevant`.
+fn contains(proposal: Bytes, is_relevant: fn(&Command) -> bool) -> bool {
+    let Ok(Proposal { commands, .. }) = Proposal::decode(proposal) else { return true };
+    commands.iter().any(|command| Command::decode(command).as_ref().is_ok_and(is_relevant))
+}
+
+fn changes_access(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::PutUser(_)
+            | Command::DeleteUser { .. }
+            | Command::PutPermission(_)
+            | Command::DeletePermission { .. }
+            | Command::PutTopicPermission(_)
+            | Command::DeleteTopicPermission { .. }
+            | Command::DeleteVhost { .. }
+    )
 }

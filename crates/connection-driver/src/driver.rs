@@ -244,7 +244,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    let result = if self.broker.has_remote_permissions() || publish.is_retained() {
+                    let result = if !self.broker.can_publish_at_once() || publish.is_retained() {
                         let result = self.broker.authorize_and_publish(publish).await;
                         self.end_batch_if_slow(now);
                         result

@@ -1,6 +1,7 @@
 //! Dispatches the requests that have a reply, and implements consume, cancel, get and purge.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
@@ -17,6 +18,10 @@ use queue_shard::rpc::response::Reply as QueueReply;
 use runtime::memory::Pool;
 
 use crate::{Gateway, VhostSession, reply_to, stream};
+
+/// How long a purge or deletion waits for dead letters. It covers an election of the metadata leader.
+const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
+const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
@@ -83,11 +88,36 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
+        if !self.wait_for_lease().await {
+            return Err(self.outdated_error());
+        }
+        self.refresh_metadata();
         let id = self.check_removable(queue, "queue.purge").await?.id;
+        self.wait_for_dead_letters(id).await;
         let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
             return Err(self.queue_not_found_error(queue));
         };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
+    }
+
+    /// Lets a queue forward the dead letters that only wait for their turn, because a purge or deletion
+    /// drops those that remain. Letters whose targets are full or unavailable are not waited for.
+    pub(super) async fn wait_for_dead_letters(&mut self, id: QueueId) {
+        let state = self.cx.router.state();
+        let settings = state.queue_by_id(id).map(|queue| state.effective_queue(queue));
+        if settings.is_none_or(|settings| settings.dead_letter_exchange.is_none()) {
+            return;
+        }
+        self.flush_all().await;
+        let forwarded = async {
+            while let Ok(QueueReply::Counted(counts)) =
+                self.cx.shards.request(id, QueueCommand::Count).await
+                && counts.is_forwarding
+            {
+                tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
+            }
+        };
+        drop(tokio::time::timeout(FORWARDING_TIMEOUT, forwarded).await);
     }
 
     /// The 404 error for a queue that its shard cannot find: either the queue was deleted after

@@ -316,6 +316,10 @@ impl Gateway {
             return Ok(Reply::Count(0));
         }
         let id = queue.id;
+        // A classic queue keeps forwarding after its deletion.
+        if queue.has_raft_group() {
+            self.wait_for_dead_letters(id).await;
+        }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
         let is_conditional = if_unused || if_empty;
         let delete =

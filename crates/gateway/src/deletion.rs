@@ -32,7 +32,7 @@ impl GatewayContext {
     }
 
     /// Refuses to remove a durable queue that nodes which do not respond can serve by themselves.
-    /// They would not learn of the deletion, and keep confirming messages.
+    /// They would not learn of the deletion, and keep serving their clients.
     pub(crate) fn check_stopped(&self, queue: &Queue) -> Result<(), Refusal> {
         let state = self.router.state();
         let nodes: Vec<NodeId> = match queue.location() {
@@ -51,7 +51,7 @@ impl GatewayContext {
             return Ok(());
         };
         Err(Refusal::in_use(format!(
-            "queue '{}' in vhost '{}' may still be confirming messages on node '{}', which does not \
+            "queue '{}' in vhost '{}' may still be running on node '{}', which does not \
              respond; try again when the node is back, or remove the node with `leveretctl \
              forget_cluster_node`",
             queue.name, queue.vhost, node.name

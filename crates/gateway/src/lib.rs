@@ -177,8 +177,8 @@ pub struct Gateway {
     used_queues: BTreeSet<QueueId>,
     /// Events generated without a shard: returns, and confirms of unroutable messages.
     events: Vec<Event>,
-    /// Until this time on the lease clock, the session's snapshot has every completed binding.
-    routes_valid_until: Millis,
+    /// Whether the node has held its read lease since the requests of this batch were received.
+    is_current: bool,
     routes: RouteSet,
     last_route: CachedRoute,
     /// The consumer timeout looked up last, so that polling does not match policies every time.
@@ -262,7 +262,7 @@ impl Gateway {
             unsubscribed: BTreeSet::new(),
             used_queues: BTreeSet::new(),
             events: Vec::new(),
-            routes_valid_until: Millis(0),
+            is_current: false,
             routes: RouteSet::new(),
             last_route: CachedRoute::default(),
             last_timeout: None,
@@ -586,11 +586,26 @@ impl Gateway {
             .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.open'"))
     }
 
+    /// Returns whether the next snapshot has every change that preceded the requests of this batch.
+    #[inline]
+    fn check_lease(&mut self) -> bool {
+        self.is_current = self.is_current || self.cx.metadata_store.read_lease.is_valid();
+        self.is_current
+    }
+
+    /// Like [`Self::check_lease`], after waiting for a lease that has just ended.
+    async fn wait_for_lease(&mut self) -> bool {
+        if !self.check_lease() {
+            self.flush();
+            self.is_current = self.cx.metadata_store.read_lease.wait_valid().await;
+        }
+        self.is_current
+    }
+
     /// Switches to the current metadata snapshot and invalidates the caches derived from the old
     /// snapshot.
     fn refresh_metadata(&mut self) {
         let Some(session) = &mut self.session else { return };
-        self.routes_valid_until = self.cx.metadata_store.read_lease.valid_until();
         if self.cx.router.is_current(&session.state) {
             return;
         }
@@ -622,9 +637,14 @@ impl ClientSession for Gateway {
         self.session.as_ref().is_some_and(|session| session.principal.has_remote_permissions())
     }
 
+    fn can_publish_at_once(&mut self) -> bool {
+        self.check_lease() && !self.has_remote_permissions()
+    }
+
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             self.stage_detached();
+            self.wait_for_lease().await;
             let remote_access = self.authorize_remotely(&publish.message).await?;
             self.prepare_retained(&publish).await?;
             self.handle_publish(publish, remote_access.as_ref())
@@ -672,7 +692,7 @@ impl ClientSession for Gateway {
     }
 
     fn end_of_batch(&mut self) {
-        self.routing_steps = 0;
+        (self.routing_steps, self.is_current) = (0, false);
         self.paused_until.take_if(|at| *at <= Instant::now());
         self.flush();
     }

@@ -23,7 +23,7 @@ use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
-use runtime::{clock, lease_clock};
+use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
@@ -91,6 +91,7 @@ impl Gateway {
     /// an invalid `user_id` or `expiration`. Nothing is staged in that case.
     pub async fn publish_to_queue(&mut self, queue: &str, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
+        self.wait_for_lease().await;
         self.refresh_metadata();
         let session = self.session()?;
         let check = |access: &Access| access.check_exchange(Right::Write, "");
@@ -155,6 +156,7 @@ impl Gateway {
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
+        self.check_lease();
         self.refresh_metadata();
         if self.last_publisher != Some(publish.channel) && !self.internal {
             self.last_publisher = Some(publish.channel);
@@ -407,7 +409,7 @@ impl Gateway {
     }
 
     /// Counts and traces a routed message, then stages it. An unroutable message is returned or
-    /// dropped.
+    /// dropped. Routes that may lack a binding are used only for a message without a confirm.
     fn dispatch_routed(
         &mut self,
         publish: Publish,
@@ -415,6 +417,14 @@ impl Gateway {
         targets: &[Target],
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
+        match *mode {
+            ConfirmMode::Confirm { channel, number } if !self.is_current => {
+                self.events.push(Event::Confirmed { channel, number, accepted: false });
+                return Ok(());
+            }
+            ConfirmMode::Transaction(_) if !self.is_current => return Err(self.outdated_error()),
+            _ => {}
+        }
         if targets.len() > 1 {
             self.account_copies(publish.message.encoded_len() * (targets.len() - 1))?;
         }
@@ -425,9 +435,6 @@ impl Gateway {
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
-            if self.has_outdated_routes() && self.refuse_unrouted(mode) {
-                return Ok(());
-            }
             if publish.mandatory {
                 self.exchange_meter.returned += 1;
                 self.return_unroutable(&publish);
@@ -500,9 +507,12 @@ impl Gateway {
         queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
     }
 
-    /// Whether the routing table may lack a completed change.
-    fn has_outdated_routes(&self) -> bool {
-        lease_clock::now() >= self.routes_valid_until
+    pub(super) fn outdated_error(&self) -> Error {
+        Error::unavailable(format!(
+            "node '{}' cannot confirm its bindings and policies with a majority of the cluster; use \
+             another node or try again",
+            self.cx.config.node_name
+        ))
     }
 
     fn confirm_target(
@@ -515,7 +525,6 @@ impl Gateway {
             ConfirmMode::Disabled | ConfirmMode::DryRun => return ConfirmTarget::None,
             ConfirmMode::Confirm { channel, number } => {
                 if targets == 1 {
-                    let requires_queue = requires_queue || self.has_outdated_routes();
                     return ConfirmTarget::Confirm { channel, number, requires_queue };
                 }
                 OnComplete::Confirm { connection: Arc::clone(&self.handle), channel, number }
@@ -527,8 +536,7 @@ impl Gateway {
             }
         };
         let count = u32::try_from(targets).unwrap_or(u32::MAX);
-        let requires_queues = requires_queue || self.has_outdated_routes();
-        ConfirmTarget::Fanout(FanoutConfirm::new(count, requires_queues, on_complete))
+        ConfirmTarget::Fanout(FanoutConfirm::new(count, requires_queue, on_complete))
     }
 
     fn return_unroutable(&mut self, publish: &Publish) {
@@ -539,20 +547,6 @@ impl Gateway {
             reply_text: "NO_ROUTE",
             message: cc_bcc::strip_bcc(publish.message.clone()),
         });
-    }
-
-    /// Nacks a message for which an outdated routing table has no queue. Returns `false` if the
-    /// publisher takes no confirms.
-    fn refuse_unrouted(&mut self, mode: &mut ConfirmMode) -> bool {
-        match mode {
-            ConfirmMode::Disabled | ConfirmMode::DryRun => return false,
-            &mut ConfirmMode::Confirm { channel, number } => {
-                self.events.push(Event::Confirmed { channel, number, accepted: false });
-            }
-            // A closed channel counts as a refusal.
-            ConfirmMode::Transaction(receivers) => receivers.push(oneshot::channel().1),
-        }
-        true
     }
 
     /// Immediately confirms a message that goes to no queue.
@@ -577,6 +571,7 @@ impl Gateway {
     ) -> Result<PublishOutcome, Error> {
         let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
+        self.wait_for_lease().await;
         let remote_access = self.authorize_remotely(&publish.message).await?;
         self.prepare_retained(&publish).await?;
         self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
@@ -587,12 +582,6 @@ impl Gateway {
         Ok(match wait_all_accepted(mode).await {
             true if is_returned => PublishOutcome::Unroutable,
             true => PublishOutcome::Routed,
-            false if self.has_outdated_routes() => {
-                return Err(Error::unavailable(
-                    "the message was not accepted, and this node's metadata may be outdated; use \
-                     another node or try again",
-                ));
-            }
             false => PublishOutcome::Rejected,
         })
     }
@@ -678,6 +667,7 @@ impl Gateway {
         if self.record.force_closed.load(Ordering::Relaxed) {
             return Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"));
         }
+        self.wait_for_lease().await;
         let remote_access = self.authorize_remotely(&publish.message).await?;
         self.publish_with_mode(publish, remote_access.as_ref(), mode)
     }

@@ -46,9 +46,11 @@ impl GatewayContext {
         let (vhost, name) = state.queue_label(queue);
         drop(state);
         tracing::debug!(queue = %name, %vhost, ?conditions, "deleting unused queue");
-        // A node that is cut off may have missed the removal of an `expires` policy.
+        // A node that is cut off may have missed the removal of an `expires` policy. Without a
+        // majority, the queue would stop and keep its name.
         while conditions.expired
-            && !self.metadata_store.read_lease.is_valid()
+            && !(self.metadata_store.read_lease.is_valid()
+                && self.metadata_store.wait_available().await)
             && !self.cluster.is_only_voter()
         {
             if self.stopping.load(Ordering::Acquire) {

@@ -77,10 +77,6 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_current_metadata()
     }
 
-    fn awaits_metadata(&self) -> bool {
-        self.inner.awaits_metadata()
-    }
-
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         self.inner.may_consume(user, incarnation, queue)
     }

@@ -105,7 +105,12 @@ impl MoveHost for Mutex<Queues> {
                 }
                 Command::Queue(_, QueueOp::Request(QueueCommand::Count, reply_to)) => {
                     let ready = queues.ready().len() as u64;
-                    let counts = QueueCounts { ready, consumers: 0, is_draining: false };
+                    let counts = QueueCounts {
+                        ready,
+                        consumers: 0,
+                        is_draining: false,
+                        is_forwarding: false,
+                    };
                     reply_to.send(Reply::Counted(counts));
                 }
                 Command::Queue(

@@ -421,8 +421,16 @@ impl ClassicQueue {
 
     /// Applies changed settings or a new dead-letter target.
     pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
-        let settings = queue_settings(&spec);
         self.spec = spec;
+        self.sync_settings(cx);
+    }
+
+    /// Gives the state machine the settings of the queue, without discards if they may be outdated.
+    pub(crate) fn sync_settings(&mut self, cx: &mut ShardContext) {
+        let mut settings = queue_settings(&self.spec);
+        if cx.is_outdated {
+            settings.suspend_discards();
+        }
         if *self.state_machine.settings() != settings {
             self.apply(cx, CoreCommand::Configure(settings));
         }

@@ -117,6 +117,12 @@ impl ClassicQueues {
         Some(queue)
     }
 
+    fn sync_settings(&mut self, cx: &mut ShardContext, id: QueueId) {
+        if let Some(queue) = self.mark_dirty(cx, id) {
+            queue.sync_settings(cx);
+        }
+    }
+
     /// Runs `action` on a queue, even if it is deleted and only forwarding its remaining dead
     /// letters.
     fn with_live_or_deleted(
@@ -189,6 +195,7 @@ impl ClassicQueues {
                 ready: queue.ready(),
                 consumers: queue.consumers.len() as u64,
                 is_draining: queue.state_machine.is_draining(),
+                is_forwarding: !queue.forwarder.is_caught_up(),
             })),
             // The other commands are for queues with a Raft group, or have their own entry points.
             _ => {}
@@ -254,7 +261,7 @@ impl QueueType for ClassicQueues {
         let id = spec.id;
         self.queues.entry(id).or_insert_with(|| Box::new(ClassicQueue::new(spec, cx.now)));
         self.newest_queue = self.newest_queue.max(id);
-        self.mark_dirty(cx, id);
+        self.sync_settings(cx, id);
     }
 
     fn publish(
@@ -313,9 +320,7 @@ impl QueueType for ClassicQueues {
             QueueOp::Tick => match self.mark_dirty(cx, id) {
                 Some(queue) => {
                     queue.deadline = None;
-                    if !cx.awaits_metadata() {
-                        queue.apply(cx, CoreCommand::Tick);
-                    }
+                    queue.apply(cx, CoreCommand::Tick);
                 }
                 None => self.tick_deleted(cx, id),
             },
@@ -361,6 +366,13 @@ impl QueueType for ClassicQueues {
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::LeaseChanged => {
+                let mut ids = self.queue_ids();
+                ids.sort_unstable();
+                for id in ids {
+                    self.sync_settings(cx, id);
+                }
+            }
             ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
         }
     }
@@ -378,7 +390,7 @@ impl QueueType for ClassicQueues {
         queue.on_submitted(lsn, cx.durable_lsn);
         queue.update_pages(cx, &scans);
         queue.report_stats(cx);
-        let deadline = queue.next_deadline().map(|deadline| cx.after_metadata(deadline));
+        let deadline = queue.next_deadline();
         cx.set_deadline(id, &mut queue.deadline, deadline);
     }
 

@@ -142,7 +142,7 @@ impl ClassicQueues {
         }
         let must_wait = |request: &CommandRequest| {
             let queue = self.queues.get(&queue);
-            queue.is_some_and(|queue| request.must_wait(&queue.spec.settings, cx))
+            queue.is_some_and(|queue| request.must_wait(queue.spec.settings.limits_digest(), cx))
         };
         let batches = match CommandRequest::decode(batch) {
             // Numbers are kept only for one term, and the addressed term may have applied these.

@@ -137,7 +137,7 @@ impl RpcQueue for RemoteQueue {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
-            ShardEvent::NodeTimedOut(_) => {}
+            ShardEvent::NodeTimedOut(_) | ShardEvent::LeaseChanged => {}
         }
     }
 

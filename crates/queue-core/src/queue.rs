@@ -170,7 +170,7 @@ impl Queue {
     /// late.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
         let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
-        if needs_catch_up && !matches!(command, Command::Settle { .. }) {
+        if needs_catch_up && !matches!(command, Command::Settle { .. } | Command::Configure(_)) {
             self.catch_up(now, effects);
         }
         match command {

@@ -104,10 +104,25 @@ impl Settings {
         if self.semantics == Semantics::Classic {
             self.delayed_retry = None;
         }
+        self.at_least_once = self.is_at_least_once();
+        self
+    }
+
+    /// Whether `at_least_once` is set and supported.
+    pub fn is_at_least_once(&self) -> bool {
         let supported =
             self.semantics == Semantics::Quorum && self.overflow == Overflow::RejectPublish;
-        self.at_least_once &= self.dead_letter && supported;
-        self
+        self.at_least_once && self.dead_letter && supported
+    }
+
+    /// Lifts the limits that remove messages, and keeps the other removed messages as dead letters.
+    pub fn suspend_discards(&mut self) {
+        // Classic queues count deliveries only while they have a limit.
+        let delivery_limit = self.delivery_limit.map(|_| u32::MAX);
+        *self = Self { dead_letter: true, delivery_limit, ..self.clone().normalize() };
+        if self.overflow == Overflow::DropHead {
+            (self.max_length, self.max_length_bytes) = (None, None);
+        }
     }
 
     /// Whether a publish that exceeds the length limits is dead-lettered as well as refused.

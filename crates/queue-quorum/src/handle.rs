@@ -91,10 +91,6 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.read_lease().is_valid()
     }
 
-    fn awaits_metadata(&self) -> bool {
-        self.cluster.read_lease().has_just_ended()
-    }
-
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         // Only the consumer's own node knows the permissions of an external user.
         if incarnation == User::EXTERNAL_INCARNATION {

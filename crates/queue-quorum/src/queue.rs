@@ -52,8 +52,6 @@ pub enum QuorumEvent {
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
     BodiesRead { keyspace: KeyspaceId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
-    /// The node's metadata was current when this was posted, so the queue has received all changes.
-    SettingsCurrent,
     /// The deduplication window must shrink to `keep` keys.
     KeyQuotaExceeded { keep: u32 },
     /// Some bodies of a browsed batch could not be read locally.
@@ -98,7 +96,7 @@ pub enum RaftEvent {
 /// Delay before an entry that the Raft host did not accept is proposed again.
 const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
-/// How often the queue checks for the disk space or current metadata that it waits for.
+/// How often the queue checks for the disk space or the settings that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
@@ -224,8 +222,7 @@ impl QuorumQueue {
     fn on_commands(&mut self, cx: &ShardContext, request: Bytes, is_local: bool) {
         let Some(replica) = &mut self.replica else { return };
         let result = CommandRequest::decode(request).and_then(|request| {
-            let settings = replica.machine().settings().unwrap_or(&self.proxy.spec.settings);
-            if !is_local && request.must_wait(settings, cx) {
+            if !is_local && request.must_wait(replica.limits_digest(&self.proxy.spec), cx) {
                 return Ok(());
             }
             replica.on_commands(request.batches)
@@ -472,7 +469,6 @@ impl QuorumQueue {
     /// When [`Self::tick`] must be called next.
     fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
         let machine = self.replica.as_ref().and_then(Replica::deadline);
-        let machine = machine.map(|deadline| cx.after_metadata(deadline));
         let refused = self.replica.as_ref().filter(|replica| replica.has_rejected_entry());
         let proposal_retry =
             refused.map(|_| Timestamp(self.proxy.used_at.0 + PROPOSE_RETRY_DELAY.0));
@@ -481,7 +477,7 @@ impl QuorumQueue {
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
         let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
         let is_waiting = self.proxy.client.is_holding_publishes()
-            || self.replica.as_ref().is_some_and(Replica::awaits_metadata);
+            || (!cx.is_outdated && self.replica.as_ref().is_some_and(Replica::awaits_metadata));
         let poll = is_waiting.then(|| cx.now + POLL_INTERVAL);
         let deadlines = [machine, replica_retry, proposal_retry, flush, client, poll];
         deadlines.into_iter().flatten().chain(reconnect_deadlines).min()
@@ -491,7 +487,7 @@ impl QuorumQueue {
     fn tick(&mut self, cx: &ShardContext) {
         let now = cx.now;
         if let Some(replica) = &mut self.replica {
-            if replica.deadline().is_some_and(|deadline| cx.after_metadata(deadline) <= now) {
+            if replica.deadline().is_some_and(|deadline| deadline <= now) {
                 replica.tick();
             }
             replica.expire_retry_timers(now);
@@ -608,7 +604,6 @@ impl RpcQueue for QuorumQueue {
                     self.proxy.client.set_leader(cx.now, None);
                 }
             }
-            (QuorumEvent::SettingsCurrent, Some(replica)) => replica.sync_settings(spec),
             (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
                 key_quota::shrink_window(cx, &mut self.proxy, keep);
             }
@@ -629,7 +624,7 @@ impl RpcQueue for QuorumQueue {
             }
             // Do not report requested bodies as missing: a replica may still start.
             (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None)
-            | (QuorumEvent::SettingsCurrent | QuorumEvent::Stream(_), _) => {}
+            | (QuorumEvent::Stream(_), _) => {}
         }
     }
 
@@ -638,6 +633,7 @@ impl RpcQueue for QuorumQueue {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
             ShardEvent::NodeTimedOut(node) => self.on_node_timed_out(node),
+            ShardEvent::LeaseChanged => {}
         }
     }
 
@@ -647,11 +643,9 @@ impl RpcQueue for QuorumQueue {
         }
         let local = self.proxy.client.local_boot();
         if let Some(replica) = &mut self.replica {
-            if replica.awaits_metadata() && cx.cluster.has_current_metadata() {
-                replica.hold_for_settings();
-                let event = Command::internal(self.proxy.spec.id, QuorumEvent::SettingsCurrent);
-                cx.inbox.post(Batch::single(event));
-            }
+            let may_be_outdated =
+                cx.is_outdated || (replica.awaits_metadata() && cx.inbox.has_pending_settings());
+            replica.sync_settings(&self.proxy.spec, may_be_outdated);
             replica.poll(cx, &*self.host, &self.proxy.spec);
         }
         loop {

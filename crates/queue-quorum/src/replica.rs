@@ -52,6 +52,7 @@ use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::rpc::command::{self, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_shard::rpc::version::{self, FormatError};
+use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use raft::api::CommittedEntry;
@@ -88,16 +89,16 @@ impl Outgoing {
     }
 }
 
-/// Whether a new leader has resolved a difference between its node's settings and those in the log.
-/// Either can be outdated, and an outdated limit would discard confirmed messages.
+/// Which settings a leader applies. An outdated limit would discard confirmed messages.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 enum SettingsSync {
+    /// Those of its node.
     #[default]
     Done,
-    /// The settings in the log apply until the node's metadata is current.
-    AwaitingMetadata,
-    /// Proposals wait until the shard has processed the changes that are in its inbox.
-    AwaitingInbox,
+    /// Those of a new leader's node differ from those in the log, and either can be outdated.
+    Unknown,
+    /// The last known settings, which have this digest, without discards.
+    Suspended { limits_digest: u64 },
 }
 
 /// Volatile state of the leader for one term.
@@ -119,8 +120,8 @@ struct LeaderState {
     confirms_due_at: Option<Timestamp>,
     /// The leader's internal commands for the next entry.
     internal_commands: Vec<QueueCommand>,
-    /// The settings of an unused queue, deferred until the first command.
-    initial_configure: Option<QueueCommand>,
+    /// Settings that make no difference until the next command, and are deferred until then.
+    deferred_configure: Option<QueueCommand>,
     settings_sync: SettingsSync,
     /// A version upgrade, deferred until the next command.
     pending_version: Option<u8>,
@@ -143,6 +144,12 @@ struct LeaderState {
 }
 
 impl LeaderState {
+    fn suspend_discards(&mut self, known: &TypeSettings) {
+        self.settings_sync = SettingsSync::Suspended { limits_digest: known.limits_digest() };
+        self.internal_commands.retain(|it| !matches!(it, QueueCommand::Configure(_)));
+        self.deferred_configure = Some(QueueCommand::configure(&known.clone().without_discards()));
+    }
+
     /// The number and total size of the pending batches that make up the next entry.
     ///
     /// A batch above the target size is a single large message. It gets an entry of its own,
@@ -281,13 +288,8 @@ impl Replica {
         self.reported = self.counters();
         let target_entry_bytes = command::target_entry_bytes(&spec.settings).min(self.entry_limit);
         let mut leader = LeaderState { term, target_entry_bytes, ..LeaderState::default() };
-        let configure = QueueCommand::configure(&spec.settings);
-        if self.machine.is_new() && !spec.settings.can_expire() {
-            leader.initial_configure = Some(configure);
-        } else if self.machine.is_new() {
-            leader.internal_commands.push(configure);
-        } else if self.machine.settings() != Some(&spec.settings) {
-            leader.settings_sync = SettingsSync::AwaitingMetadata;
+        if self.machine.settings().is_some_and(|settings| *settings != spec.settings) {
+            leader.settings_sync = SettingsSync::Unknown;
         }
         if spec.settings.can_expire() {
             // Restart the expiry timer: clients could not use the queue during the election.
@@ -300,28 +302,40 @@ impl Replica {
         }
         self.last_leader_term = Some(term);
         self.leader = Some(leader);
+        self.configure(spec);
     }
 
-    /// Whether the leader's settings differ from the log's and may be outdated.
+    /// Whether the leader has yet to apply the settings of its node.
     pub(crate) fn awaits_metadata(&self) -> bool {
-        self.leader.as_ref().is_some_and(|it| it.settings_sync == SettingsSync::AwaitingMetadata)
+        self.leader.as_ref().is_some_and(|it| it.settings_sync != SettingsSync::Done)
     }
 
-    /// Holds all proposals until [`Self::sync_settings`] is called.
-    pub(crate) fn hold_for_settings(&mut self) {
-        if let Some(leader) = &mut self.leader {
-            leader.settings_sync = SettingsSync::AwaitingInbox;
+    /// The [digest](TypeSettings::limits_digest) of the last known settings.
+    pub(crate) fn limits_digest(&self, spec: &QueueSpec) -> u64 {
+        match self.leader.as_ref().map(|leader| leader.settings_sync) {
+            Some(SettingsSync::Suspended { limits_digest }) => limits_digest,
+            _ => self.machine.settings().unwrap_or(&spec.settings).limits_digest(),
         }
     }
 
-    /// Proposes the settings, which are now current, ahead of the commands that were held.
-    pub(crate) fn sync_settings(&mut self, spec: &QueueSpec) {
-        if let Some(leader) = &mut self.leader
-            && leader.settings_sync == SettingsSync::AwaitingInbox
-        {
-            leader.settings_sync = SettingsSync::Done;
-            leader.internal_commands.insert(0, QueueCommand::configure(&spec.settings));
-        }
+    /// Suspends discards while `spec` may be outdated, and proposes it afterwards. Must precede
+    /// [`Self::next_proposal`].
+    pub(crate) fn sync_settings(&mut self, spec: &QueueSpec, may_be_outdated: bool) {
+        let Some(leader) = &mut self.leader else { return };
+        let known = match (leader.settings_sync, may_be_outdated) {
+            (SettingsSync::Done, false) | (SettingsSync::Suspended { .. }, true) => return,
+            (_, false) => {
+                leader.settings_sync = SettingsSync::Done;
+                return self.configure(spec);
+            }
+            (SettingsSync::Done, true) => &spec.settings,
+            (SettingsSync::Unknown, true) => {
+                // An earlier leader may have suspended the same settings.
+                let suspended = spec.settings.clone().without_discards();
+                self.machine.settings().filter(|it| **it != suspended).unwrap_or(&spec.settings)
+            }
+        };
+        leader.suspend_discards(known);
     }
 
     /// Drops the leader state. Clients resend their pending commands to the next leader.
@@ -388,17 +402,20 @@ impl Replica {
     /// Proposes the queue's settings if they may have changed.
     pub(crate) fn configure(&mut self, spec: &QueueSpec) {
         // An earlier change may be uncommitted, and this one may revert it.
-        let may_change = self.has_unapplied_commands()
-            || self.leader.as_ref().is_some_and(|leader| !leader.internal_commands.is_empty());
-        if let Some(leader) = &mut self.leader
-            && leader.initial_configure.is_some()
-        {
-            leader.initial_configure = Some(QueueCommand::configure(&spec.settings));
-            if spec.settings.can_expire() {
-                leader.internal_commands.push(QueueCommand::Touch);
-            }
+        let may_change = self.has_unapplied_commands();
+        let Some(leader) = &mut self.leader else { return };
+        match leader.settings_sync {
+            SettingsSync::Done => {}
+            SettingsSync::Unknown => return,
+            SettingsSync::Suspended { .. } => return leader.suspend_discards(&spec.settings),
+        }
+        let configure = QueueCommand::configure(&spec.settings);
+        leader.internal_commands.retain(|it| !matches!(it, QueueCommand::Configure(_)));
+        leader.deferred_configure = None;
+        if self.machine.is_new() && !may_change && !spec.settings.can_expire() {
+            leader.deferred_configure = Some(configure);
         } else if may_change || self.machine.settings() != Some(&spec.settings) {
-            self.submit_internal(QueueCommand::configure(&spec.settings));
+            leader.internal_commands.insert(0, configure);
         }
     }
 
@@ -436,10 +453,7 @@ impl Replica {
     /// Builds the next entry, if commands are due and the in-flight limit allows it.
     pub(crate) fn next_proposal(&mut self, now: Timestamp) -> Option<Bytes> {
         let leader = self.leader.as_mut()?;
-        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES
-            || leader.settings_sync == SettingsSync::AwaitingInbox
-            || self.stop_reason.is_some()
-        {
+        if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES || self.stop_reason.is_some() {
             return None;
         }
         if let Some(rejected_entry) = leader.rejected_entry.take() {
@@ -457,7 +471,7 @@ impl Replica {
         leader.proposed_version = leader.pending_version.unwrap_or(leader.proposed_version);
         let version = leader.pending_version.take().map(QueueCommand::Version);
         // The settings may need the new version.
-        let deferred = version.into_iter().chain(leader.initial_configure.take());
+        let deferred = version.into_iter().chain(leader.deferred_configure.take());
         leader.internal_commands.splice(0..0, deferred);
         let (count, size) = leader.batches_for_entry();
         let mut entry = BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size + 64);
@@ -602,6 +616,10 @@ impl Replica {
                 Output::Reply { sender, number, mut reply } => {
                     if let Reply::Purged(count) = &mut reply {
                         *count += std::mem::take(&mut purged_letters);
+                    } else if let (Reply::Counted(counts), Some(leader)) =
+                        (&mut reply, &self.leader)
+                    {
+                        counts.is_forwarding = !leader.forwarder.is_caught_up();
                     }
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }

@@ -657,7 +657,9 @@ impl QueueStateMachine {
         }
         let consumers = self.subscriptions.len() as u64;
         let is_draining = self.queue().is_some_and(Queue::is_draining);
-        Reply::Counted(QueueCounts { ready: self.store.ready_count(), consumers, is_draining })
+        let ready = self.store.ready_count();
+        // Only the leader forwards, and it completes the reply.
+        Reply::Counted(QueueCounts { ready, consumers, is_draining, is_forwarding: false })
     }
 
     fn detach(&mut self, cx: &mut Context<'_>, detach: &Detach) {

@@ -17,12 +17,6 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether a routing table that is loaded after this call contains every completed binding.
     fn has_current_metadata(&self) -> bool;
 
-    /// Whether timers and forwarding must wait, because this node has just begun to miss changes of
-    /// policies and bindings. They resume after a few seconds, even if it remains cut off.
-    fn awaits_metadata(&self) -> bool {
-        false
-    }
-
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.
     ///
     /// Checked when a consumer resumes, because its own node may have missed a revocation while it

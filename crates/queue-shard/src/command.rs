@@ -153,6 +153,8 @@ pub enum ShardEvent {
     NodeDisconnected(NodeId),
     /// A disconnected node has terminated or outlasted its grace period: removes its consumers.
     NodeTimedOut(NodeId),
+    /// [`ShardContext::is_outdated`](crate::context::ShardContext::is_outdated) has changed.
+    LeaseChanged,
 }
 
 /// Sends a reply, ignoring a dropped receiver.
@@ -240,8 +242,7 @@ pub enum ConfirmTarget {
 
 impl ConfirmTarget {
     /// Whether a publish to a deleted queue is confirmed, like one that has no route. That would
-    /// mislead the publisher of a mandatory message, and one whose route is outdated: another queue
-    /// may have taken the name.
+    /// mislead the publisher of a mandatory message.
     pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
         let requires_queue = match self {
             Self::Confirm { requires_queue, .. } => *requires_queue,
@@ -360,4 +361,6 @@ pub struct QueueCounts {
     ///
     /// [`Queue::is_draining`]: queue_core::queue::Queue::is_draining
     pub is_draining: bool,
+    /// Whether dead letters wait to be routed. A purge or deletion could drop them.
+    pub is_forwarding: bool,
 }

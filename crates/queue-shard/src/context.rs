@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use journal::op::{Lsn, Op};
 use model::id::QueueId;
@@ -30,7 +29,6 @@ use crate::totals::{Counters, Totals};
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
 /// messages are not copied.
 const MIN_PINNED_BUFFERS: u64 = 16;
-const METADATA_POLL_INTERVAL: Millis = Millis(50);
 
 /// A request from a shard to the queue reaper.
 #[derive(Debug)]
@@ -83,8 +81,11 @@ pub struct ShardContext {
     pub bodies_loaded: bool,
     pub(super) forwarding_time: TimeBudget,
     pub(super) posted_letters: PostedLetters,
-    /// The last result of [`Self::awaits_metadata`].
-    awaited_metadata: AtomicBool,
+    /// Whether the queues may lack a completed change of policies or bindings. They then discard and
+    /// forward nothing. [`ShardEvent::LeaseChanged`] announces each change.
+    ///
+    /// [`ShardEvent::LeaseChanged`]: crate::command::ShardEvent::LeaseChanged
+    pub is_outdated: bool,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -139,7 +140,7 @@ impl ShardContext {
             bodies_loaded: false,
             forwarding_time: TimeBudget::default(),
             posted_letters: PostedLetters::default(),
-            awaited_metadata: AtomicBool::new(false),
+            is_outdated: false,
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }
@@ -152,21 +153,6 @@ impl ShardContext {
         if !std::mem::replace(is_dirty, true) {
             self.dirty.push(queue);
         }
-    }
-
-    /// Extends [`ClusterStatus::awaits_metadata`] until the queues have the settings that it brought.
-    pub fn awaits_metadata(&self) -> bool {
-        // New settings are posted before the metadata counts as current, so the order matters.
-        let awaits = self.cluster.awaits_metadata()
-            || (self.awaited_metadata.load(Ordering::Relaxed) && self.inbox.has_pending_settings());
-        self.awaited_metadata.store(awaits, Ordering::Relaxed);
-        awaits
-    }
-
-    /// Postpones a `deadline` that is due while the shard [awaits metadata](Self::awaits_metadata).
-    pub fn after_metadata(&self, deadline: Timestamp) -> Timestamp {
-        let must_wait = deadline <= self.now && self.awaits_metadata();
-        if must_wait { self.now + METADATA_POLL_INTERVAL } else { deadline }
     }
 
     /// Replaces a queue's `current` deadline. The queue clears `current` when the deadline fires.

@@ -5,7 +5,7 @@
 //!  unrouted ─► route ─┬─► one lane per target ─► every target has answered ─► finished
 //!     ▲               │     ▲ retry │
 //!     │               │     └───────┘ unavailable, or refused under at-least-once
-//!     └─ unroutable ◄─┘ at-least-once, or outdated routes; routed again when they change
+//!     └─ unroutable ◄─┘ at-least-once; routed again when the routes change
 //! ```
 //!
 //! The queue's state machine owns the letters, as a [`Backlog`], and the journal holds their bodies.
@@ -29,6 +29,7 @@ use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
+use queue_core::settings::Settings;
 use runtime::memory::Reservation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -150,6 +151,12 @@ pub struct SourceQueue<'a> {
 }
 
 impl<'a> SourceQueue<'a> {
+    /// A replicated queue applies new settings only once they are committed.
+    fn mode(self) -> ForwardMode {
+        let is_at_least_once = self.spec.settings.queue().is_some_and(Settings::is_at_least_once);
+        if is_at_least_once { ForwardMode::AtLeastOnce } else { self.backlog.mode() }
+    }
+
     /// The exchange that routes the letters; `None` if the dead letter exchange was removed.
     fn exchange(self) -> Option<&'a str> {
         match &self.spec.settings {
@@ -282,8 +289,6 @@ pub struct Forwarder {
     admission: Option<Box<Admission>>,
     /// No newer than the routing table under which any of `unroutable` was tried.
     routing: RoutingVersion,
-    /// See [`route::keeps_unroutable`]. Evaluated before the routing to which it applies.
-    keeps_unroutable: bool,
     reroute_at: Timestamp,
     /// The end of the pause that the [time budget](crate::time_budget) has demanded.
     paused_until: Timestamp,
@@ -378,7 +383,7 @@ impl Forwarder {
     pub fn on_result(&mut self, cx: &ShardContext, source: SourceQueue<'_>, result: ForwardResult) {
         let ForwardResult { seq, target, accepted } = result;
         let Some(lane) = self.lanes.get_mut(&target) else { return };
-        let mode = source.backlog.mode();
+        let mode = source.mode();
         let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
         let retry = accepted.is_none() || (refusal.is_some() && mode != ForwardMode::AtMostOnce);
         if !lane.on_result(cx.now, seq, retry) {
@@ -443,7 +448,8 @@ impl Forwarder {
         count
     }
 
-    /// Whether the virtual host has time left, and room in the inboxes. If not, sets the deadline.
+    /// Whether the routes are current, and the virtual host has time left and room in the inboxes.
+    /// Sets the deadline for the end of a pause.
     fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
         if cx.now >= self.paused_until
             && let Some(pause) = (cx.forwarding_time.pause(vhost, cx.now))
@@ -452,8 +458,8 @@ impl Forwarder {
             // The random delay gives each waiting queue the same chance of the next turn.
             self.paused_until = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
         }
-        self.deadline = Some(cx.after_metadata(self.paused_until)).filter(|until| cx.now < *until);
-        self.deadline.is_none()
+        self.deadline = Some(self.paused_until).filter(|until| cx.now < *until);
+        self.deadline.is_none() && !cx.is_outdated
     }
 
     /// Runs one pass, and charges its duration.
@@ -471,7 +477,6 @@ impl Forwarder {
     /// Works through the backlogs of the lanes, then through the unrouted dead letters.
     fn run_pass(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, mut pass: SendPass) {
         let now = cx.now;
-        self.keeps_unroutable = route::keeps_unroutable(cx, source);
         let (has_alarm, pauses_copies) =
             (cx.cluster.has_alarm(), cx.cluster.pauses_copies(&source.spec.vhost));
         let restrictions = Restrictions { has_alarm, pauses_copies };
@@ -627,17 +632,18 @@ impl Forwarder {
                 }
             }
         }
-        // What an earlier leader has delivered does not make up for routes that may be outdated.
+        // What an earlier leader has delivered does not make up for missing routes.
         let is_unroutable = routed.is_some_and(|routed| routed.targets.is_empty())
             && (fanout.targets.is_empty() || obsolete.is_none());
+        let keeps_unroutable = route::keeps_unroutable(source);
         // Such a message may well have targets.
         let is_too_expensive = routed.is_some_and(|it| it.routing_steps > RouteResult::MAX_STEPS);
         if fanout.unsettled > 0 {
             if fanout.targets.len() > 1 {
                 self.fanouts.insert(letter.seq, fanout);
             }
-        } else if is_too_expensive || is_unroutable && self.keeps_unroutable {
-            self.routing.keeps_unroutable |= self.keeps_unroutable;
+        } else if is_too_expensive || is_unroutable && keeps_unroutable {
+            self.routing.keeps_unroutable |= keeps_unroutable;
             self.unroutable.push(letter);
             if !fanout.targets.is_empty() {
                 self.fanouts.insert(letter.seq, fanout);
@@ -645,9 +651,11 @@ impl Forwarder {
         } else if !fanout.targets.is_empty() {
             self.finish(letter.seq);
         } else {
-            let reason =
-                routed.map_or(DiscardReason::DeadLetterUnroutable, |routed| routed.discard_reason);
-            self.count_drop(cx, source, reason);
+            if let Some(routed) = routed {
+                self.count_drop(cx, source, routed.discard_reason);
+            } else if let Cause::DeadLetter(reason) = letter.cause {
+                cx.discard(source.spec, DiscardReason::DEAD_LETTERED[reason as usize], 1);
+            }
             self.finish(letter.seq);
         }
     }
@@ -681,7 +689,7 @@ impl Forwarder {
     /// Routes the unroutable dead letters again if the outcome may have changed.
     fn retry_unroutable(&mut self, cx: &ShardContext, source: SourceQueue<'_>) {
         if self.unroutable.is_empty() {
-            if source.backlog.mode() != ForwardMode::AtMostOnce {
+            if source.mode() != ForwardMode::AtMostOnce {
                 self.routing = RoutingVersion::current(cx, source);
             }
             return;
@@ -706,7 +714,7 @@ impl Forwarder {
         if self.warn_dropped_at <= cx.now {
             self.warn_dropped_at = cx.now + WARN_INTERVAL;
             let (queue, vhost, reason) = (&source.spec.name, &source.spec.vhost, reason.label());
-            if source.backlog.mode() == ForwardMode::Delayed {
+            if source.mode() == ForwardMode::Delayed {
                 tracing::warn!(%queue, %vhost, reason,
                     "dropping delayed messages that are due; check the bindings of their exchange");
             } else {
@@ -740,7 +748,7 @@ impl Forwarder {
             self.warn_pending_at = cx.now + WARN_INTERVAL;
             let (queue, vhost) = (&source.spec.name, &source.spec.vhost);
             let pending = source.backlog.totals().messages;
-            if source.backlog.mode() == ForwardMode::Delayed {
+            if source.mode() == ForwardMode::Delayed {
                 tracing::warn!(%queue, %vhost, pending, cause,
                     "cannot forward delayed messages that are due; they are kept until this is resolved");
             } else {

@@ -86,7 +86,7 @@ impl Inbox {
     }
 
     /// Whether new settings are behind the command that the shard is applying.
-    pub(crate) fn has_pending_settings(&self) -> bool {
+    pub fn has_pending_settings(&self) -> bool {
         self.state.lock().expect("inbox lock poisoned").pending_settings > 0
     }
 

@@ -100,6 +100,18 @@ impl TypeSettings {
         }
     }
 
+    /// The settings that apply while these may be outdated (ADR 0098). No limit removes a message, and
+    /// those that expire or are rejected wait as dead letters.
+    #[must_use]
+    pub fn without_discards(mut self) -> Self {
+        match &mut self {
+            Self::Classic(queue) | Self::Quorum { queue, .. } => queue.suspend_discards(),
+            Self::Stream(stream) => stream.retention = Retention::default(),
+            Self::Delay(_) | Self::Retained(_) => {}
+        }
+        self
+    }
+
     /// The settings of a classic or quorum queue; `None` for other types.
     pub fn queue(&self) -> Option<&Settings> {
         match self {

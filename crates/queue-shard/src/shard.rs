@@ -32,7 +32,7 @@ const SLOW_BATCH: Millis = Millis(3);
 /// How long restored queues wait for current metadata. The other queues of their shard wait too,
 /// and may have a majority even if the metadata has none.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-const METADATA_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const METADATA_POLL_INTERVAL: Millis = Millis(20);
 
 /// The index in `Shard::types` of the type whose queues write to the shard's journal.
 const LOCAL_TYPE: usize = 0;
@@ -124,7 +124,9 @@ impl Shard {
                 }
             }
             // Setting a timer can cost a system call, so an earlier one is left to expire.
-            if let Some(&(deadline, _)) = self.cx.deadlines.first()
+            let lease_check = self.cx.is_outdated.then(|| self.cx.now + METADATA_POLL_INTERVAL);
+            let first = self.cx.deadlines.first().map(|(deadline, _)| *deadline);
+            if let Some(deadline) = first.into_iter().chain(lease_check).min()
                 && timer_at.is_none_or(|at| deadline < at || at <= self.cx.now)
             {
                 let wait = deadline.0.saturating_sub(self.cx.journal.now().0);
@@ -137,6 +139,16 @@ impl Shard {
                 () = inbox.notified() => {}
                 () = &mut timer, if timer_at.is_some() => timer_at = None,
             }
+        }
+    }
+
+    /// Call after taking commands from the inbox, whose senders may know of any completed change.
+    fn check_lease(&mut self) {
+        // New settings are posted before the metadata counts as current, so the order matters.
+        let is_outdated = !self.cx.cluster.has_current_metadata()
+            || (self.cx.is_outdated && self.cx.inbox.has_pending_settings());
+        if std::mem::replace(&mut self.cx.is_outdated, is_outdated) != is_outdated {
+            self.broadcast(ShardEvent::LeaseChanged);
         }
     }
 
@@ -168,7 +180,7 @@ impl Shard {
             tokio::select! {
                 biased;
                 () = clock::wait_until_set(), if deadline.is_none() => {}
-                () = tokio::time::sleep(METADATA_POLL_INTERVAL), if deadline.is_some() => {}
+                () = tokio::time::sleep(Duration::from_millis(METADATA_POLL_INTERVAL.0)), if deadline.is_some() => {}
                 () = inbox.notified() => {}
             }
         }
@@ -181,6 +193,7 @@ impl Shard {
             let is_restored = |id| restored.binary_search(&id).is_ok();
             !(needs_metadata && batch.configured_queue().is_some_and(is_restored))
         });
+        self.check_lease();
         for id in restored {
             self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
         }
@@ -189,6 +202,7 @@ impl Shard {
     /// Returns the number of commands processed. Input beyond the limit stays in `batches`.
     fn process_batch(&mut self, batches: &mut VecDeque<Batch>) -> usize {
         self.cx.now = self.cx.journal.now();
+        self.check_lease();
         let mut processed = 0;
         while processed < MAX_BATCH_COMMANDS
             && let Some(batch) = batches.pop_front()

@@ -288,9 +288,10 @@ fn expiry_that_waits_for_a_majority_does_not_delay_a_shutdown() {
     consumer.declare_queue(1, "q", DURABLE, &expires).unwrap();
     consumer.consume_with(1, "q", "c", 0, &table! {}).unwrap();
     cluster.kill(1);
-    cluster.node(0).await_log("cannot confirm that the metadata is current");
+    cluster.await_down(0, 1);
     drop(consumer);
     cluster.node(0).await_log("deleting unused queue");
+    cluster.channel(0).inspect_queue(1, "q").unwrap();
 
     cluster.node(0).stop();
 

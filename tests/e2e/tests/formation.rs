@@ -168,18 +168,6 @@ fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
 }
 
 #[test]
-fn survivor_of_two_nodes_admits_clients() {
-    let mut cluster = ClusterBuilder::new().size(2).start();
-    cluster.channel(0).declare_queue(1, "local", DURABLE, &table! {}).unwrap();
-    cluster.kill(1);
-    until("the lease ends", || !cluster.node(0).is_ready());
-    let mut client = cluster.channel(0);
-    client.publish_to_queue(1, "local", "m").unwrap();
-    assert_eq!(client.await_get(1, "local").text(), "m");
-    assert_eq!(cluster.api(0).get("queues/%2F/local/messages").status, 200);
-}
-
-#[test]
 fn cluster_survives_rolling_and_full_restarts() {
     let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(1);

@@ -43,6 +43,8 @@ pub(crate) struct Table {
     members: Vec<NodeId>,
     /// The term and its leader, if known.
     leader: Option<(u64, NodeId)>,
+    /// The last term in which this node was the leader.
+    pub(super) led_term: Option<u64>,
     pub(super) applied: u64,
     pub(super) last_change: Change,
     pub(crate) valid_until: Millis,
@@ -66,6 +68,7 @@ impl Table {
             local_id,
             members: Vec::new(),
             leader: None,
+            led_term: None,
             applied,
             last_change: Change { index: applied, applied_at: now },
             valid_until: Millis(0),
@@ -88,6 +91,9 @@ impl Table {
 
     /// A leader is announced only once it has applied all earlier entries.
     pub(crate) fn on_leader_changed(&mut self, term: u64, leader: Option<NodeId>, now: Millis) {
+        if leader == Some(self.local_id) {
+            self.led_term = Some(term);
+        }
         let leader = leader.map(|leader| (term, leader));
         if std::mem::replace(&mut self.leader, leader) != leader {
             self.granted_until.clear();
@@ -159,6 +165,20 @@ impl Table {
             self.valid_until = until.max(self.valid_until);
         }
         is_extended
+    }
+
+    /// Records that this node was in every majority at `checked_at`, and had applied all changes in
+    /// its log that may have completed. Later ones wait for it; see [`Self::assume_lease`].
+    pub(super) fn on_log_checked(&mut self, checked_at: Millis) {
+        if !self.is_stopped {
+            self.keeps_up = true;
+            self.valid_until = self.valid_until.max(checked_at + USABLE_LEASE);
+        }
+    }
+
+    /// On the leader: counts `node` as a holder, because it can extend its lease without a grant.
+    pub(super) fn assume_lease(&mut self, node: NodeId, now: Millis) {
+        self.granted_until.insert(node, now + LEASE);
     }
 
     /// Ends the renewals. Returns whether the leader must be told.

@@ -173,6 +173,19 @@ fn only_a_voter_among_one_or_two_admits_clients_without_a_lease() {
 }
 
 #[test]
+fn changes_wait_for_a_node_that_extends_its_own_lease() {
+    let [leader, other, _] = NODES;
+    let [mut leading, mut following] = [leader, other].map(|node| table(node, &NODES[..2], leader));
+    let now = Millis(60_000);
+    following.on_log_checked(now);
+    assert!(following.renewal().is_some_and(|(_, renewal)| renewal.wants_lease));
+    leading.assume_lease(other, now);
+    let grant = leading.grant(1, 7, following.valid_until).unwrap();
+    leading.on_grant(&grant);
+    assert!(now < following.valid_until && !leading.is_propagated(7));
+}
+
+#[test]
 fn messages_match_golden() {
     let renewals = [true, false].map(|wants_lease| Renewal { applied: 9, wants_lease });
     golden::assert_values("read-lease-renewals", &renewals, codec::encode, |bytes| {
@@ -185,17 +198,12 @@ fn messages_match_golden() {
 }
 
 #[test]
-fn only_access_changes_from_other_nodes_cast_doubt_on_a_login() {
-    let [local, other, _] = NODES;
+fn only_access_changes_cast_doubt_on_a_login() {
     let revocation = Command::DeleteUser { name: "u".into() };
-    for (node, command, expected) in [
-        (other, &revocation, true),
-        (local, &revocation, false),
-        (other, &Command::barrier(), false),
-    ] {
-        let sender = model::sequencing::NodeBoot { node, boot: 1 };
+    for (command, expected) in [(revocation, true), (Command::barrier(), false)] {
+        let sender = model::sequencing::NodeBoot { node: NODES[0], boot: 1 };
         let commands = vec![Bytes::new(), command.encode()];
         let proposal = Proposal { sender, first_seq: 1, commands }.encode();
-        assert_eq!(may_have_changed_access(local, proposal), expected, "{node:?}: {command:?}");
+        assert_eq!(contains(proposal, changes_access), expected, "{command:?}");
     }
 }

@@ -335,8 +335,7 @@ fn check_metadata(facts: &Facts, findings: &mut Findings) {
     let nodes = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());
     for NodeStats { name, .. } in nodes.filter(|stats| !stats.metadata_current) {
         let cause = format!(
-            "{name} cannot confirm that it has every change. It is not ready, and nacks messages \
-             that it cannot route."
+            "{name} cannot confirm that it has every change. It is not ready, and nacks publishes."
         );
         findings.add(ProblemKind::MetadataOutdated, cause, ProblemExample::named(name));
     }

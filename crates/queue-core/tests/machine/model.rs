@@ -487,7 +487,7 @@ impl Model {
         let due =
             |message: &Message| matches!(message.state, MessageState::Delayed(due) if due <= now);
         let needs_catch_up = self.dispatch_deferred || self.delayed().any(due);
-        if needs_catch_up && !matches!(command, Command::Settle { .. }) {
+        if needs_catch_up && !matches!(command, Command::Settle { .. } | Command::Configure(_)) {
             self.catch_up();
         }
         match command {

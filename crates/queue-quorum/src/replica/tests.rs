@@ -141,6 +141,7 @@ fn settings_that_are_reverted_before_they_commit_are_restored() {
         let mut replica = Replica::new(KeyspaceId(1), Arc::default());
         replica.leader = Some(leader_state());
         replica.configure(&spec);
+        replica.tick();
         let entry = replica.next_proposal(Timestamp(1)).expect("the settings are proposed");
         replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
         replica.leader = Some(leader_state());
@@ -327,11 +328,9 @@ fn new_leader_proposes_other_settings_only_when_they_are_current() {
     replica.become_leader(2, &with_max_length(1));
     replica.tick();
     assert!(replica.awaits_metadata());
-    assert_eq!(apply(&mut replica), Some(7), "the node may have missed a change");
-    replica.hold_for_settings();
-    replica.submit_internal(QueueCommand::Tick);
-    assert_eq!(replica.next_proposal(Timestamp(1)), None, "a change may be in the inbox");
-    replica.sync_settings(&with_max_length(5));
+    replica.sync_settings(&with_max_length(1), true);
+    assert_eq!(apply(&mut replica), None, "the node may have missed a change");
+    replica.sync_settings(&with_max_length(5), false);
     assert_eq!(apply(&mut replica), Some(5));
     replica.configure(&with_max_length(3));
     assert!(
@@ -339,11 +338,39 @@ fn new_leader_proposes_other_settings_only_when_they_are_current() {
         "the change is proposed but never committed"
     );
     replica.become_leader(4, &with_max_length(3));
-    replica.hold_for_settings();
-    replica.sync_settings(&with_max_length(3));
+    replica.sync_settings(&with_max_length(3), false);
     assert_eq!(apply(&mut replica), Some(3));
     replica.become_leader(5, &with_max_length(3));
     assert!(!replica.awaits_metadata(), "the settings are up to date");
+}
+
+#[test]
+fn an_outdated_leader_suspends_discards_before_its_next_command() {
+    let settings = Settings { max_length: Some(1), ..Settings::new(Semantics::Quorum) };
+    let spec = QueueSpec { settings: settings.clone().into(), ..at_least_once_spec() };
+    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
+    let apply = |replica: &mut Replica| {
+        let entry = replica.next_proposal(Timestamp(1))?;
+        replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        replica.leader.as_mut()?.in_flight.clear();
+        Some(replica.machine.queue()?.settings().clone())
+    };
+    replica.become_leader(1, &spec);
+    replica.submit_internal(QueueCommand::Tick);
+    assert_eq!(apply(&mut replica), Some(settings.clone()));
+    for is_outdated in [true, false, true] {
+        replica.sync_settings(&spec, is_outdated);
+        assert_eq!(apply(&mut replica), None, "an idle queue writes nothing");
+    }
+    replica.configure(&spec);
+    replica.submit_internal(QueueCommand::Tick);
+    let suspended = apply(&mut replica).unwrap();
+    assert_eq!((suspended.max_length, suspended.dead_letter), (None, true));
+    replica.become_leader(2, &spec);
+    replica.sync_settings(&spec, true);
+    assert_eq!(replica.limits_digest(&spec), spec.settings.limits_digest());
+    replica.sync_settings(&spec, false);
+    assert_eq!(apply(&mut replica), Some(settings));
 }
 
 #[test]

@@ -128,10 +128,9 @@ impl RoutedLetter {
     }
 }
 
-/// Whether unroutable messages are kept and routed again. Only at-least-once dead-lettering always
-/// keeps them, but no queue drops a message whose binding this node may not know yet.
-pub(super) fn keeps_unroutable(cx: &ShardContext, source: SourceQueue<'_>) -> bool {
-    source.backlog.mode() == ForwardMode::AtLeastOnce || !cx.cluster.has_current_metadata()
+/// Whether unroutable messages are kept and routed again.
+pub(super) fn keeps_unroutable(source: SourceQueue<'_>) -> bool {
+    source.mode() == ForwardMode::AtLeastOnce
 }
 
 /// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle
@@ -163,7 +162,7 @@ impl RoutingVersion {
         Self {
             routes: routes.map(Arc::downgrade).unwrap_or_default(),
             target: source.spec.dead_letter.clone(),
-            keeps_unroutable: keeps_unroutable(cx, source),
+            keeps_unroutable: keeps_unroutable(source),
         }
     }
 }

@@ -152,7 +152,8 @@ impl Fixture {
                     QueueOp::Request(rpc::command::QueueCommand::Count, reply_to),
                 ) => {
                     let is_draining = self.draining.contains(&target);
-                    let counts = QueueCounts { ready: 0, consumers: 1, is_draining };
+                    let counts =
+                        QueueCounts { ready: 0, consumers: 1, is_draining, is_forwarding: false };
                     reply_to.send(rpc::response::Reply::Counted(counts));
                 }
                 other => panic!("{other:?}"),
@@ -356,23 +357,19 @@ fn only_large_fanout_loops_are_cut() {
 #[test]
 fn a_letter_waits_for_a_binding_that_the_node_is_about_to_learn() {
     let mut fixture = Fixture::new(false);
-    fixture.cx.cluster = Arc::new(context::StubCluster { awaits_metadata: true, has_alarm: false });
+    fixture.cx.is_outdated = true;
     let old = fixture.declare("a");
     fixture.expire(1, 1);
     assert!(fixture.serve(old, Some(true)).is_empty());
     let new = fixture.declare("b");
-    fixture.cx.cluster = Arc::new(context::StubCluster::default());
-    fixture.cx.inbox.post(Batch::single(Command::configure(Box::new(fixture.spec.clone()))));
-    assert!(fixture.cx.awaits_metadata(), "the queue has not applied its new settings");
-    fixture.cx.inbox.drain_into(&mut VecDeque::new());
-    fixture.cx.inbox.on_settings_applied();
+    fixture.cx.is_outdated = false;
     assert_eq!(fixture.serve(new, Some(true)), [1]);
 }
 
 #[test]
 fn during_an_alarm_a_letter_for_several_queues_waits() {
     let mut fixture = Fixture::new(true);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
     let (a, _) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(2, 1);
     assert!(fixture.serve(a, Some(true)).is_empty());
@@ -386,7 +383,7 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
     let (a, b) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(1, 1);
     fixture.run_batch(1);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
     assert_eq!((fixture.serve(a, Some(false)), fixture.serve(b, Some(false))), (vec![1], vec![1]));
     assert!(fixture.serve(a, Some(true)).is_empty());
     fixture.draining = vec![a];
@@ -418,7 +415,7 @@ fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
 #[test]
 fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     let mut fixture = Fixture::new(false);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, ..Default::default() });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
     let a = fixture.declare("a");
     fixture.expire(1, 300_000);
     assert_eq!(fixture.serve(a, Some(true)), [1], "one target needs no more space");

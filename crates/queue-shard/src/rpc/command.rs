@@ -317,11 +317,11 @@ impl CommandRequest {
         Ok(Self { term, limits_digest, batches: bytes })
     }
 
-    /// Whether the sender may know that a limit in `settings` has been removed. The queue then
-    /// ignores the request, which is sent again, rather than confirm messages and discard them.
-    pub fn must_wait(&self, settings: &TypeSettings, cx: &ShardContext) -> bool {
+    /// Whether the sender may know that a limit in the queue's `limits_digest` has been removed. The
+    /// queue then ignores the request, which is sent again, rather than apply that limit to it.
+    pub fn must_wait(&self, limits_digest: u64, cx: &ShardContext) -> bool {
         // New settings are posted before the metadata counts as current, so the order matters.
-        self.limits_digest != settings.limits_digest()
+        self.limits_digest != limits_digest
             && (!cx.cluster.has_current_metadata() || cx.inbox.has_pending_settings())
     }
 }

@@ -267,7 +267,12 @@ mod tests {
                 reply(Reply::TooLarge(7)),
                 reply(Reply::Consumed(ConsumeResult::ExclusiveUse)),
                 reply(Reply::Cancelled(true)),
-                reply(Reply::Counted(QueueCounts { ready: 5, consumers: 6, is_draining: true })),
+                reply(Reply::Counted(QueueCounts {
+                    ready: 5,
+                    consumers: 6,
+                    is_draining: true,
+                    is_forwarding: false,
+                })),
                 reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
                 reply(Reply::Empty),
                 reply(Reply::Lost),

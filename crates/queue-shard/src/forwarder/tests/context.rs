@@ -51,7 +51,6 @@ impl ShardStorage for NoopBackend {
 #[derive(Debug, Default)]
 pub(super) struct StubCluster {
     pub(super) has_alarm: bool,
-    pub(super) awaits_metadata: bool,
 }
 
 impl ClusterStatus for StubCluster {
@@ -61,10 +60,6 @@ impl ClusterStatus for StubCluster {
 
     fn has_current_metadata(&self) -> bool {
         true
-    }
-
-    fn awaits_metadata(&self) -> bool {
-        self.awaits_metadata
     }
 
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {

@@ -363,7 +363,12 @@ fn consume_and_count_complete_after_lost_replies() {
     assert!(counted.try_recv().is_err());
     let (number, command) = fixture.last_command();
     assert_eq!(command, "Count", "the count is retried");
-    let reply = Reply::Counted(QueueCounts { ready: 3, consumers: 1, is_draining: false });
+    let reply = Reply::Counted(QueueCounts {
+        ready: 3,
+        consumers: 1,
+        is_draining: false,
+        is_forwarding: false,
+    });
     fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
 }
@@ -507,7 +512,7 @@ fn publish_timeout_does_not_expire_requests() {
         "a publish expires only once"
     );
     fixture.client.set_leader(NOW, Some(LEADER));
-    let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false };
+    let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false, is_forwarding: false };
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
