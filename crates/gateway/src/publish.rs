@@ -91,7 +91,9 @@ impl Gateway {
     /// an invalid `user_id` or `expiration`. Nothing is staged in that case.
     pub async fn publish_to_queue(&mut self, queue: &str, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
-        self.wait_for_lease().await;
+        if !self.wait_for_lease().await {
+            return self.refuse_outdated(&ConfirmMode::of(&publish));
+        }
         self.refresh_metadata();
         let session = self.session()?;
         let check = |access: &Access| access.check_exchange(Right::Write, "");
@@ -156,7 +158,9 @@ impl Gateway {
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
-        self.check_lease();
+        if !self.check_lease() {
+            return self.refuse_outdated(mode);
+        }
         self.refresh_metadata();
         if self.last_publisher != Some(publish.channel) && !self.internal {
             self.last_publisher = Some(publish.channel);
@@ -409,7 +413,7 @@ impl Gateway {
     }
 
     /// Counts and traces a routed message, then stages it. An unroutable message is returned or
-    /// dropped. Routes that may lack a binding are used only for a message without a confirm.
+    /// dropped.
     fn dispatch_routed(
         &mut self,
         publish: Publish,
@@ -417,14 +421,6 @@ impl Gateway {
         targets: &[Target],
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
-        match *mode {
-            ConfirmMode::Confirm { channel, number } if !self.is_current => {
-                self.events.push(Event::Confirmed { channel, number, accepted: false });
-                return Ok(());
-            }
-            ConfirmMode::Transaction(_) if !self.is_current => return Err(self.outdated_error()),
-            _ => {}
-        }
         if targets.len() > 1 {
             self.account_copies(publish.message.encoded_len() * (targets.len() - 1))?;
         }
@@ -505,6 +501,16 @@ impl Gateway {
     fn shares_bodies(&self, queue: QueueId) -> bool {
         let queue = self.session.as_ref().and_then(|session| session.state.queue_by_id(queue));
         queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
+    }
+
+    /// Refuses a publish that could miss a new binding or use a revoked permission. Without confirms,
+    /// only an error can tell the publisher.
+    fn refuse_outdated(&mut self, mode: &ConfirmMode) -> Result<(), Error> {
+        let &ConfirmMode::Confirm { channel, number } = mode else {
+            return Err(self.outdated_error());
+        };
+        self.events.push(Event::Confirmed { channel, number, accepted: false });
+        Ok(())
     }
 
     pub(super) fn outdated_error(&self) -> Error {

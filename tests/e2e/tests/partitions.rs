@@ -190,6 +190,7 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
         cluster.api(2).post("exchanges/%2F/amq.direct/publish", &message).status
     };
     let mut client = cluster.channel(2);
+    let mut unconfirmed = cluster.channel(2);
     client.declare_queue(1, "known", DURABLE, &table! {}).unwrap();
     client.bind(1, "known", "amq.direct", "key", &table! {}).unwrap();
     cluster.isolate(2);
@@ -200,6 +201,9 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.direct", "key", &Properties::persistent(), b"m").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().nacked(), [1]);
+    unconfirmed.publish_to_queue(1, "q", "m").unwrap();
+    let refusal = unconfirmed.round_trip(1).unwrap_err();
+    assert!(matches!(refusal.reply(), Some((541, _))), "{refusal:?}");
     assert_eq!(publish_over_http(&cluster), 503);
     let redeclared = client.declare_queue(1, "q", DURABLE, &quorum_arguments());
     assert!(redeclared.is_err(), "the majority may have deleted the queue");
@@ -376,9 +380,10 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
     for queue in ["limited", "expiring"] {
         publisher.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
-    let mut other = cluster.channel(0);
-    other.publish_to_queue(1, "expiring", "kept").unwrap();
-    assert_eq!(other.inspect_queue(1, "expiring").unwrap().messages, 1);
+    for queue in ["limited", "limited", "limited", "expiring"] {
+        publisher.publish_to_queue(1, queue, "kept").unwrap();
+    }
+    assert_eq!(publisher.inspect_queue(1, "expiring").unwrap().messages, 1);
     set_policy(&cluster, "expiring", json!({ "expires": 4000 }));
     cluster.isolate(0);
     let expired_at = Instant::now() + Duration::from_millis(4500);
@@ -394,10 +399,6 @@ fn a_node_that_catches_up_does_not_enforce_removed_policies() {
         client.declare_queue(1, format!("other{number}"), DURABLE, &arguments).unwrap();
     }
     assert_eq!(cluster.api(1).delete("policies/%2F/limited").status, 204);
-    for _ in 0..3 {
-        publisher.publish_to_queue(1, "limited", "kept").unwrap();
-    }
-    assert_eq!(publisher.inspect_queue(1, "limited").unwrap().messages, 3);
     until("the queue has expired on n0", || Instant::now() >= expired_at);
 
     cluster.rejoin(0);
