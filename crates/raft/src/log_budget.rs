@@ -22,6 +22,9 @@ use crate::host::{Group, Host, HostShared};
 use crate::types::{LogId, Types};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// Logs grow only by writing to the journal, so an idle node scans its groups this many times less
+/// often. The first scans after a write still run, because entries are applied later.
+const IDLE_SLOWDOWN: u64 = 10;
 /// On a full disk, logs must be compacted before acknowledgements use up the reserve.
 const FULL_SCAN_INTERVAL: Duration = Duration::from_millis(200);
 /// A group whose snapshot is stuck must not delay the others for long.
@@ -80,13 +83,20 @@ impl HostShared {
 /// Runs until the host is closed or dropped.
 pub(crate) async fn run(shared: Weak<HostShared>) {
     let (mut last_applied, mut interval) = (BTreeMap::new(), SCAN_INTERVAL);
+    let (mut last_durable, mut idle_ticks) = (None, 0);
     loop {
         Types::sleep(interval).await;
         let Some(host) = shared.upgrade().filter(|host| !host.is_closed()) else { return };
-        interval =
-            if host.storage.watermark.is_full() { FULL_SCAN_INTERVAL } else { SCAN_INTERVAL };
-        let logs = measure(&host, &mut last_applied);
+        let watermark = &host.storage.watermark;
+        let (is_full, durable) = (watermark.is_full(), watermark.durable());
         let is_short = host.is_space_short.load(Ordering::Relaxed);
+        interval = if is_full { FULL_SCAN_INTERVAL } else { SCAN_INTERVAL };
+        let has_written = last_durable.replace(durable) != Some(durable);
+        idle_ticks = if has_written || is_full || is_short { 0 } else { idle_ticks + 1 };
+        if idle_ticks > IDLE_SLOWDOWN && idle_ticks % IDLE_SLOWDOWN != 0 {
+            continue;
+        }
+        let logs = measure(&host, &mut last_applied);
         let groups = select(logs, (!is_short).then_some(host.options.segment_bytes));
         drop(host);
         let compact = |group: Arc<Group>| async move {
