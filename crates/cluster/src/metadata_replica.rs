@@ -121,11 +121,13 @@ impl StateMachine for MetadataReplica {
 
     fn snapshot(&self, reply: oneshot::Sender<Bytes>) {
         // The log is purged next, so the store can no longer catch up from an earlier position.
-        let (snapshot, metadata) = (self.metadata.snapshot(), Arc::clone(&self.metadata));
+        let (serialise, metadata) = (self.metadata.snapshot(), Arc::clone(&self.metadata));
         runtime::task::spawn(async move {
             if let Err(error) = metadata.flush().await {
                 tracing::error!(%error, "failed to flush the metadata store");
             }
+            // Dropping `reply` stops the group.
+            let Ok(snapshot) = runtime::task::spawn_blocking(serialise).await else { return };
             // The receiver is gone if the group is stopping.
             drop(reply.send(snapshot));
         });

@@ -568,10 +568,11 @@ impl MetadataStore {
         self.inner.lock().applied.last.index
     }
 
-    /// Serialises the applied state and the deduplication table as a Raft snapshot.
-    pub fn snapshot(&self) -> Bytes {
+    /// Captures the applied state and the deduplication table. The returned function serialises
+    /// them as a Raft snapshot, which can take seconds.
+    pub fn snapshot(&self) -> impl FnOnce() -> Bytes + use<> {
         let applied = self.inner.lock().applied.clone();
-        applied.to_snapshot()
+        move || applied.to_snapshot()
     }
 
     /// Replaces the state with a local or received snapshot and returns its deduplication table.

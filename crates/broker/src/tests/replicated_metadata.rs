@@ -83,7 +83,7 @@ async fn commands_apply_exactly_once_and_in_order() {
 async fn snapshot_restores_state_and_dedup_table() {
     let (source, target) = (Fixture::start().await, Fixture::start().await);
     apply(&source, entry(1, SENDER, 1, &[vhost("a"), vhost("b")]));
-    let snapshot = source.running.node.metadata_store.snapshot();
+    let snapshot = source.running.node.metadata_store.snapshot()();
     let dedup = target
         .running
         .node
@@ -91,7 +91,7 @@ async fn snapshot_restores_state_and_dedup_table() {
         .install_snapshot(1, snapshot.clone())
         .expect("valid snapshot");
     assert_eq!(dedup.last_applied(SENDER), 2);
-    assert_eq!(target.running.node.metadata_store.snapshot(), snapshot);
+    assert_eq!(target.running.node.metadata_store.snapshot()(), snapshot);
     // Deduplication continues from the snapshot.
     assert_eq!(apply(&target, entry(2, SENDER, 2, &[vhost("b"), vhost("c")])), ["3 created"]);
     for length in [0, 1, 20, snapshot.len() - 1] {

@@ -37,7 +37,7 @@ async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str)
         }
     }
     let node = &follower.running.node;
-    node.metadata_store.install_snapshot(100, metadata_store.snapshot()).unwrap();
+    node.metadata_store.install_snapshot(100, metadata_store.snapshot()()).unwrap();
 
     let reply = client.gateway.call(Request::QueueDeclare(queue("q"))).await;
     let code = if node.router.state().vhost("/").is_some() { 403 } else { 404 };
