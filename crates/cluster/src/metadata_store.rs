@@ -357,6 +357,7 @@ impl MetadataStore {
         match limits {
             Limits::Client => {
                 state.check_matching_work(&command)?;
+                state.check_share(&command, capacity)?;
                 state.check_capacity(&command, capacity)?;
             }
             // Accepted objects can exceed the capacity, by the last of them and by the share that

@@ -1,10 +1,10 @@
 //! Limits on what clients can put into the replicated state.
 //!
 //! [`Command::encode_checked`] validates one command before it is proposed.
-//! [`State::check_capacity`] bounds the memory that all of them occupy together, and
-//! [`State::check_matching_work`] the time for matching policies. Sizes are
-//! estimates of parsed values, because a one-byte field on the wire takes dozens of bytes in
-//! memory.
+//! [`State::check_capacity`] bounds the memory that all of them occupy together,
+//! [`State::check_share`] that of a limited virtual host, and [`State::check_matching_work`] the
+//! time for matching policies. Sizes are estimates of parsed values, because a one-byte field on
+//! the wire takes dozens of bytes in memory.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
@@ -13,8 +13,10 @@ use serde_json::Value;
 use crate::arguments;
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
+use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
+use crate::objects::limit::VhostLimit;
 use crate::objects::parameter::Parameter;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::pattern::Matcher;
@@ -46,6 +48,12 @@ const ORDINARY_ARGUMENTS_BYTES: usize = 4096;
 /// The bytes and queues that a virtual host may use even if others have exhausted the capacity.
 const GUARANTEED_VHOST_BYTES: usize = 1 << 20;
 const GUARANTEED_VHOST_QUEUES: usize = 256;
+/// A limited virtual host gets this fraction of its `max-storage-bytes` for objects. They are kept
+/// on every node, and a snapshot briefly takes several times their size in memory and on disk.
+const STORAGE_SHARE_DIVISOR: usize = 32;
+/// It gets at most this fraction of the capacity, so that the rest remains for others.
+const CAPACITY_SHARE_DIVISOR: usize = 8;
+const MIN_SHARE_BYTES: usize = 4 << 20;
 /// Maximum steps for matching all policies of a virtual host against all its objects, which a start
 /// or the deletion of a policy can take. A step is one byte read by an automaton.
 const MAX_MATCHING_STEPS: usize = 100_000_000;
@@ -87,6 +95,18 @@ impl Command {
         }
     }
 
+    /// Returns the virtual host in which the command can add an object with a [`Footprint`].
+    fn declaring_vhost(&self) -> Option<&Name> {
+        match self {
+            Self::DeclareExchange(declare) => Some(&declare.vhost),
+            Self::DeclareQueue(declare) => Some(&declare.vhost),
+            Self::Bind(binding) => Some(&binding.vhost),
+            Self::PutPolicy(put) => Some(&put.vhost),
+            Self::PutParameter(put) => Some(&put.vhost),
+            _ => None,
+        }
+    }
+
     /// Checks the size and depth of names and values.
     pub(crate) fn check_limits(&self) -> Result {
         match self {
@@ -125,14 +145,7 @@ impl State {
     /// # Errors
     /// 406 (HTTP 400) if the capacity is exhausted and the command would use more.
     pub fn check_capacity(&self, command: &Command, capacity: usize) -> Result {
-        let name = match command {
-            Command::DeclareExchange(declare) => &declare.vhost,
-            Command::DeclareQueue(declare) => &declare.vhost,
-            Command::Bind(binding) => &binding.vhost,
-            Command::PutPolicy(put) => &put.vhost,
-            Command::PutParameter(put) => &put.vhost,
-            _ => return Ok(()),
-        };
+        let Some(name) = command.declaring_vhost() else { return Ok(()) };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
         let queues_full = vhost.queues.len() >= GUARANTEED_VHOST_QUEUES
             && self.queues_by_id.len() * QUEUE_BYTES >= capacity;
@@ -153,6 +166,34 @@ impl State {
         Err(Refusal::precondition(format!(
             "the memory for {label} ({capacity} bytes) is exhausted in vhost '{name}'; \
              delete some or raise memory.limit"
+        )))
+    }
+
+    /// Checks that a virtual host with `max-storage-bytes` stays within its share of `capacity`. An
+    /// import or restore is exempt, because the limit may have been set after the objects.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400) if the share is exhausted and the command would use more.
+    pub fn check_share(&self, command: &Command, capacity: usize) -> Result {
+        let Some(name) = command.declaring_vhost() else { return Ok(()) };
+        let Some(limit) = self.vhost_limit(name, VhostLimit::MaxStorageBytes) else {
+            return Ok(());
+        };
+        let share = (usize::try_from(limit).unwrap_or(usize::MAX) / STORAGE_SHARE_DIVISOR)
+            .min(capacity / CAPACITY_SHARE_DIVISOR)
+            .max(MIN_SHARE_BYTES);
+        let used = |state: &Self| state.vhosts.get(name).map_or(0, |vhost| vhost.footprint);
+        if used(self) < share {
+            return Ok(());
+        }
+        let mut after = self.clone();
+        after.apply(command.clone())?;
+        if used(&after) <= used(self) {
+            return Ok(());
+        }
+        Err(Refusal::precondition(format!(
+            "the exchanges, bindings, arguments and policies of vhost '{name}' have reached its \
+             share of {share} bytes; delete some, or raise max-storage-bytes and memory.limit"
         )))
     }
 

@@ -188,6 +188,32 @@ fn exhausted_capacity_rejects_only_growth_of_large_vhosts() {
 }
 
 #[test]
+fn limited_vhost_gets_only_a_share_of_the_capacity() {
+    let large = |number: usize| {
+        let arguments = table([("k", text(&"x".repeat(250 << 10)))]);
+        Command::DeclareExchange(DeclareExchange {
+            arguments,
+            ..exchange(&number.to_string(), "direct")
+        })
+    };
+    // An exchange takes about a quarter of a MiB.
+    for (limit_mib, capacity_mib, expected) in
+        [(-1, 64, 99), (1, 1024, 16), (256, 1024, 33), (4096, 128, 65)]
+    {
+        let (mut state, capacity) = (state(), capacity_mib << 20);
+        let (limit, value) = (VhostLimit::MaxStorageBytes, limit_mib << 20);
+        state.apply(Command::PutVhostLimit { vhost: "/".into(), limit, value }).unwrap();
+        let is_added = |number: &usize| {
+            let command = large(*number);
+            state.check_share(&command, capacity).and_then(|()| state.apply(command)).is_ok()
+        };
+        assert_eq!((0..99).take_while(is_added).count(), expected, "{limit_mib} MiB");
+        assert_eq!(state.check_share(&large(0), capacity), Ok(()), "the exchange exists");
+        assert_eq!(state.check_share(&Command::DeclareQueue(queue("q")), capacity), Ok(()));
+    }
+}
+
+#[test]
 fn work_of_matching_policies_is_bounded_per_vhost() {
     let put = |name: &str, pattern: &str| {
         Command::PutPolicy(policy(name, pattern, 0, json!({"max-length": 1})))
