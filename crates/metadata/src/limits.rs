@@ -54,6 +54,8 @@ const STORAGE_SHARE_DIVISOR: usize = 32;
 /// It gets at most this fraction of the capacity, so that the rest remains for others.
 const CAPACITY_SHARE_DIVISOR: usize = 8;
 const MIN_SHARE_BYTES: usize = 4 << 20;
+/// Policies can lower a limit, so they may exceed the share by this much.
+const POLICY_RESERVE_BYTES: usize = 1 << 20;
 /// Maximum steps for matching all policies of a virtual host against all its objects, which a start
 /// or the deletion of a policy can take. A step is one byte read by an automaton.
 const MAX_MATCHING_STEPS: usize = 100_000_000;
@@ -158,7 +160,7 @@ impl State {
         after.apply(command.clone())?;
         let label = if queues_full && after.queues_by_id.len() > self.queues_by_id.len() {
             "queues"
-        } else if objects_full && after.footprint() > self.footprint() {
+        } else if objects_full && self.can_grow(command)? {
             "exchanges, bindings, arguments and policies"
         } else {
             return Ok(());
@@ -182,13 +184,10 @@ impl State {
         let share = (usize::try_from(limit).unwrap_or(usize::MAX) / STORAGE_SHARE_DIVISOR)
             .min(capacity / CAPACITY_SHARE_DIVISOR)
             .max(MIN_SHARE_BYTES);
-        let used = |state: &Self| state.vhosts.get(name).map_or(0, |vhost| vhost.footprint);
-        if used(self) < share {
-            return Ok(());
-        }
-        let mut after = self.clone();
-        after.apply(command.clone())?;
-        if used(&after) <= used(self) {
+        let reserve =
+            if matches!(command, Command::PutPolicy(_)) { POLICY_RESERVE_BYTES } else { 0 };
+        let used = self.vhosts.get(name).map_or(0, |vhost| vhost.footprint);
+        if used < share + reserve || !self.can_grow(command)? {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
@@ -238,6 +237,26 @@ impl State {
             "matching the policies of vhost '{vhost_name}' against its {names} queues and exchanges \
              would take too long; use fewer policies or objects, or another virtual host"
         )))
+    }
+
+    /// Whether `command` can increase the footprint. A declaration that has no effect now can have
+    /// one when it is committed, because another command may delete or add an object before it.
+    fn can_grow(&self, command: &Command) -> Result<bool> {
+        let mut after = self.clone();
+        after.apply(command.clone())?;
+        let exceeds =
+            |new: &FieldTable, old: &FieldTable| table_size(new).bytes > table_size(old).bytes;
+        let is_larger = match command {
+            Command::DeclareExchange(new) => self
+                .exchange(&new.vhost, &new.name)
+                .is_some_and(|old| exceeds(&new.arguments, &old.arguments)),
+            Command::DeclareQueue(new) => self
+                .queue(&new.vhost, &new.name)
+                .is_some_and(|old| exceeds(&new.arguments, &old.arguments)),
+            Command::Bind(binding) => !self.has_binding(binding),
+            _ => false,
+        };
+        Ok(is_larger || after.footprint() > self.footprint())
     }
 
     fn footprint(&self) -> usize {

@@ -210,6 +210,30 @@ fn limited_vhost_gets_only_a_share_of_the_capacity() {
         assert_eq!((0..99).take_while(is_added).count(), expected, "{limit_mib} MiB");
         assert_eq!(state.check_share(&large(0), capacity), Ok(()), "the exchange exists");
         assert_eq!(state.check_share(&Command::DeclareQueue(queue("q")), capacity), Ok(()));
+        let put = Command::PutPolicy(policy("p", "q", 0, json!({"max-length": 1})));
+        assert_eq!(state.check_share(&put, capacity), Ok(()));
+    }
+}
+
+#[test]
+fn declaration_without_an_effect_is_refused_if_a_race_could_give_it_one() {
+    let mut state = state();
+    let arguments = table([("k", text(&"x".repeat(250 << 10)))]);
+    let large = |name: &str| {
+        let arguments = arguments.clone();
+        Command::DeclareExchange(DeclareExchange { arguments, ..exchange(name, "direct") })
+    };
+    let (limit, value) = (VhostLimit::MaxStorageBytes, 1);
+    state.apply(Command::PutVhostLimit { vhost: "/".into(), limit, value }).unwrap();
+    state.apply(Command::DeclareExchange(exchange("small", "direct"))).unwrap();
+    state.add_queue("q");
+    (0..16).for_each(|number| drop(state.apply(large(&number.to_string())).unwrap()));
+    let large_queue = DeclareQueue { arguments: arguments.clone(), ..queue("q") };
+    for command in [large("small"), Command::DeclareQueue(large_queue)] {
+        assert!(!state.clone().apply(command.clone()).unwrap().created);
+        assert!(
+            state.check_share(&command, 0).is_err() && state.check_capacity(&command, 0).is_err()
+        );
     }
 }
 
