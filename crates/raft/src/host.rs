@@ -876,12 +876,15 @@ impl Group {
         result.map_err(GroupError::refused)
     }
 
-    /// Returns whether the log names one voter although another node has campaigned since its last
-    /// entry. A member that was removed and added again passes through this state while it receives
-    /// the entries from before the group grew, and would win an election on its own.
+    /// Returns whether the log names one voter although another node has led since its last entry.
+    /// A member that was removed and added again passes through this state while it receives the
+    /// entries from before the group grew, and would win an election on its own.
     fn has_outdated_sole_membership(&self) -> bool {
         let (Some(vote), [voter]) = (self.log.vote(), &self.voters()[..]) else { return false };
-        ![voter.0, u64::MAX].contains(&vote.leader_id.voted_for)
+        // The vote of a mere candidate comes from a learner whose promotion this node has lost in a
+        // crash, and which cannot win. With heartbeats, it can also have replaced a leader's vote.
+        (vote.committed || self.detection == FailureDetection::Heartbeats)
+            && ![voter.0, u64::MAX].contains(&vote.leader_id.voted_for)
             && self.log.last().is_some_and(|last| last.leader_id.term < vote.leader_id.term)
     }
 

@@ -110,14 +110,13 @@ fn empty_log_is_rejected() {
     assert_eq!(empty.unwrap_err().to_string(), "the Raft log has no entries");
 }
 
-#[tokio::test]
-async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
+/// Restarts a sole voter that has stored a later vote of node 2.
+async fn sole_voter_with_foreign_vote(is_committed: bool) -> Cluster {
     let mut cluster = Cluster::new(1);
     let id = cluster.create_group().await;
     cluster.kill(id).await;
-    // The state of a re-added member that has received only the first entries from node 2.
     let (log, keyspace) = (cluster.crashed_journal(id), GROUP.keyspace());
-    let (seq, meta) = (Seq(1000), RecordHeader::Vote(vote(9, 2, true)).encode());
+    let (seq, meta) = (Seq(1000), RecordHeader::Vote(vote(9, 2, is_committed)).encode());
     let (class, payload) = (PutClass::Reserved, Payload::Bytes(Bytes::new()));
     journal::handle::JournalHandle::submit(
         &*log,
@@ -125,5 +124,21 @@ async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
     );
     log.sync();
     cluster.restart(id, &groups()).await;
-    assert!(cluster.host(id).campaign(GROUP).await.is_err());
+    cluster
+}
+
+/// A re-added member has received only the first entries from the leader.
+#[tokio::test]
+async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
+    let cluster = sole_voter_with_foreign_vote(true).await;
+    assert!(cluster.host(node(1)).campaign(GROUP).await.is_err());
+}
+
+/// A power failure has undone a promotion on the leader, but not on the learner. The learner has
+/// campaigned in vain, and its term has deposed the sole voter.
+#[tokio::test]
+async fn sole_voter_is_elected_after_a_learner_has_campaigned() {
+    let cluster = sole_voter_with_foreign_vote(false).await;
+    cluster.host(node(1)).campaign(GROUP).await.unwrap();
+    cluster.wait_for_leader(node(1)).await;
 }
