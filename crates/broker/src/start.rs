@@ -861,6 +861,7 @@ impl RunningNode {
             ..
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
+        node.subsystems.pairs.stop_backups();
         // This node could not finish a repair, and would leave the queue with one copy fewer.
         reconciler_task.abort();
         drop(reconciler_task.await);

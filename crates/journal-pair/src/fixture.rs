@@ -9,6 +9,8 @@ use cluster::observer::MetadataObserver;
 use cluster::proposer::Proposer;
 use journal::op::Lsn;
 use journal_activation::file::JournalUid;
+use metadata::command::{Command, JournalChange, PutNode};
+use metadata::objects::node::NodeRole;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use metadata::store::MemoryStore;
@@ -90,6 +92,29 @@ pub(super) fn isolated_pair_context(
             max_saved_copies: Some(2),
         },
     }
+}
+
+/// Returns a state with two nodes and the journal `orders`.
+pub(super) fn state_with_pair(primary: NodeId, backup: NodeId) -> State {
+    let mut state = State::new();
+    for NodeId(id) in [primary, backup] {
+        let node = PutNode {
+            id,
+            name: format!("node{id}").into(),
+            address: format!("node{id}:1"),
+            role: NodeRole::Full,
+            boot: 1,
+            zone: None,
+            feature_level: None,
+            boot_nonces: Vec::new(),
+        };
+        state.apply(Command::PutNode(node)).unwrap();
+    }
+    let (name, uid) = ("orders".into(), "7".repeat(32).into());
+    let create =
+        JournalChange::Create { name, uid, node: primary.0, backup: backup.0, incarnation: 1 };
+    state.apply(Command::ChangeJournal(create)).unwrap();
+    state
 }
 
 /// A transport that discards all frames and has no connected node.

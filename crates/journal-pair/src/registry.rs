@@ -40,6 +40,7 @@ struct Inner {
     reports: BTreeMap<JournalUid, CopyReport>,
     /// The most recently reloaded settings, for drivers that start later.
     settings: Option<JournalConfig>,
+    is_node_stopping: bool,
 }
 
 impl PairRegistry {
@@ -58,6 +59,20 @@ impl PairRegistry {
                 drop(driver.send(Input::DeclarationsChanged));
             }
         }
+    }
+
+    /// Stops the drivers of journals that are not open here. Call when the shutdown begins: a backup
+    /// that took over during it would make the other copy stale, and then leave with the only
+    /// current one.
+    pub fn stop_backups(&self) {
+        self.inner.lock().is_node_stopping = true;
+        self.changed.notify_one();
+    }
+
+    /// Whether a journal's driver may run; see [`Self::stop_backups`].
+    pub(crate) fn may_run(&self, journal: JournalUid) -> bool {
+        let inner = self.inner.lock();
+        !inner.is_node_stopping || inner.inboxes.contains_key(&journal)
     }
 
     pub fn register(&self, journal: JournalUid, driver: UnboundedSender<Input>) {

@@ -73,7 +73,7 @@ async fn reconcile(
     let state = cx.router.state();
     let mut assigned = BTreeMap::new();
     for entry in state.journals().filter(|entry| needs_driver(entry, local_id)) {
-        if let Some(uid) = parse_uid(&entry.uid) {
+        if let Some(uid) = parse_uid(&entry.uid).filter(|uid| cx.pairs.may_run(*uid)) {
             assigned.insert(uid, Arc::clone(entry));
         }
     }
@@ -204,7 +204,28 @@ mod tests {
     use model::sequencing::NodeBoot;
 
     use super::*;
-    use crate::fixture::{NullTransport, isolated_pair_context};
+    use crate::fixture::{NullTransport, isolated_pair_context, state_with_pair};
+
+    #[tokio::test]
+    async fn only_open_journals_keep_their_drivers_when_the_shutdown_begins() {
+        for is_open in [false, true] {
+            let local = NodeBoot { node: NodeId(1), boot: 1 };
+            let cx = isolated_pair_context(local, Arc::new(NullTransport));
+            let state = state_with_pair(local.node, NodeId(2));
+            let uid = parse_uid(&state.journal("orders").unwrap().uid).unwrap();
+            cx.router.state.store(Arc::new(state));
+            if is_open {
+                cx.pairs.register_inbox(uid, Arc::default());
+            }
+            let (sender, task) = (mpsc::unbounded_channel().0, tokio::spawn(async {}));
+            let mut running = BTreeMap::from([(uid, DriverHandle { sender, task })]);
+            reconcile(&cx, &mut running, &mut StoppingDrivers::new()).await;
+            assert!(running.contains_key(&uid));
+            cx.pairs.stop_backups();
+            reconcile(&cx, &mut running, &mut StoppingDrivers::new()).await;
+            assert_eq!(running.contains_key(&uid), is_open);
+        }
+    }
 
     /// A driver that hangs while closing its journal does not block other drivers.
     #[tokio::test]

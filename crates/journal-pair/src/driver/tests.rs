@@ -10,15 +10,12 @@ use journal::op::{Lsn, Op};
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
-use metadata::command::{Command, JournalChange, PutNode};
-use metadata::objects::node::NodeRole;
-use metadata::state::State;
 use model::id::{KeyspaceId, Seq};
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::fixture::isolated_pair_context;
+use crate::fixture::{isolated_pair_context, state_with_pair};
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
 use crate::storage::{JournalStore, OpenFailure, OpenedJournal};
@@ -239,25 +236,7 @@ impl Fixture {
 
     /// Adds the pair to the metadata, which makes the other node known.
     fn add_peer(&self) {
-        let mut state = State::new();
-        for NodeId(id) in [PEER, LOCAL] {
-            let node = PutNode {
-                id,
-                name: format!("node{id}").into(),
-                address: format!("node{id}:1"),
-                role: NodeRole::Full,
-                boot: 1,
-                zone: None,
-                feature_level: None,
-                boot_nonces: Vec::new(),
-            };
-            state.apply(Command::PutNode(node)).unwrap();
-        }
-        let (name, uid) = ("orders".into(), "7".repeat(32).into());
-        let create =
-            JournalChange::Create { name, uid, node: PEER.0, backup: LOCAL.0, incarnation: 1 };
-        state.apply(Command::ChangeJournal(create)).unwrap();
-        self.driver.cx.router.state.store(Arc::new(state));
+        self.driver.cx.router.state.store(Arc::new(state_with_pair(PEER, LOCAL)));
     }
 
     /// Feeds events to the state machine and discards its outputs.
