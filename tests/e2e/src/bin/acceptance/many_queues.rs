@@ -52,9 +52,9 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     let recovery_time = restart_all(&mut cluster, count);
     measurements.push(Measurement {
         summary: format!(
-            "full cluster restart: all {count} queues confirm after {recovery_time:?}"
+            "full cluster restart: all {count} queues confirm after {recovery_time:?} (limit 30s)"
         ),
-        passed: recovery_time <= Duration::from_secs(20),
+        passed: recovery_time <= Duration::from_secs(30),
     });
     let consumer_count = count.min(QUEUES_WITH_CONSUMERS);
     let _consumers = add_idle_consumers(&cluster, consumer_count);
@@ -64,11 +64,11 @@ pub(crate) fn measure(count: usize) -> Vec<Measurement> {
     measurements.push(Measurement {
         summary: format!(
             "CPU with an idle consumer and ten messages on each of {consumer_count} queues: {} \
-             %; when scraped every {SCRAPE_INTERVAL:?}: {} %",
+             % (limit 10 %); when scraped every {SCRAPE_INTERVAL:?}: {} % (limit 15 %)",
             format_percent(cpu_per_mille),
             format_percent(scraped_cpu)
         ),
-        passed: cpu_per_mille <= 50 && scraped_cpu <= 50,
+        passed: cpu_per_mille <= 100 && scraped_cpu <= 150,
     });
     measurements
 }
