@@ -637,17 +637,36 @@ impl GroupLog {
     }
 
     async fn save_vote(&self, vote: Vote) -> io::Result<()> {
-        let (entries_lsn, lsn) = {
+        let (entries_lsn, ends_leadership) = {
+            let mut state = self.state.lock();
+            let ends_leadership = !vote.committed
+                && (state.vote.as_mut())
+                    .is_some_and(|(old, _)| std::mem::replace(old, vote).committed);
+            (state.slots.back().map_or(Lsn(0), |slot| slot.lsn), ends_leadership)
+        };
+        if ends_leadership {
+            // Until its entries are stored, the leader's vote is the only sign that the log is
+            // incomplete. Without it, a former sole voter could elect itself after a restart.
+            self.state_machine.on_vote(vote);
+            self.wait_for_entries(entries_lsn).await?;
+        }
+        let lsn = {
             let mut state = self.state.lock();
             let position = state.allocate_position();
             let old = state.vote.replace((vote, position)).map(|(_, at)| at);
-            let lsn = self.replace_record(&mut state, &RecordHeader::Vote(vote), position, old);
-            (state.slots.back().map_or(Lsn(0), |slot| slot.lsn), lsn)
+            self.replace_record(&mut state, &RecordHeader::Vote(vote), position, old)
         };
-        self.state_machine.on_vote(vote);
+        if !ends_leadership {
+            self.state_machine.on_vote(vote);
+        }
         self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
         // openraft assumes that earlier appends are durable once the vote is, and reports them to
-        // the next leader. So also wait for entries that are blocked on a full disk.
+        // the next leader.
+        self.wait_for_entries(entries_lsn).await
+    }
+
+    /// Waits until the entries up to `entries_lsn` are durable, even if a full disk blocks them.
+    async fn wait_for_entries(&self, entries_lsn: Lsn) -> io::Result<()> {
         tokio::select! {
             biased;
             durable = self.wait_durable(entries_lsn) => durable,

@@ -262,6 +262,24 @@ async fn save_vote_waits_for_earlier_entries() {
 }
 
 #[tokio::test]
+async fn vote_of_the_leader_stays_stored_until_its_entries_are() {
+    let log = MemoryJournal::new();
+    let mut store = open(&log, 1 << 20);
+    let (leader, candidate) = (vote(2, 9, true), vote(3, 8, false));
+    store.save_vote(&leader).await.unwrap();
+    log.set_full(true);
+    append(&mut store, 2, 0..3).await;
+    let mut other = store.clone();
+    let mut saving = std::pin::pin!(other.save_vote(&candidate));
+    assert!(saving.as_mut().now_or_never().is_none());
+    let stored = || log.recovered(GROUP.keyspace()).vote.map(|(vote, _)| vote);
+    assert_eq!((store.0.vote(), stored()), (Some(candidate), Some(leader)));
+    log.set_full(false);
+    saving.await.unwrap();
+    assert_eq!(stored(), Some(candidate));
+}
+
+#[tokio::test]
 async fn stop_ends_a_vote_that_waits_for_disk_space() {
     let log = MemoryJournal::new();
     let mut store = open(&log, 1 << 20);
