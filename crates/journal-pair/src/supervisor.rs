@@ -201,29 +201,31 @@ impl PairTransport for Cluster {
 
 #[cfg(test)]
 mod tests {
+    use journal_activation::status::JournalState::{ActiveReplicated, InSync, Loading};
     use model::sequencing::NodeBoot;
 
     use super::*;
+    use crate::driver::CopyReport;
     use crate::fixture::{NullTransport, isolated_pair_context, state_with_pair};
 
     #[tokio::test]
-    async fn only_open_journals_keep_their_drivers_when_the_shutdown_begins() {
-        for is_open in [false, true] {
+    async fn only_served_journals_keep_their_drivers_when_the_shutdown_begins() {
+        for (copy_state, is_kept) in [(InSync, false), (Loading, false), (ActiveReplicated, true)] {
             let local = NodeBoot { node: NodeId(1), boot: 1 };
             let cx = isolated_pair_context(local, Arc::new(NullTransport));
             let state = state_with_pair(local.node, NodeId(2));
             let uid = parse_uid(&state.journal("orders").unwrap().uid).unwrap();
             cx.router.state.store(Arc::new(state));
-            if is_open {
-                cx.pairs.register_inbox(uid, Arc::default());
-            }
+            let mut report = CopyReport::default();
+            report.copy.state = copy_state;
+            cx.pairs.report(uid, report);
             let (sender, task) = (mpsc::unbounded_channel().0, tokio::spawn(async {}));
             let mut running = BTreeMap::from([(uid, DriverHandle { sender, task })]);
             reconcile(&cx, &mut running, &mut StoppingDrivers::new()).await;
             assert!(running.contains_key(&uid));
             cx.pairs.stop_backups();
             reconcile(&cx, &mut running, &mut StoppingDrivers::new()).await;
-            assert_eq!(running.contains_key(&uid), is_open);
+            assert_eq!(running.contains_key(&uid), is_kept);
         }
     }
 

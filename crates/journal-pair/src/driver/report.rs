@@ -11,7 +11,7 @@ use model::time::Millis;
 use crate::driver::Driver;
 
 /// The status of the local copy, as published by its driver.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopyReport {
     /// The status, without the durations that depend on when it is read.
     pub(crate) copy: JournalCopy,
