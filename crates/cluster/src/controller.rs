@@ -109,16 +109,18 @@ impl ClusterController {
     }
 
     /// Elects this node, which must be the only voter, and waits until its boot is registered.
-    pub async fn elect_sole_voter(&self) -> Result<(), GroupError> {
+    pub async fn elect_sole_voter(&self) {
         // The supervisor may have held the election already.
-        if !self.cluster.is_metadata_leader() {
-            self.cluster.host.campaign(METADATA_GROUP).await?;
+        if !self.cluster.is_metadata_leader()
+            && let Err(error) = self.cluster.host.campaign(METADATA_GROUP).await
+        {
+            // A learner's term can have deposed this node just before it stopped.
+            tracing::info!(%error, "waiting for the election timer of the metadata group");
         }
         while !self.step().await {
             let changed = self.cluster.metadata_group.changed.notified();
             drop(tokio::time::timeout(RETRY_INTERVAL, changed).await);
         }
-        Ok(())
     }
 
     /// Runs one iteration. Returns `true` if no work remains.

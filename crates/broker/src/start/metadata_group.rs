@@ -203,7 +203,7 @@ async fn elect_sole_voter(
     };
     let mut failed = opened.failed.clone();
     tokio::select! {
-        result = controller.elect_sole_voter() => result.map_err(StartError::new)?,
+        () = controller.elect_sole_voter() => {}
         () = timeout => return Ok(()),
         Ok(reason) = failed.wait_for(Option::is_some) => {
             return Err(StartError(reason.clone().unwrap_or_default()));

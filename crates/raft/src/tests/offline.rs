@@ -6,6 +6,7 @@ use bytes::Bytes;
 use journal::op::{Op, Payload, PutClass};
 use model::id::Seq;
 
+use crate::host::FailureDetection;
 use crate::offline::{OfflineLog, ReplayItem};
 use crate::record::RecordHeader;
 use crate::recovered::RecoveredLog;
@@ -111,8 +112,9 @@ fn empty_log_is_rejected() {
 }
 
 /// Restarts a sole voter that has stored a later vote of node 2.
-async fn sole_voter_with_foreign_vote(is_committed: bool) -> Cluster {
+async fn sole_voter_with_foreign_vote(detection: FailureDetection, is_committed: bool) -> Cluster {
     let mut cluster = Cluster::new(1);
+    cluster.detection = detection;
     let id = cluster.create_group().await;
     cluster.kill(id).await;
     let (log, keyspace) = (cluster.crashed_journal(id), GROUP.keyspace());
@@ -130,7 +132,7 @@ async fn sole_voter_with_foreign_vote(is_committed: bool) -> Cluster {
 /// A re-added member has received only the first entries from the leader.
 #[tokio::test]
 async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
-    let cluster = sole_voter_with_foreign_vote(true).await;
+    let cluster = sole_voter_with_foreign_vote(FailureDetection::Supervised, true).await;
     assert!(cluster.host(node(1)).campaign(GROUP).await.is_err());
 }
 
@@ -138,7 +140,14 @@ async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
 /// campaigned in vain, and its term has deposed the sole voter.
 #[tokio::test]
 async fn sole_voter_is_elected_after_a_learner_has_campaigned() {
-    let cluster = sole_voter_with_foreign_vote(false).await;
+    let cluster = sole_voter_with_foreign_vote(FailureDetection::Supervised, false).await;
     cluster.host(node(1)).campaign(GROUP).await.unwrap();
+    cluster.wait_for_leader(node(1)).await;
+}
+
+#[tokio::test]
+async fn election_timer_elects_a_sole_voter_that_may_not_campaign() {
+    let cluster = sole_voter_with_foreign_vote(FailureDetection::Heartbeats, false).await;
+    assert!(cluster.host(node(1)).campaign(GROUP).await.is_err());
     cluster.wait_for_leader(node(1)).await;
 }
