@@ -13,6 +13,7 @@ use client_api::request::PublishOutcome;
 use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
+use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
@@ -73,8 +74,9 @@ pub trait AdminApi: Nodes + Send + 'static {
         user: &str,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Like [`AdminApi::submit_imported`], but applies the command only to `state`.
-    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal>;
+    /// Checks a command like one that is submitted, but applies it only to `state`.
+    fn dry_run(&self, state: &mut State, command: Command, limits: Limits)
+    -> Result<bool, Refusal>;
 
     /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are
     /// logged and counted, and repeated failures delay the response. `password` is `None` if the

@@ -48,6 +48,7 @@ use gateway::login::{self, Attempt, Protocol};
 use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
+use metadata::limits::Limits;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
@@ -169,9 +170,14 @@ impl admin_api::AdminApi for AdminBackend {
         result.map(|outcome| outcome.created)
     }
 
-    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+    fn dry_run(
+        &self,
+        state: &mut State,
+        command: Command,
+        limits: Limits,
+    ) -> Result<bool, Refusal> {
         let command = self.admit_shovel(state, command)?;
-        self.node.metadata_store.dry_run(state, command).map(|outcome| outcome.created)
+        self.node.metadata_store.dry_run(state, command, limits).map(|outcome| outcome.created)
     }
 
     async fn authenticate(

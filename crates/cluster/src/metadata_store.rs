@@ -22,6 +22,7 @@ use bytes::Bytes;
 use journal::op::Lsn;
 use metadata::command::{Command, CommandDecodeError, DeclareQueue, InitialMembers, JournalChange};
 use metadata::leases::LeaseTracker;
+use metadata::limits::Limits;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::client_claim::ClientClaim;
@@ -81,7 +82,7 @@ pub struct LocalNode {
     pub default_queue_type: QueueKind,
     /// Default for queues and consumers that do not set their own timeout.
     pub consumer_timeout: Option<Millis>,
-    /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
+    /// Memory limit for declared objects, in bytes; see [`State::check_limits`].
     pub capacity: AtomicUsize,
     pub allowance: Arc<DeclarationAllowance>,
     pub proposer: Arc<Proposer>,
@@ -144,13 +145,6 @@ pub struct MetadataStoreDeps {
     pub kv: Arc<dyn KvStore>,
     pub durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
-}
-
-/// Selects the limits that a proposed command must stay within.
-#[derive(Debug, Clone, Copy)]
-enum Limits {
-    Client,
-    Import,
 }
 
 impl MetadataStore {
@@ -320,10 +314,14 @@ impl MetadataStore {
         self.local_node.capacity.store(bytes, Ordering::Relaxed);
     }
 
-    /// Applies a command to a copy of the state, with the checks of
-    /// [`MetadataStore::submit_imported`].
-    pub fn dry_run(&self, state: &mut State, command: Command) -> Result<Outcome, Refusal> {
-        let (command, _) = self.prepare(state, command, Limits::Import)?;
+    /// Applies a command to a copy of the state, with the checks of a proposal.
+    pub fn dry_run(
+        &self,
+        state: &mut State,
+        command: Command,
+        limits: Limits,
+    ) -> Result<Outcome, Refusal> {
+        let (command, _) = self.prepare(state, command, limits)?;
         state.apply(command)
     }
 
@@ -354,16 +352,7 @@ impl MetadataStore {
         self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
         let capacity = self.local_node.capacity.load(Ordering::Relaxed);
-        match limits {
-            Limits::Client => {
-                state.check_matching_work(&command)?;
-                state.check_share(&command, capacity)?;
-                state.check_capacity(&command, capacity)?;
-            }
-            // Accepted objects can exceed the capacity, by the last of them and by the share that
-            // each vhost is guaranteed. They must fit again in any order.
-            Limits::Import => state.check_capacity(&command, capacity.saturating_mul(2))?,
-        }
+        state.check_limits(&command, limits, capacity)?;
         Ok((command, encoded))
     }
 

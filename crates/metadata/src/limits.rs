@@ -1,10 +1,9 @@
 //! Limits on what clients can put into the replicated state.
 //!
 //! [`Command::encode_checked`] validates one command before it is proposed.
-//! [`State::check_capacity`] bounds the memory that all of them occupy together,
-//! [`State::check_share`] that of a limited virtual host, and [`State::check_matching_work`] the
-//! time for matching policies. Sizes are estimates of parsed values, because a one-byte field on
-//! the wire takes dozens of bytes in memory.
+//! [`State::check_limits`] bounds the memory that all of them occupy together, that of a limited
+//! virtual host, and the time for matching policies. Sizes are estimates of parsed values, because a
+//! one-byte field on the wire takes dozens of bytes in memory.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
@@ -137,16 +136,37 @@ impl Command {
     }
 }
 
+/// Selects the limits that a command must stay within.
+#[derive(Debug, Clone, Copy)]
+pub enum Limits {
+    Client,
+    /// For an import or restore, whose objects were accepted before.
+    Import,
+}
+
 impl State {
-    /// Checks that a command fits the metadata capacity. Queues may occupy `capacity` bytes.
-    /// Exchanges, bindings, policies and parameters share another `capacity` bytes.
+    /// Checks that a command stays within `limits`. Queues may occupy `capacity` bytes. Exchanges,
+    /// bindings, policies and parameters share another `capacity` bytes.
     ///
     /// The proposing node runs this check instead of [`State::apply`], because capacities differ
     /// between nodes.
     ///
     /// # Errors
-    /// 406 (HTTP 400) if the capacity is exhausted and the command would use more.
-    pub fn check_capacity(&self, command: &Command, capacity: usize) -> Result {
+    /// 406 (HTTP 400) if a limit is reached and the command would use more.
+    pub fn check_limits(&self, command: &Command, limits: Limits, capacity: usize) -> Result {
+        match limits {
+            Limits::Client => {
+                self.check_matching_work(command)?;
+                self.check_share(command, capacity)?;
+                self.check_capacity(command, capacity)
+            }
+            // Accepted objects can exceed the capacity, by the last of them and by the share that
+            // each vhost is guaranteed. They must fit again in any order.
+            Limits::Import => self.check_capacity(command, capacity.saturating_mul(2)),
+        }
+    }
+
+    fn check_capacity(&self, command: &Command, capacity: usize) -> Result {
         let Some(name) = command.declaring_vhost() else { return Ok(()) };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
         let queues_full = vhost.queues.len() >= GUARANTEED_VHOST_QUEUES
@@ -173,10 +193,7 @@ impl State {
 
     /// Checks that a virtual host with `max-storage-bytes` stays within its share of `capacity`. An
     /// import or restore is exempt, because the limit may have been set after the objects.
-    ///
-    /// # Errors
-    /// 406 (HTTP 400) if the share is exhausted and the command would use more.
-    pub fn check_share(&self, command: &Command, capacity: usize) -> Result {
+    fn check_share(&self, command: &Command, capacity: usize) -> Result {
         let Some(name) = command.declaring_vhost() else { return Ok(()) };
         let Some(limit) = self.vhost_limit(name, VhostLimit::MaxStorageBytes) else {
             return Ok(());
@@ -198,10 +215,7 @@ impl State {
 
     /// Checks that the policies of a virtual host stay cheap to match after a command. An import
     /// or restore is exempt, so [`State::apply`] does not repeat this check.
-    ///
-    /// # Errors
-    /// 406 (HTTP 400) if a policy needs backtracking, or the command adds work beyond the limit.
-    pub fn check_matching_work(&self, command: &Command) -> Result {
+    fn check_matching_work(&self, command: &Command) -> Result {
         let (vhost_name, new_name, new_policy) = match command {
             Command::DeclareQueue(new) if self.queue(&new.vhost, &new.name).is_none() => {
                 (&new.vhost, Some(&new.name), None)

@@ -9,6 +9,7 @@ use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
 use metadata::access::password;
 use metadata::command::Command;
+use metadata::limits::Limits;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::permission::Permission;
 use metadata::objects::user::{HashingAlgorithm, User};
@@ -183,7 +184,8 @@ async fn limit_refuses_a_new_shovel() {
     let fixture = Fixture::start_with(|config| config.limits.shovels_per_vhost = Some(1)).await;
     submit(&fixture, shovel("s", "amqp://", None)).await;
     let (backend, excess) = (backend(&fixture), shovel("t", "amqp://", None));
-    assert!(backend.dry_run(&mut (*backend.state()).clone(), excess.clone()).is_err());
+    let mut draft = (*backend.state()).clone();
+    assert!(backend.dry_run(&mut draft, excess.clone(), Limits::Import).is_err());
     let refusal = backend.submit(excess.clone(), "test").await.unwrap_err();
     assert!(refusal.text.contains("limits.shovels_per_vhost"), "{refusal}");
 

@@ -19,6 +19,7 @@ use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
+use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -313,7 +314,7 @@ impl ImportPlan {
             let result = if atomic.contains(&index) {
                 tokio::task::coop::consume_budget().await;
                 let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
-                let result = node.dry_run(draft, command.clone());
+                let result = node.dry_run(draft, command.clone(), Limits::Import);
                 if result.as_ref().is_ok_and(|created| *created || !is_declaration(&command)) {
                     parts.push(command);
                 }

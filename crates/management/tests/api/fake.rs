@@ -31,6 +31,7 @@ use metadata::access::{Access, LoginRefusal};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareQueue, MemberRef, PutNode};
 use metadata::declarations::Declarations;
+use metadata::limits::Limits;
 use metadata::objects::node::NodeRole;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::objects::user::HashingAlgorithm;
@@ -444,8 +445,14 @@ impl AdminApi for FakeNode {
         self.submit(command, user).await
     }
 
-    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+    fn dry_run(
+        &self,
+        state: &mut State,
+        command: Command,
+        limits: Limits,
+    ) -> Result<bool, Refusal> {
         command.encode_checked()?;
+        state.check_limits(&command, limits, usize::MAX)?;
         Ok(state.apply(admit(state, command, Some(MAX_SHOVELS))?)?.created)
     }
 

@@ -8,6 +8,7 @@ use admin_api::body::definitions::{
     ImportDryRun, ImportDryRunObject, ImportDryRunResult, SkippedDefinition,
 };
 use metadata::command::Command;
+use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
@@ -76,7 +77,7 @@ fn apply<N: AdminApi>(
 ) -> ImportDryRunObject {
     let old = stored_object(state, command);
     let (mut changed_fields, mut reason) = (Vec::new(), None);
-    let result = match node.dry_run(state, command.clone()) {
+    let result = match node.dry_run(state, command.clone(), Limits::Import) {
         Ok(true) => ImportDryRunResult::Created,
         Ok(false) => {
             let new = stored_object(state, command);

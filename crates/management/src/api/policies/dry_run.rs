@@ -8,6 +8,7 @@ use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::command::Command;
 use metadata::effective::QueueSettings;
+use metadata::limits::Limits;
 use metadata::state::State;
 use model::settings::Overflow;
 use serde::Serialize;
@@ -82,10 +83,8 @@ async fn dry_run<N: AdminApi>(cx: &RequestContext<N>, is_operator: bool) -> ApiR
     let policy = super::parse(&cx.body, vhost, name)?;
     let command = if is_operator { Command::PutOperatorPolicy } else { Command::PutPolicy };
     let command = command(policy.clone());
-    // A dry run has the limits of an import, which do not include this one.
-    cx.state.check_matching_work(&command)?;
     let mut after = State::clone(&cx.state);
-    cx.node.dry_run(&mut after, command)?;
+    cx.node.dry_run(&mut after, command, Limits::Client)?;
     let pattern = after.policy_pattern(vhost, name, is_operator).ok_or_else(ApiError::not_found)?;
     let effect = |object: &str, is_covered: bool, [old, new]: [Option<&str>; 2]| {
         let (result, other) = match new {
