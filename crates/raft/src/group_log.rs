@@ -88,6 +88,8 @@ pub(crate) struct GroupLog {
 struct State {
     next_position: u64,
     vote: Option<(Vote, Seq)>,
+    /// A later vote, which is not stored until the entries before it are.
+    deferred_vote: Option<Vote>,
     purged: Option<(LogId, Seq)>,
     committed: Option<(LogId, Seq)>,
     /// The record of `committed` is outdated, and is updated together with the next operation.
@@ -185,6 +187,10 @@ impl EntrySlot {
 }
 
 impl State {
+    fn latest_vote(&self) -> Option<Vote> {
+        self.deferred_vote.or(self.vote.map(|(vote, _)| vote))
+    }
+
     fn next_index(&self) -> u64 {
         self.first_index + self.slots.len() as u64
     }
@@ -416,7 +422,7 @@ impl GroupLog {
     }
 
     pub(crate) fn vote(&self) -> Option<Vote> {
-        self.state.lock().vote.map(|(vote, _)| vote)
+        self.state.lock().latest_vote()
     }
 
     /// The ID of the last entry, or of the last purged entry if the log is empty.
@@ -452,7 +458,7 @@ impl GroupLog {
     pub(crate) fn stats(&self) -> LogStats {
         let state = self.state.lock();
         LogStats {
-            vote: state.vote.map(|(vote, _)| vote),
+            vote: state.latest_vote(),
             last: state.last(),
             purged: state.purged.map(|(id, _)| id),
             snapshot_id: state.snapshot.map(|(id, _)| id),
@@ -639,9 +645,9 @@ impl GroupLog {
     async fn save_vote(&self, vote: Vote) -> io::Result<()> {
         let (entries_lsn, ends_leadership) = {
             let mut state = self.state.lock();
-            let ends_leadership = !vote.committed
-                && (state.vote.as_mut())
-                    .is_some_and(|(old, _)| std::mem::replace(old, vote).committed);
+            let ends_leadership =
+                !vote.committed && state.vote.is_some_and(|(old, _)| old.committed);
+            state.deferred_vote = ends_leadership.then_some(vote);
             (state.slots.back().map_or(Lsn(0), |slot| slot.lsn), ends_leadership)
         };
         if ends_leadership {
@@ -653,6 +659,7 @@ impl GroupLog {
         let lsn = {
             let mut state = self.state.lock();
             let position = state.allocate_position();
+            state.deferred_vote = None;
             let old = state.vote.replace((vote, position)).map(|(_, at)| at);
             self.replace_record(&mut state, &RecordHeader::Vote(vote), position, old)
         };

@@ -272,6 +272,7 @@ async fn vote_of_the_leader_stays_stored_until_its_entries_are() {
     let mut other = store.clone();
     let mut saving = std::pin::pin!(other.save_vote(&candidate));
     assert!(saving.as_mut().now_or_never().is_none());
+    store.0.rewrite_vote_and_commit();
     let stored = || log.recovered(GROUP.keyspace()).vote.map(|(vote, _)| vote);
     assert_eq!((store.0.vote(), stored()), (Some(candidate), Some(leader)));
     log.set_full(false);
