@@ -61,7 +61,7 @@ impl PairRegistry {
         }
     }
 
-    /// Stops the drivers of journals that are not served here. Call when the shutdown begins: a backup
+    /// Stops the drivers of journals that are not active here. Call when the shutdown begins: a backup
     /// that took over during it would make the other copy stale, and then leave with the only
     /// current one.
     pub fn stop_backups(&self) {
@@ -72,8 +72,7 @@ impl PairRegistry {
     /// Whether a journal's driver may run; see [`Self::stop_backups`].
     pub(crate) fn may_run(&self, journal: JournalUid) -> bool {
         let inner = self.inner.lock();
-        !inner.is_node_stopping
-            || inner.reports.get(&journal).is_some_and(|it| it.copy.is_serving())
+        !inner.is_node_stopping || inner.reports.get(&journal).is_some_and(CopyReport::is_active)
     }
 
     pub fn register(&self, journal: JournalUid, driver: UnboundedSender<Input>) {
@@ -183,7 +182,7 @@ impl PairRegistry {
 
     pub fn report(&self, journal: JournalUid, report: CopyReport) {
         let mut inner = self.inner.lock();
-        if inner.is_node_stopping && !report.copy.is_serving() {
+        if inner.is_node_stopping && !report.is_active() {
             self.changed.notify_one();
         }
         inner.reports.insert(journal, report);

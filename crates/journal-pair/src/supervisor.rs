@@ -201,7 +201,9 @@ impl PairTransport for Cluster {
 
 #[cfg(test)]
 mod tests {
-    use journal_activation::status::JournalState::{ActiveReplicated, InSync, Loading};
+    use journal_activation::status::JournalState::{
+        ActiveReplicated, InSync, Incrementing, Loading,
+    };
     use model::sequencing::NodeBoot;
 
     use super::*;
@@ -209,8 +211,10 @@ mod tests {
     use crate::fixture::{NullTransport, isolated_pair_context, state_with_pair};
 
     #[tokio::test]
-    async fn only_served_journals_keep_their_drivers_when_the_shutdown_begins() {
-        for (copy_state, is_kept) in [(InSync, false), (Loading, false), (ActiveReplicated, true)] {
+    async fn only_active_copies_keep_their_drivers_when_the_shutdown_begins() {
+        for (copy_state, is_kept) in
+            [(InSync, false), (Loading, false), (ActiveReplicated, true), (Incrementing, true)]
+        {
             let local = NodeBoot { node: NodeId(1), boot: 1 };
             let cx = isolated_pair_context(local, Arc::new(NullTransport));
             let state = state_with_pair(local.node, NodeId(2));

@@ -22,6 +22,11 @@ pub struct CopyReport {
 }
 
 impl CopyReport {
+    /// Whether the copy serves the journal, or will continue to once it has dropped its backup.
+    pub(crate) fn is_active(&self) -> bool {
+        self.copy.is_serving() || self.copy.state == JournalState::Incrementing
+    }
+
     /// Returns the status with durations relative to `now`.
     pub fn into_view(self, now: Millis) -> JournalCopy {
         JournalCopy {
