@@ -13,6 +13,8 @@ use queue_shard::time_budget::TimeBudget;
 
 /// The budget is half of a thread, which makes 1,000 refusals a second.
 const REFUSAL_COST: Duration = Duration::from_micros(500);
+/// A delayed refusal holds up its whole connection, including the heartbeats.
+const MAX_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub struct RefusalRate(Mutex<TimeBudget>);
@@ -22,7 +24,7 @@ impl RefusalRate {
     pub(crate) fn charge(&self, vhost: &Name, now: Timestamp) -> Option<Duration> {
         let mut budget = self.0.lock();
         budget.charge(vhost, now, REFUSAL_COST, Duration::ZERO);
-        budget.pause(vhost, now)
+        budget.pause(vhost, now).map(|pause| pause.min(MAX_PAUSE))
     }
 }
 
@@ -33,9 +35,10 @@ mod tests {
     #[test]
     fn refusals_after_a_burst_wait_only_in_their_virtual_host() {
         let (rate, now) = (RefusalRate::default(), Timestamp(1000));
-        let pauses: Vec<_> = (0..1100).map(|_| rate.charge(&"a".into(), now)).collect();
+        let pauses: Vec<_> = (0..5000).map(|_| rate.charge(&"a".into(), now)).collect();
         assert_eq!(pauses.iter().position(Option::is_some), Some(100));
         assert_eq!(pauses[1099].map(|pause| pause.as_millis()), Some(999));
+        assert_eq!(pauses[4999], Some(MAX_PAUSE));
         assert_eq!(rate.charge(&"b".into(), now), None);
     }
 }
