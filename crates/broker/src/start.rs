@@ -43,7 +43,7 @@ use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
-use metadata::store::{CALLER_KEY_PREFIX, KvStore};
+use metadata::store::{CALLER_KEY_PREFIX, KvStore, StoreError};
 use model::address::qualified_node_name;
 use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
@@ -370,9 +370,14 @@ impl OpenedStorage {
         stored: Option<AppliedMetadata>,
     ) -> (Arc<MetadataStore>, Arc<Router>) {
         let router = Arc::new(Router::new(State::new()));
+        // The store must not keep the journal from being closed.
+        let journal = Arc::downgrade(&self.journal);
         let deps = MetadataStoreDeps {
             published: Arc::clone(&router.state),
             kv,
+            last_submitted: Box::new(move || {
+                journal.upgrade().map_or(Lsn(u64::MAX), |journal| journal.submit(Vec::new()))
+            }),
             durable: self.durable.clone(),
             observer: Box::new(MetadataFanout {
                 shards: Arc::clone(&self.shards),
@@ -911,7 +916,11 @@ impl RunningNode {
         }
         drop(tokio::time::timeout(timeout, node.cluster.clock.save()).await);
         // The first flush may rewrite the store, which would delete the marks.
-        let flushed = node.metadata_store.flush().await;
+        let flushed =
+            tokio::time::timeout(timeout.max(CLUSTER_STOP_TIMEOUT), node.metadata_store.flush())
+                .await;
+        let flushed = flushed
+            .unwrap_or_else(|_| Err(StoreError { reason: "the disk is slow or full".into() }));
         let marked = flushed.and_then(|()| kv.put(DELIVERY_MARKS_KEY, &delivery_marks));
         if let Err(error) = marked.and_then(|()| kv.flush()) {
             tracing::error!(%error, "failed to flush the metadata store during shutdown");

@@ -61,6 +61,7 @@ pub struct MetadataStore {
     loaded_index: Option<u64>,
     /// LSN of the last entry that was committed before its sync.
     early_lsn: AtomicU64,
+    last_submitted: Box<dyn Fn() -> Lsn + Send + Sync>,
     durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
     pub read_lease: ReadLease,
@@ -143,6 +144,8 @@ pub struct MetadataStoreDeps {
     pub published: Arc<ArcSwap<State>>,
     pub observer: Box<dyn MetadataObserver>,
     pub kv: Arc<dyn KvStore>,
+    /// Returns the LSN of the journal's latest operation.
+    pub last_submitted: Box<dyn Fn() -> Lsn + Send + Sync>,
     pub durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
 }
@@ -151,7 +154,8 @@ impl MetadataStore {
     /// Creates the store. Without `loaded`, the state starts empty and replaces the contents of the
     /// key-value store after [`MetadataStore::finish_startup`].
     pub fn new(deps: MetadataStoreDeps, loaded: Option<AppliedMetadata>) -> Self {
-        let MetadataStoreDeps { published, observer, kv, durable, local_node } = deps;
+        let MetadataStoreDeps { published, observer, kv, last_submitted, durable, local_node } =
+            deps;
         let loaded_index = loaded.as_ref().map(|loaded| loaded.last.index);
         let applied = loaded.unwrap_or_else(AppliedMetadata::empty);
         published.store(Arc::new(applied.state.clone()));
@@ -167,6 +171,7 @@ impl MetadataStore {
             observer,
             loaded_index,
             early_lsn,
+            last_submitted,
             durable,
             local_node,
             read_lease,
@@ -583,7 +588,7 @@ impl MetadataStore {
         Ok(inner.applied.dedup.clone())
     }
 
-    /// Makes the current state durable in the key-value store.
+    /// Makes the current state durable in the key-value store, once it is durable in the journal.
     pub async fn flush(&self) -> Result<(), StoreError> {
         self.save(true).await
     }
@@ -611,6 +616,13 @@ impl MetadataStore {
             }
             (inner.applied.clone(), inner.unsaved.replace(Vec::new()))
         };
+        // The store must never be ahead of the durable log, because that reveals a journal that
+        // has lost data. If this wait is cancelled, `unsaved` is lost and the store needs a rewrite.
+        let (index, lsn) = (writer.index.take(), (self.last_submitted)());
+        if self.durable.clone().wait_for(|durable| *durable >= lsn).await.is_err() {
+            return Err(StoreError { reason: "the journal has stopped".into() });
+        }
+        writer.index = index;
         let save = move || {
             match unsaved {
                 Some(records) if !sync || writer.index.is_some() => {

@@ -68,6 +68,11 @@ impl AppliedMetadata {
         }
     }
 
+    /// Returns whether this state includes entries that a log ending at `end` lacks.
+    pub fn is_ahead_of(&self, end: LogEnd) -> bool {
+        self.last.index > end.index || self.last.term > end.term
+    }
+
     pub fn to_snapshot(&self) -> Bytes {
         let mut out = BytesMut::new();
         codec::put(&mut out, &(VERSION, &self.dedup));

@@ -148,20 +148,26 @@ fn an_unusable_store_is_rebuilt_from_the_log() {
 }
 
 #[test]
-fn a_store_that_is_ahead_of_an_intact_log_is_rebuilt() {
-    let mut cluster = start_single();
-    let journal = cluster.node(0).directory.join("journal");
-    let old = cluster.node(0).temp_dir().join("old");
-    cluster.node(0).stop();
-    copy_dir(&journal, &old);
-    cluster.node(0).start();
-    cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
-    cluster.kill(0);
-    fs::remove_dir_all(&journal).unwrap();
-    copy_dir(&old, &journal);
-    cluster.node(0).start();
-    assert!(cluster.channel(0).inspect_queue(1, "late").is_err());
-    await_messages(&cluster, 0);
+fn an_earlier_copy_of_the_journal_is_reported_as_a_loss() {
+    for is_grown in [false, true] {
+        let mut cluster = start_single();
+        if is_grown {
+            grow(&mut cluster);
+        }
+        let journal = cluster.node(0).directory.join("journal");
+        let old = cluster.node(0).temp_dir().join("old");
+        cluster.node(0).stop();
+        copy_dir(&journal, &old);
+        cluster.start(0);
+        cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
+        cluster.node(0).stop();
+        fs::remove_dir_all(&journal).unwrap();
+        copy_dir(&old, &journal);
+        cluster.start(0);
+        cluster.node(0).await_log("has lost data: it is older than the metadata store");
+        cluster.await_depth(0, "late", 0);
+        await_messages(&cluster, 0);
+    }
 }
 
 #[test]

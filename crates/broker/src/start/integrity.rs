@@ -37,11 +37,16 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
         if stored.is_none() {
             return Err(lost_identity_error(data_dir));
         }
-        loss_log::record(data_dir, dir, &loss)
-            .map_err(|error| StartError(format!("failed to record the loss: {error}")))?;
-        identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)?;
+        record_loss(data_dir, dir, &loss)?;
     }
     loss::accept(&*disk::current(), dir).map_err(StartError::new)
+}
+
+/// Records that the node's journal in `dir` has lost data, and marks a cluster node for a resync.
+pub(super) fn record_loss(data_dir: &Path, dir: &Path, loss: &str) -> Result<(), StartError> {
+    loss_log::record(data_dir, dir, loss)
+        .map_err(|error| StartError(format!("failed to record the loss: {error}")))?;
+    Ok(identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)?)
 }
 
 pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {

@@ -4,6 +4,7 @@
 //! | Log | Store | Action |
 //! |---|---|---|
 //! | intact | at an entry of the log | load the store, apply the later entries |
+//! | intact | ahead of the log | the journal has lost data; continue as for a damaged log |
 //! | intact | anything else | rebuild the store from the log |
 //! | damaged, sole member | intact | replace the damaged part with a snapshot of the store |
 //! | damaged, other members | ignored | [`resync`](cluster::resync) |
@@ -23,7 +24,7 @@ use raft::offline::{LogEnd, OfflineError, OfflineLog};
 use raft::recovered::RecoveredLog;
 use runtime::disk;
 
-use crate::start::{OpenedStorage, StartError, highest_seq};
+use crate::start::{OpenedStorage, StartError, highest_seq, integrity};
 
 /// The input for starting the local member of the metadata group.
 pub(super) struct LocalMetadata {
@@ -43,6 +44,9 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
         Ok(kv) => read_store(opened, &**kv),
         Err(error) => Err(StoreError { reason: error.to_string() }),
     };
+    if let Ok(stored) = &stored {
+        detect_rollback(opened, stored)?;
+    }
     let mut log = if opened.identity.sole_member {
         let log = recover_sole_log(opened, stored.as_ref()).await?;
         identity::update(&opened.config.data_dir, |identity| identity.resync = false)?;
@@ -104,6 +108,23 @@ fn read_store(opened: &OpenedStorage, kv: &dyn KvStore) -> Result<AppliedMetadat
     Ok(stored)
 }
 
+/// Records a loss if a journal without any damage lacks entries that the store has applied. An
+/// earlier copy of the journal is complete in itself, so nothing else reveals it.
+pub(super) fn detect_rollback(
+    opened: &mut OpenedStorage,
+    stored: &AppliedMetadata,
+) -> Result<(), StartError> {
+    let is_damaged =
+        opened.identity.needs_resync() || !opened.recovery.report().quarantined.is_empty();
+    let log = OfflineLog::new(METADATA_GROUP.keyspace(), recover_log(opened)?);
+    if !is_damaged && log.is_ok_and(|log| stored.is_ahead_of(log.end())) {
+        let (data_dir, loss) = (&opened.config.data_dir, "it is older than the metadata store");
+        integrity::record_loss(data_dir, &data_dir.join("journal"), loss)?;
+        opened.identity.resync = true;
+    }
+    Ok(())
+}
+
 /// Renames `dir` to `metadata.damaged`, replacing an earlier directory of that name.
 fn rename_to_damaged(dir: &Path) -> io::Result<()> {
     let (disk, target) = (disk::current(), dir.with_extension("damaged"));
@@ -130,17 +151,24 @@ fn verify_log(opened: &OpenedStorage, log: &RecoveredLog) -> Result<LogEnd, Offl
     Ok(log.end())
 }
 
+/// Reads the store of a stopped node.
+pub(super) fn read_offline_store(opened: &OpenedStorage) -> Result<AppliedMetadata, StartError> {
+    let dir = opened.config.data_dir.join("metadata");
+    let kv = opened.platform.open_store(&dir).map_err(StartError::new)?;
+    read_store(opened, &*kv).map_err(StartError::new)
+}
+
 /// Returns the journal operations that repair the log from the store for `recover-metadata`, or
 /// none if the log is readable and not behind the store.
 ///
 /// The repaired log names this node as the only member, so the node must be marked for a resync,
 /// which keeps it from starting with that log.
-pub(super) fn plan_offline_repair(opened: &OpenedStorage) -> Result<Vec<Op>, StartError> {
-    let dir = opened.config.data_dir.join("metadata");
-    let kv = opened.platform.open_store(&dir).map_err(StartError::new)?;
-    let stored = read_store(opened, &*kv).map_err(StartError::new)?;
+pub(super) fn plan_offline_repair(
+    opened: &OpenedStorage,
+    stored: &AppliedMetadata,
+) -> Result<Vec<Op>, StartError> {
     let mut log = recover_log(opened)?;
-    if verify_log(opened, &log).is_ok_and(|end| end >= stored.last) {
+    if verify_log(opened, &log).is_ok_and(|end| !stored.is_ahead_of(end)) {
         return Ok(Vec::new());
     }
     let keyspace = METADATA_GROUP.keyspace();
@@ -154,10 +182,8 @@ async fn recover_sole_log(
     stored: Result<&AppliedMetadata, &StoreError>,
 ) -> Result<RecoveredLog, StartError> {
     let (mut log, local_id) = (recover_log(opened)?, opened.local.node);
-    // Without damage, a store is ahead only by entries that were never confirmed as durable.
-    let has_lost_data = opened.identity.resync || !opened.recovery.report().quarantined.is_empty();
     let damage = match verify_log(opened, &log) {
-        Ok(end) if has_lost_data && stored.is_ok_and(|stored| stored.last > end) => {
+        Ok(end) if stored.is_ok_and(|stored| stored.is_ahead_of(end)) => {
             format!("the entries after {} are missing", end.index)
         }
         Ok(_) => return Ok(log.with_vote_restored()),

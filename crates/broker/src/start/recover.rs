@@ -181,11 +181,19 @@ fn open_and_repair(
     config: Config,
     print: &mut dyn FnMut(&str),
 ) -> Result<OpenedStorage, StartError> {
-    let opened = OpenedStorage::open_offline(config.clone())?;
-    if !opened.identity.needs_resync() || opened.identity.sole_member {
+    let mut opened = OpenedStorage::open_offline(config.clone())?;
+    if opened.identity.sole_member || opened.cluster_id.is_none() {
         return Ok(opened);
     }
-    let ops = local_metadata::plan_offline_repair(&opened).unwrap_or_else(|error| {
+    let stored = local_metadata::read_offline_store(&opened);
+    if let Ok(stored) = &stored {
+        local_metadata::detect_rollback(&mut opened, stored)?;
+    }
+    if !opened.identity.needs_resync() {
+        return Ok(opened);
+    }
+    let ops = stored.and_then(|stored| local_metadata::plan_offline_repair(&opened, &stored));
+    let ops = ops.unwrap_or_else(|error| {
         print(&format!("The metadata log cannot be repaired from the metadata store: {error}."));
         Vec::new()
     });
