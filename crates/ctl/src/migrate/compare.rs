@@ -161,6 +161,11 @@ impl Row {
     fn judge(&self, record: &Record, target: Option<&Queue>) -> (Outcome, &'static str) {
         let is_stream = target.is_some_and(Queue::is_stream);
         let has_other_clients = record.taken.total > 0 || self.surplus > self.possible_duplicates;
+        // Unless they are all in the queue, duplicates can have replaced messages that were dropped
+        // after the last reading before a restart.
+        let may_hide_drops = !is_stream
+            && target.is_some_and(Queue::may_discard)
+            && self.surplus < self.possible_duplicates.max(record.has_shovel_restarted.into());
         if target.is_none() && self.arrived + self.taken_by_others > 0 {
             (Outcome::Missing, "the queue has expired or was deleted on Leveret")
         } else if self.unaccounted > 0 && is_stream {
@@ -179,6 +184,10 @@ impl Row {
             (Outcome::Missing, note)
         } else if self.dropped > 0 {
             (Outcome::Missing, "expired, dropped or purged on Leveret")
+        } else if record.has_target_restarted && may_hide_drops {
+            let note = "the queue restarted on Leveret, and duplicates may have replaced messages \
+                        that its length limit or TTL removed";
+            (Outcome::Missing, note)
         } else if record.has_shovel_restarted {
             (Outcome::Differs, "possible duplicates: the shovel or its node restarted")
         } else if self.possible_duplicates > 0 {

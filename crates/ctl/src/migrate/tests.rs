@@ -497,6 +497,22 @@ fn other_clients_hide_no_loss_at_a_restart_on_leveret() {
 }
 
 #[test]
+fn duplicates_hide_no_drops_at_a_restart_on_leveret() {
+    for (limit, delivered, ready, outcome) in [
+        (json!({"x-max-length": 10}), 10, 10, Outcome::Equal),
+        (json!({"x-max-length": 10}), 14, 10, Outcome::Missing),
+        (json!({"x-max-length": 20}), 14, 14, Outcome::Differs),
+        (json!({}), 14, 10, Outcome::Differs),
+    ] {
+        let source = json!({"messages": 0, "message_stats": {"ack": 10, "deliver_get": delivered}});
+        let target = |id, ready| json!({"counters_id": id, "messages": ready, "arguments": limit});
+        let polls = [target("a", 0), target("b", ready)];
+        let row = drain(&depth(10), &polls.map(|it| (source.clone(), status(1, 0), it))).1;
+        assert_eq!(row.outcome, outcome, "{row:?}");
+    }
+}
+
+#[test]
 fn unforwardable_messages_are_remembered_while_the_shovel_reconnects() {
     let reading =
         |count: u64| (depth(2), json!({"node": "a", "unforwardable_count": count}), depth(8));
