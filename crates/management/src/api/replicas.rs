@@ -82,19 +82,21 @@ async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     for queue in queues {
         let size = queue.members.len();
         if queue.member(node).is_none() && (!even_only || size.is_multiple_of(2)) {
-            tasks.push(Box::pin(add_members(&cx, queue, vec![node])));
+            tasks.push(Box::pin(add_members(&cx, queue, vec![node], 1)));
         }
     }
     Ok(ApiResponse::json(&run_tasks(tasks).await))
 }
 
-/// Adds members one at a time, stopping at the first error.
+/// Adds members one at a time. Fails at the first error, or if `nodes` has fewer than `needed`.
 async fn add_members<N: AdminApi>(
     cx: &RequestContext<N>,
     queue: &Queue,
     nodes: Vec<NodeId>,
+    needed: usize,
 ) -> QueueResult {
-    let mut result: MemberChangeResult = Err(MemberError::NotStable);
+    let missing = needed - nodes.len();
+    let mut result: MemberChangeResult = Err(MemberError::NodeNotRunning);
     for node in nodes {
         // A queue with a lost member never becomes stable by itself.
         let is_repair = !queue.nodes().all(|node| has_copy(cx, queue, node));
@@ -104,10 +106,15 @@ async fn add_members<N: AdminApi>(
             Err(MemberError::NotStable)
         };
         if result.is_err() {
-            break;
+            return result_row(queue, &result);
         }
     }
-    result_row(queue, &result)
+    let row = result_row(queue, &result);
+    if missing == 0 {
+        return row;
+    }
+    let error = format!("too few nodes are available; start, revive or add {missing} more");
+    QueueResult { size: row.size, ..QueueResult::new(queue, Some(&error)) }
 }
 
 /// Whether `node` has a member that is not known to have lost its data.
@@ -135,8 +142,8 @@ async fn remove_members<N: AdminApi>(
 
 /// Grows queues to `count` members, preferring the nodes with the fewest members.
 ///
-/// `vhost_pattern`, `queue_pattern` and `strategy` select the queues. `count` is capped at the
-/// number of running nodes.
+/// `vhost_pattern`, `queue_pattern` and `strategy` select the queues. If too few nodes are
+/// available, a queue grows as far as it can and its result is an error.
 #[utoipa::path(post, path = "/queues/quorum/replicas/grow", request_body = GrowRequest,
     responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
 async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -146,7 +153,6 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let count = count.ok_or_else(|| ApiError::bad_request("count must be a positive number"))?;
     let even_only = is_even_strategy(&request)?;
     let running = cx.node.running_nodes();
-    let count = count.min(running.len());
     let state = cx.node.state();
     let mut load: Vec<(usize, NodeId)> = running
         .iter()
@@ -174,7 +180,7 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
                 *node
             })
             .collect();
-        tasks.push(Box::pin(add_members(&cx, queue, chosen)));
+        tasks.push(Box::pin(add_members(&cx, queue, chosen, count - size)));
     }
     Ok(ApiResponse::json(&run_tasks(tasks).await))
 }

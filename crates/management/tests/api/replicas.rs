@@ -131,9 +131,9 @@ async fn grow_and_shrink_report_one_row_per_queue() {
     assert_eq!((even.status, even.json), (200, json!([])), "no queue has an even member count");
     let grown = api.post(path, json!({"strategy": "all", "queue_pattern": "^q"})).await;
     assert_eq!(grown.json, json!([row("q", json!(2), "ok")]));
-    // The second member of `q` is unreachable, so `q` is not grown further.
     let grown_by_count = api.post("queues/quorum/replicas/grow", json!({"count": 9})).await;
-    assert_eq!(grown_by_count.json, json!([row("r", json!(2), "ok")]), "there are two nodes");
+    let error = "error: too few nodes are available; start, revive or add 7 more";
+    assert_eq!(grown_by_count.json, json!([row("q", json!(2), error), row("r", json!(2), error)]));
     let path = "queues/quorum/replicas/on/leveret%40second/shrink";
     let shrunk = api.delete_with_body(path, json!({"force": true})).await;
     assert_eq!(shrunk.status, 202);
