@@ -133,12 +133,18 @@ pub(super) fn validation_error(reason: &str) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
-/// Lists global parameters.
+/// Whether the user may read a global parameter. Leveret's own tools keep their state under this
+/// prefix, and that state describes all virtual hosts.
+fn is_visible<N: AdminApi>(cx: &RequestContext<N>, parameter: &GlobalParameter) -> bool {
+    cx.user.is_administrator() || !parameter.name.starts_with("leveret_")
+}
+
+/// Lists global parameters. Only administrators see those whose names begin with `leveret_`.
 #[utoipa::path(get, path = "/global-parameters", params(list::ListParams),
     responses((status = 200, body = Vec<GlobalParameterBody<'_>>)))]
 async fn list_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let items = cx.state.global_parameters().map(|parameter| GlobalParameterBody::new(parameter));
-    list::respond(items, &cx.query)
+    let visible = cx.state.global_parameters().filter(|parameter| is_visible(&cx, parameter));
+    list::respond(visible.map(|parameter| GlobalParameterBody::new(parameter)), &cx.query)
 }
 
 /// Returns a global parameter.
@@ -149,6 +155,7 @@ async fn get_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let found = cx
         .state
         .global_parameter(name)
+        .filter(|parameter| is_visible(&cx, parameter))
         .ok_or_else(|| ApiError::missing("Global parameter", name))?;
     Ok(list::respond_one(GlobalParameterBody::new(found), &cx.query))
 }

@@ -111,7 +111,10 @@ async fn tags_determine_access() {
     assert_eq!(monitoring.get("users").await.refusal(), (401, "Not administrator user"));
     assert_eq!(management.get("parameters").await.refusal(), (401, "Not policymaker user"));
     assert_eq!(management.get("global-parameters").await.status, 401);
-    assert_eq!(policymaker.get("global-parameters").await.status, 200);
+    api.put("global-parameters/leveret_migration", json!({"value": "other"})).await;
+    let listed = policymaker.get("global-parameters").await;
+    assert_eq!((listed.status, listed.text.contains("leveret_migration")), (200, false));
+    assert_eq!(policymaker.get("global-parameters/leveret_migration").await.status, 404);
     assert_eq!(management.get("policies/other").await.status, 404);
     assert_eq!(management.get("user-limits/management").await.status, 200);
     let hidden = management.get("user-limits/guest").await;
