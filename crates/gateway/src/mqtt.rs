@@ -92,8 +92,9 @@ impl VhostSession {
         clean_start: bool,
     ) -> Result<(), Error> {
         let Self { state, vhost, principal, access, .. } = self;
-        let is_foreign =
-            state.client_claim(vhost, client_id).is_some_and(|it| it.user != principal.name);
+        let is_foreign = state.client_claim(vhost, client_id).is_some_and(|it| {
+            it.user != principal.name || it.user_backend.as_deref() != principal.user_backend()
+        });
         let mut is_resumed = false;
         for name in session_queues(client_id) {
             let queue = state.queue(vhost, &name);
@@ -136,6 +137,7 @@ impl Gateway {
             client_id: client_id.as_str().into(),
             owner: self.id(),
             user: Arc::clone(&principal.name),
+            user_backend: principal.user_backend().map(Into::into),
         };
         let held = HeldClientId::new(Arc::clone(&self.cx), claim.clone(), Arc::clone(&self.record));
         let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;

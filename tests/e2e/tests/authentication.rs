@@ -107,6 +107,7 @@ fn start_with_service(timeout: &str, cache_ttl: &str) -> Option<(Broker, Arc<Mut
         }
     });
     let mut setup = NodeBuilder::new()
+        .listeners(&["mqtt"])
         .set("auth.backends", "internal,http")
         .set("auth.http.method", "post")
         .set("auth.http.cache_ttl", cache_ttl)
@@ -142,6 +143,18 @@ fn http_backend_decides_instead_of_an_internal_user_of_the_same_name() {
     client.round_trip(1).unwrap();
     client.publish(1, "amq.topic", "other", &Properties::default(), b"").unwrap();
     assert_eq!(client.await_failure(1).reply().unwrap().0, 403);
+}
+
+#[tokio::test]
+async fn external_user_cannot_disconnect_an_mqtt_client_with_the_same_user_name() {
+    let Some((mut broker, _service)) = start_with_service("30s", "1m") else { return };
+    broker.add_user("app", ".*", ".*", ".*");
+    let address = broker.node().listener("mqtt");
+    let device = |password| e2e::mqtt::Options::new(address, "device").login("app", password);
+    let mut owner = device("secret").connect().await.unwrap();
+    let error = device("external").connect().await.unwrap_err();
+    assert!(error.to_string().contains("NotAuthorized"), "{error}");
+    owner.ping().await.unwrap();
 }
 
 #[test]

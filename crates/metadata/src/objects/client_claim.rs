@@ -14,4 +14,7 @@ pub struct ClientClaim {
     /// It may have closed, if its node still keeps a will for it.
     pub owner: ConnectionId,
     pub user: Name,
+    /// The authentication backend that defines the user; `None` for an internal user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_backend: Option<Name>,
 }

@@ -27,7 +27,13 @@ fn connection(node: u16) -> ConnectionId {
 
 fn claim(client_id: &str, node: u16) -> ClientClaim {
     let (vhost, user) = ("/".into(), "guest".into());
-    ClientClaim { vhost, client_id: client_id.into(), owner: connection(node), user }
+    ClientClaim {
+        vhost,
+        client_id: client_id.into(),
+        owner: connection(node),
+        user,
+        user_backend: None,
+    }
 }
 
 /// The state is the number of the node.
