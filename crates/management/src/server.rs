@@ -284,6 +284,9 @@ fn serve_connection(
         client.annotate(&mut request);
         let (router, permit) = (router.clone(), request.extensions().get::<Permit>().cloned());
         async move {
+            if let Some(permit) = &permit {
+                permit.pace().await;
+            }
             match buffer_small_body(request).await {
                 Ok(request) => router.oneshot(request).await.inspect(|response| {
                     if let Some(permit) = &permit {

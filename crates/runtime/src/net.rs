@@ -15,8 +15,9 @@ use crate::env;
 /// several megabytes, which delays an urgent write by seconds on a slow link. Bytes in flight are
 /// not limited.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
-/// Connections that the kernel queues for a listener on `[::]`.
-const BACKLOG: u32 = 1024;
+/// Connections that the kernel queues for a listener, at most `net.core.somaxconn`. Beyond that it
+/// drops them, and their clients retry only after seconds.
+const BACKLOG: u16 = 4096;
 
 /// A reliable byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + fmt::Debug {}
@@ -131,13 +132,15 @@ impl TcpListener {
         let Some(wildcard) =
             wildcard.filter(|found| found.is_ipv6() && found.ip().is_unspecified())
         else {
-            return tokio::net::TcpListener::bind(address).await.map(Self::System);
+            let listener = tokio::net::TcpListener::bind(address).await?;
+            socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
+            return Ok(Self::System(listener));
         };
         let socket = tokio::net::TcpSocket::new_v6()?;
         socket2::SockRef::from(&socket).set_only_v6(ipv6_only)?;
         socket.set_reuseaddr(true)?;
         socket.bind(wildcard)?;
-        socket.listen(BACKLOG).map(Self::System)
+        socket.listen(BACKLOG.into()).map(Self::System)
     }
 
     /// Returns the next connection and its remote address. Cancel safe.

@@ -28,6 +28,10 @@ use crate::net::{TcpListener, TcpStream};
 /// Minimum age of an evicted connection. A burst of clients waits in the kernel's backlog instead of
 /// evicting each other.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_millis(250);
+/// The unauthenticated connections of one address that may send requests without a delay.
+const MAX_UNPACED_CONNECTIONS: usize = 64;
+/// The delay for each further one, which limits the address to about 2,000 requests a second.
+const PACING_INTERVAL: Duration = Duration::from_micros(500);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between warnings about an exhausted budget.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
@@ -319,6 +323,19 @@ impl Permit {
         state.tenants.insert(self.0.id, Arc::clone(tenant));
         drop(state);
         self.mark_authenticated();
+    }
+
+    /// Delays a request if its address has many unauthenticated connections, which would otherwise
+    /// occupy the thread in proportion to their number.
+    pub async fn pace(&self) {
+        let count = {
+            let state = self.0.budget.state.lock();
+            let connections = state.pending.get(&*self.0.source.lock());
+            connections.filter(|all| all.contains_key(&self.0.id)).map_or(0, BTreeMap::len)
+        };
+        if let Ok(excess @ 1..) = u32::try_from(count.saturating_sub(MAX_UNPACED_CONNECTIONS)) {
+            sleep(PACING_INTERVAL * excess).await;
+        }
     }
 
     /// Records a response of `bytes` to an unauthenticated client. Older connections are evicted if

@@ -82,3 +82,18 @@ async fn unread_responses_are_bounded() {
     let evicted: Vec<_> = held.iter().map(|permit| *permit.0.evicted.borrow()).collect();
     assert_eq!(evicted, [true, false, false]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_unauthenticated_connections_of_a_busy_address_are_paced() {
+    let budget = SocketBudget::new(4096, Pool::new(1 << 30));
+    let mut permits = Vec::new();
+    for host in [2].into_iter().chain([1; 265]) {
+        permits.extend(admit(&budget, Protocol::Http, host).await);
+    }
+    permits[1].mark_authenticated();
+    for (permit, millis) in permits.iter().zip([0, 0, 100]) {
+        let start = Instant::now();
+        permit.pace().await;
+        assert_eq!(start.elapsed().as_millis(), millis);
+    }
+}
