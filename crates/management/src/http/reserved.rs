@@ -53,7 +53,9 @@ impl UserMemory {
     /// which limits the number of users who hold such uncounted memory.
     pub(crate) async fn admit(&self, bytes: usize) -> ApiResult<Reservation> {
         match &self.tenants {
-            Some(all) if bytes > CHUNK_BYTES && all.available() == 0 => Err(exhausted()),
+            Some(all) if bytes > CHUNK_BYTES && all.available() == 0 => {
+                self.pool.try_reserve(bytes as u64).ok_or_else(exhausted)
+            }
             Some(_) if bytes > CHUNK_BYTES => self.reserve(bytes).await,
             _ => Ok(self.pool.charge(bytes as u64)),
         }

@@ -9,6 +9,8 @@ use std::task::{Context, Poll, Waker, ready};
 
 /// One tenant's share is this fraction of a pool.
 const SHARE_DIVISOR: u64 = 4;
+/// A tenant may hold this fraction of a pool even if others have filled it.
+const GUARANTEE_DIVISOR: u64 = 64;
 
 /// A shared byte counter with a capacity. Clones are the same pool.
 ///
@@ -54,7 +56,8 @@ impl Pool {
 
     /// Returns the share of `tenant`: a pool with a quarter of the capacity, whose reservations
     /// also count towards this pool. A tenant that has filled its share waits there, and not in
-    /// front of other tenants.
+    /// front of other tenants. Its first 1/64 of this pool is granted until twice the capacity is
+    /// in use, so that a few tenants together cannot stop the rest.
     #[must_use]
     pub fn share(&self, tenant: &str) -> Self {
         let mut shares = self.0.shares.lock().unwrap_or_else(PoisonError::into_inner);
@@ -100,7 +103,9 @@ impl Pool {
     /// Reserves `bytes`, or returns `None` if the pool is full.
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
         self.try_add(bytes).then_some(())?;
-        if let Some(parent) = &self.0.parent {
+        if let Some(parent) = &self.0.parent
+            && !self.try_add_guaranteed(bytes)
+        {
             let Some(reservation) = parent.try_reserve(bytes) else {
                 self.release(bytes);
                 return None;
@@ -151,6 +156,15 @@ impl Pool {
     fn try_add(&self, bytes: u64) -> bool {
         let add = |used: u64| used.checked_add(bytes).filter(|_| used < self.capacity());
         self.0.used.fetch_update(SeqCst, SeqCst, add).is_ok()
+    }
+
+    /// Adds `bytes`, which this share has granted, to its parent if they are within the guarantee.
+    fn try_add_guaranteed(&self, bytes: u64) -> bool {
+        let parent = self.0.parent.as_ref().filter(|parent| {
+            self.used() <= parent.capacity() / GUARANTEE_DIVISOR
+                && parent.used() / 2 < parent.capacity()
+        });
+        parent.map(|parent| parent.charge(bytes).forget()).is_some()
     }
 
     fn waiters(&self) -> MutexGuard<'_, Waiters> {
@@ -204,7 +218,9 @@ impl Future for Reserve {
         let this = self.get_mut();
         if this.in_parent.is_none() {
             ready!(this.poll_pool(context));
-            this.in_parent = this.pool.0.parent.as_ref().map(|parent| {
+            let parent = this.pool.0.parent.as_ref();
+            let parent = parent.filter(|_| !this.pool.try_add_guaranteed(this.bytes));
+            this.in_parent = parent.map(|parent| {
                 let mut reserve = parent.reserve(this.bytes);
                 reserve.has_priority = this.has_priority;
                 Box::new(reserve)
@@ -288,6 +304,22 @@ mod tests {
         fn wake(self: Arc<Self>) {
             self.0.fetch_add(1, SeqCst);
         }
+    }
+
+    #[test]
+    fn a_small_tenant_is_served_until_the_pool_is_filled_twice() {
+        let pool = Pool::new(640);
+        let poll = |mut reserve: Reserve| {
+            Pin::new(&mut reserve).poll(&mut Context::from_waker(Waker::noop()))
+        };
+        let (mut others, share) = (pool.share("greedy").charge(640), pool.share("small"));
+        let held = share.try_reserve(6).unwrap();
+        assert!(share.try_reserve(5).is_none() && poll(share.reserve(5)).is_pending());
+        assert!(poll(share.reserve(4)).is_ready());
+        others.resize(1280);
+        assert!(share.try_reserve(1).is_none());
+        drop((held, others));
+        assert_eq!(pool.used(), 0);
     }
 
     #[test]
