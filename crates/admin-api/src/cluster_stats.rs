@@ -81,7 +81,7 @@ pub struct QueueInfo {
     pub stats: QueueStats,
     /// Whether the numbers in `stats` are known. If not, they must not be shown as zeros.
     pub has_stats: bool,
-    /// Omits consumers that are connected to a node that did not respond.
+    /// Those that the query selects, except on nodes that did not respond.
     pub consumers: Vec<ConsumerInfo>,
     /// Shared, because many queues have the same placement.
     pub placement: Arc<QueuePlacement>,

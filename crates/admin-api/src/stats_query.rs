@@ -10,8 +10,10 @@ pub struct StatsQuery {
     /// Query all nodes instead of only the local node.
     #[serde(skip)]
     pub cluster_wide: bool,
-    /// Queues with their consumers.
+    /// Queues, each with its exclusive or single active consumer.
     pub queues: bool,
+    /// All consumers of those queues. Clients decide how large this is, so select few queues.
+    pub consumers: bool,
     /// Quorum queue members, used to determine which are online.
     pub members: bool,
     /// Only this queue.
@@ -33,10 +35,11 @@ pub struct StatsQuery {
 }
 
 impl StatsQuery {
-    /// Everything except exchange counters, `queue_sums` and `head_timestamps`.
+    /// Everything except `consumers`, `exchanges`, `queue_sums` and `head_timestamps`.
     pub const ALL: Self = Self {
         cluster_wide: true,
         queues: true,
+        consumers: false,
         members: true,
         only_queue: None,
         only_queues: None,
@@ -50,7 +53,6 @@ impl StatsQuery {
     pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
     pub const EXCHANGES: Self =
         Self { queues: false, clients: false, nodes: false, ..Self::TOTALS };
-    /// Queues and consumers.
     pub const QUEUES: Self =
         Self { clients: false, nodes: false, head_timestamps: true, ..Self::ALL };
     /// Connections and channels.
@@ -59,7 +61,7 @@ impl StatsQuery {
 
     /// One queue and its consumers.
     pub fn queue(queue: QueueId) -> Self {
-        Self { only_queue: Some(queue.0), ..Self::QUEUES }
+        Self { only_queue: Some(queue.0), consumers: true, ..Self::QUEUES }
     }
 
     /// Restricts the query to the local node.

@@ -7,6 +7,7 @@ use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
 };
 use metadata::arguments;
+use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
 use model::refusal::code;
@@ -15,7 +16,7 @@ use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
 use queue_shard::rpc::response::Reply as QueueReply;
-use runtime::memory::Pool;
+use runtime::memory::{Pool, Reservation};
 
 use crate::{Gateway, VhostSession, reply_to, stream};
 
@@ -25,6 +26,10 @@ const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
+/// The memory for consumers and channels that a limited virtual host gets for each connection that
+/// it may open. Every listing copies them several times, so a whole share could raise the alarm.
+const LIMITED_CONNECTION_BYTES: u64 = 64 << 10;
+const MIN_LIMITED_BYTES: u64 = 4 << 20;
 
 /// How many consumers one connection may have. The absolute limit bounds the time for which removing
 /// them occupies a shard.
@@ -33,6 +38,16 @@ pub(crate) fn max_consumers(pool: &Pool) -> u64 {
 }
 
 impl Gateway {
+    /// Reserves memory for a consumer or channel. Returns `None` if the virtual host has no more.
+    pub(super) fn reserve_consumer_memory(&self, bytes: u64) -> Result<Option<Reservation>, Error> {
+        let VhostSession { state, vhost, .. } = self.session()?;
+        let share = self.cx.memory.consumers.share(vhost);
+        let limit = (state.vhost_limit(vhost, VhostLimit::MaxStorageBytes))
+            .and(state.vhost_limit(vhost, VhostLimit::MaxConnections))
+            .map(|count| count.saturating_mul(LIMITED_CONNECTION_BYTES).max(MIN_LIMITED_BYTES));
+        Ok(share.try_reserve(bytes).filter(|_| limit.is_none_or(|limit| share.used() <= limit)))
+    }
+
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate { mechanism, client_properties } => {
@@ -260,11 +275,12 @@ impl Gateway {
             && queue.has_raft_group();
         let mut credit =
             BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
-        let memory = self.cx.memory.consumers.share(&vhost).try_reserve(bytes);
+        let memory = self.reserve_consumer_memory(bytes)?;
         let slots = self.consumer_slots.try_reserve(1).zip(memory).ok_or_else(|| {
             Error::limit_reached(format!(
-                "cannot consume from queue '{name}' in vhost '{vhost}': this connection or node has \
-                 as many consumers as its memory allows; cancel some or raise memory.limit"
+                "cannot consume from queue '{name}' in vhost '{vhost}': this connection, virtual \
+                 host or node has as many consumers as its memory allows; cancel some, or raise \
+                 memory.limit and the limits of the virtual host"
             ))
         })?;
         credit.hold(slots.into());
@@ -283,7 +299,7 @@ impl Gateway {
             flow: consume.flow,
             window: credit.window(window),
             credit: credit.bytes,
-            arguments: consume.arguments,
+            arguments: Arc::new(consume.arguments),
             user,
             user_incarnation,
         };

@@ -152,8 +152,7 @@ impl Gateway {
         let principal = self.principal()?;
         let mut memory = None;
         if self.channel_permits.len() >= UNRESERVED_CHANNELS {
-            let share = self.cx.memory.consumers.share(&self.session()?.vhost);
-            memory = Some(share.try_reserve(CHANNEL_BYTES).ok_or_else(|| {
+            memory = Some(self.reserve_consumer_memory(CHANNEL_BYTES)?.ok_or_else(|| {
                 limit_reached(Error::not_allowed(
                     "this virtual host or node has as many channels and consumers as its memory \
                      allows; close some or raise memory.limit",

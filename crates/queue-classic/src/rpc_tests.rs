@@ -366,7 +366,7 @@ async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
             flow: Flow::Prefetch(1),
             window: 0,
             credit: 0,
-            arguments: amq_protocol_types::FieldTable::default(),
+            arguments: amq_protocol_types::FieldTable::default().into(),
             user: "guest".into(),
             user_incarnation: 1,
         };

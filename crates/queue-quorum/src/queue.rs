@@ -744,7 +744,7 @@ impl RpcQueue for QuorumQueue {
                 Flow::Prefetch(count) => count,
                 Flow::Granted => 0,
             },
-            arguments: subscription.arguments.clone(),
+            arguments: Arc::clone(&subscription.arguments),
             user: subscription.user.as_str().into(),
             timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
         });

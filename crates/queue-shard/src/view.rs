@@ -141,7 +141,7 @@ pub struct ConsumerView {
     pub no_ack: bool,
     pub exclusive: bool,
     pub prefetch: u16,
-    pub arguments: FieldTable,
+    pub arguments: std::sync::Arc<FieldTable>,
     pub user: std::sync::Arc<str>,
     /// Acknowledgement timeout in milliseconds.
     pub timeout: Option<u64>,

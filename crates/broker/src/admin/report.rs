@@ -51,12 +51,12 @@ pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
         drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
     }
     let leaderless = queues.extract_if(.., |view| is_leaderless(view));
-    let leaderless = leaderless.map(queue_report).collect();
+    let leaderless = leaderless.map(|view| queue_report(view, query)).collect();
     let totals = views::counters(node);
     let traffic = &node.totals.traffic;
     NodeReport {
         id: node.cluster.local.node,
-        queues: queues.into_iter().map(queue_report).collect(),
+        queues: queues.into_iter().map(|view| queue_report(view, query)).collect(),
         leaderless,
         queue_sums,
         members: member_reports(node, query),
@@ -86,12 +86,15 @@ fn is_leaderless(view: &QueueView) -> bool {
     view.is_leaderless && view.term.is_none()
 }
 
-fn queue_report(view: QueueView) -> QueueReport {
+fn queue_report(view: QueueView, query: &StatsQuery) -> QueueReport {
+    let selected = view.consumers.iter().enumerate().filter(|(_, consumer)| {
+        query.consumers || consumer.exclusive || view.active_consumer == Some(consumer.id)
+    });
     QueueReport {
         id: view.id,
         term: view.term.unwrap_or(0),
         stats: views::queue_stats(&view),
-        consumers: (0..view.consumers.len()).map(|index| consumer_report(&view, index)).collect(),
+        consumers: selected.map(|(index, _)| consumer_report(&view, index)).collect(),
         voters: view.voters,
         learners: view.learners,
     }
@@ -107,7 +110,7 @@ fn consumer_report(queue: &QueueView, index: usize) -> ConsumerReport {
         ack_required: !consumer.no_ack,
         exclusive: consumer.exclusive,
         prefetch_count: u32::from(consumer.prefetch),
-        arguments: consumer.arguments.clone(),
+        arguments: (*consumer.arguments).clone(),
         user: consumer.user.to_string(),
         timeout_ms: consumer.timeout,
         is_active: queue.active_consumer == Some(consumer.id),

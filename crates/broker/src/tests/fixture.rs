@@ -196,7 +196,7 @@ impl Client {
             flow: Flow::Prefetch(0),
             window: self.node.gateway.config.consumer_window,
             credit: 0,
-            arguments: FieldTable::default(),
+            arguments: FieldTable::default().into(),
             user: "guest".into(),
             user_incarnation: 1,
         };

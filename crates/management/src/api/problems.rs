@@ -214,7 +214,7 @@ async fn collect_facts<N: AdminApi>(node: &N, rates: &Rates) -> Facts {
     let before = node.state();
     sleep(STARTUP_GRACE).await;
     let started_at_ms = now_ms();
-    let query = StatsQuery { clients: false, ..StatsQuery::ALL };
+    let query = StatsQuery { clients: false, consumers: true, ..StatsQuery::ALL };
     let (stats, health, lost_members, copies, shovels) = tokio::join!(
         timeout(STATS_TIMEOUT, node.cluster_stats(query)),
         node.member_health(None),

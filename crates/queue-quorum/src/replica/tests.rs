@@ -24,7 +24,7 @@ fn consume(node_boot: NodeBoot, consumer: u64) -> QueueCommand {
         flow: Flow::Prefetch(1),
         window: 1 << 20,
         credit: 0,
-        arguments: amq_protocol_types::FieldTable::default(),
+        arguments: amq_protocol_types::FieldTable::default().into(),
         user: "guest".into(),
         user_incarnation: 1,
     }))

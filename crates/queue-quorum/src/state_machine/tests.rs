@@ -92,7 +92,7 @@ fn consume(node_boot: NodeBoot, consumer: u64, prefetch: u16) -> QueueCommand {
         flow: Flow::Prefetch(prefetch),
         window: 0,
         credit: 0,
-        arguments: amq_protocol_types::FieldTable::default(),
+        arguments: amq_protocol_types::FieldTable::default().into(),
         user: "guest".into(),
         user_incarnation: 1,
     }))

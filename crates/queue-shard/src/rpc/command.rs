@@ -212,7 +212,7 @@ pub struct ConsumerSpec {
     /// Base credit in bytes; 0 is unlimited.
     pub credit: u32,
     #[serde(with = "field_table")]
-    pub arguments: amq_protocol_types::FieldTable,
+    pub arguments: std::sync::Arc<amq_protocol_types::FieldTable>,
     pub user: String,
     /// Distinguishes the user from a later one with the same name.
     pub user_incarnation: u64,
@@ -473,6 +473,8 @@ impl QueueCommand {
 
 /// Keeps a table in its AMQP encoding, whose parser limits the nesting, unlike the derived one.
 mod field_table {
+    use std::sync::Arc;
+
     use amq_protocol_types::FieldTable;
     use amqp_codec::table;
     use serde::de::Error as _;
@@ -483,8 +485,10 @@ mod field_table {
         to.serialize_bytes(&table::encode(fields)[4..])
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<FieldTable, D::Error> {
-        table::parse(<&[u8]>::deserialize(from)?).map_err(D::Error::custom)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Arc<FieldTable>, D::Error> {
+        table::parse(<&[u8]>::deserialize(from)?).map(Arc::new).map_err(D::Error::custom)
     }
 }
 

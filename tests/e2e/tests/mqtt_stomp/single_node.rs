@@ -313,6 +313,22 @@ fn a_stomp_subscription_ends_with_its_topic_permission() {
 }
 
 #[test]
+fn a_limited_virtual_host_has_few_consumers() {
+    let Some((mut broker, _)) = start() else { return };
+    for (limit, value) in [("max-storage-bytes", 1 << 30), ("max-connections", 50)] {
+        broker.api.put(&format!("vhost-limits/%2F/{limit}"), &json!({ "value": value }));
+    }
+    let mut client = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
+
+    let refused = (0..5000).find(|id| {
+        let headers = [("destination", "/queue/q"), ("id", &id.to_string())];
+        client.call("SUBSCRIBE", &headers, "").is_err()
+    });
+
+    assert!(matches!(refused, Some(1000..)), "{refused:?}");
+}
+
+#[test]
 fn one_connection_cannot_use_up_the_consumers_of_a_node() {
     let setup = NodeBuilder::new().listeners(&["stomp"]).set("memory.limit", "128MiB");
     let Some(mut broker) = Broker::start_local(setup) else { return };

@@ -869,7 +869,7 @@ impl TestClient {
             flow,
             window: CONSUMER_WINDOW,
             credit: 0,
-            arguments: amq_protocol_types::FieldTable::default(),
+            arguments: amq_protocol_types::FieldTable::default().into(),
             user: "guest".into(),
             user_incarnation: 1,
         };

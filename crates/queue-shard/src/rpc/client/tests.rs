@@ -81,7 +81,7 @@ impl Fixture {
             flow: Flow::Prefetch(0),
             window: 0,
             credit: credit.bytes,
-            arguments: amq_protocol_types::FieldTable::default(),
+            arguments: amq_protocol_types::FieldTable::default().into(),
             user: "guest".to_owned(),
             user_incarnation: 0,
         });

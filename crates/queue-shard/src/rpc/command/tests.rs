@@ -72,7 +72,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             flow: Flow::Prefetch(9),
             window: 10,
             credit: 5,
-            arguments: table(),
+            arguments: table().into(),
             user: "guest".into(),
             user_incarnation: 1,
         })),
