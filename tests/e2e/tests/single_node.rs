@@ -224,7 +224,7 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
     });
     assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
 
-    // Undoing the move in the node's journal leaves the state of a crash after the copy.
+    // Undoing the move in the node's journal and store leaves the state of a crash after the copy.
     let journal = cluster.node(0).directory.join("journal");
     let old = cluster.node(0).temp_dir().join("old");
     cluster.node(0).stop();
@@ -233,6 +233,7 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
     cluster.node(0).stop();
     fs::remove_dir_all(&journal).unwrap();
     copy_dir(&old, &journal);
+    fs::remove_dir_all(journal.with_file_name("metadata")).unwrap();
     cluster.node(0).start();
     until("the queues move again", || cluster.node(0).log().matches("moving queues").count() == 2);
 
