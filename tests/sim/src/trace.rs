@@ -1,6 +1,6 @@
 //! The record of a run: an optional printed trace, its digest, and event counts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,6 +16,7 @@ use crate::world;
 thread_local! {
     static DIGEST: RefCell<DefaultHasher> = RefCell::default();
     static COUNTS: RefCell<BTreeMap<String, u64>> = RefCell::default();
+    static HAS_DAMAGED_FILE: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Starts recording, and makes any panic fail the run. Prints the events that match `filter`.
@@ -41,10 +42,20 @@ struct Recorder;
 
 impl<S: tracing::Subscriber> Layer<S> for Recorder {
     fn on_event(&self, event: &tracing::Event<'_>, _: Context<'_, S>) {
+        // A false report takes a node out of the majority, which the other checks rarely notice.
+        assert!(
+            event.metadata().target() != "journal_pair::loss_log" || HAS_DAMAGED_FILE.get(),
+            "a node reports a loss of data, although no file was damaged"
+        );
         // Fields are left out because a few of them measure real time.
         record(event.metadata().name());
         world::current().logged.notify_waiters();
     }
+}
+
+/// Allows nodes to report a loss of data from now on.
+pub(crate) fn expect_loss() {
+    HAS_DAMAGED_FILE.set(true);
 }
 
 /// Adds an event, its host and its time to the digest.

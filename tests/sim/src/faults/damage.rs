@@ -41,6 +41,7 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
     };
     damage_file(&host(victim).disk.borrow(), fault);
     operator.is_victim_damaged.set(true);
+    crate::trace::expect_loss();
     for node in stopped {
         outage().await;
         operator.start(node);
