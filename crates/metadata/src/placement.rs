@@ -48,9 +48,9 @@ pub struct Defaults {
 
 /// Returns the home node of a new classic queue.
 ///
-/// A non-exclusive queue with the `balanced` locator goes to the running node with the fewest
-/// classic queues, or to one chosen by hash if the cluster has more than `MAX_COUNTED_QUEUES`
-/// queues. Any other queue goes to the declaring node.
+/// A non-exclusive queue that has the `balanced` locator or is declared on a witness goes to the
+/// running node with the fewest classic queues, or to one chosen by hash if the cluster has more
+/// than `MAX_COUNTED_QUEUES` queues. Any other queue goes to the declaring node.
 pub fn choose_home(
     state: &State,
     declaring_node: NodeId,
@@ -60,7 +60,8 @@ pub fn choose_home(
 ) -> NodeId {
     let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
     let locator = locator(state, QueueKind::Classic, vhost, name, arguments, defaults);
-    if exclusive_owner.is_some() || locator == Locator::ClientLocal {
+    let can_host = state.node(declaring_node).is_none_or(|node| node.can_host_queues());
+    if exclusive_owner.is_some() || (locator == Locator::ClientLocal && can_host) {
         return declaring_node;
     }
     let load = |node: NodeId| {
@@ -68,10 +69,13 @@ pub fn choose_home(
         (state.queues_by_id.len() <= MAX_COUNTED_QUEUES)
             .then(|| classic.filter(|queue| queue.home == node).count())
     };
+    let is_preferred = |node: &Node| node.accepts_new_queues() && is_up(node.id);
     state
         .nodes()
-        .filter(|node| node.accepts_new_queues() && is_up(node.id))
-        .min_by_key(|node| (load(node.id), placement_hash(vhost, name, node.id)))
+        .filter(|node| if can_host { is_preferred(node) } else { node.can_host_queues() })
+        .min_by_key(|node| {
+            (!is_up(node.id), node.maintenance, load(node.id), placement_hash(vhost, name, node.id))
+        })
         .map_or(declaring_node, |node| node.id)
 }
 
@@ -230,6 +234,19 @@ mod tests {
     fn place(state: &State, queue: &str, arguments: &FieldTable) -> Vec<u64> {
         let members = choose_members(state, NodeId(2), "/", queue, arguments, DEFAULTS, |_| true);
         members.into_iter().map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn a_witness_is_the_home_only_of_exclusive_queues() {
+        let (state, witness) = (cluster(2, 1), NodeId(3));
+        let mut declare = crate::fixture::queue("q");
+        let home = |declare: &_, up: &[u64]| {
+            choose_home(&state, witness, declare, DEFAULTS, |node| up.contains(&node.0))
+        };
+        assert_eq!([home(&declare, &[1, 3]), home(&declare, &[2, 3])], [NodeId(1), NodeId(2)]);
+        assert_ne!(home(&declare, &[3]), witness);
+        declare.exclusive_owner = Some(model::id::ConnectionId(1));
+        assert_eq!(home(&declare, &[1, 2, 3]), witness);
     }
 
     #[test]

@@ -117,7 +117,7 @@ settings! {
         /// one shard per CPU.
         shards: usize = 0, count(0, 256);
         /// Role of this node in a cluster. A "witness" votes in the metadata Raft group but
-        /// hosts no quorum queue members.
+        /// gets no new queues, except the exclusive queues of its own clients.
         role: NodeRole = "full", choice!["full" => NodeRole::Full, "witness" => NodeRole::Witness];
         /// Failure domain of this node, such as a rack or a data centre; empty if unspecified.
         /// The members of a quorum queue are spread across zones as evenly as possible.

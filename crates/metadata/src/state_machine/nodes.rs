@@ -87,18 +87,18 @@ impl State {
         };
         let (can_host, name) = (node.can_host_queues(), Arc::clone(&node.name));
         self.insert_node(node, out);
-        if can_host {
-            self.inherit_copies(&name, id, out);
-        }
+        self.inherit_copies(&name, id, can_host, out);
         Ok(())
     }
 
     /// Assigns the journal copies and durable classic queues of a wiped node's previous
-    /// incarnations to its new incarnation.
-    fn inherit_copies(&mut self, name: &str, id: NodeId, out: &mut Outcome) {
+    /// incarnations to its new incarnation. A witness gets the queues too, or they would stay down.
+    fn inherit_copies(&mut self, name: &str, id: NodeId, can_host: bool, out: &mut Outcome) {
         let wiped = self.nodes().filter(|node| node.lost && *node.name == *name);
         for old in wiped.map(|node| node.id).collect::<Vec<_>>() {
-            self.reassign_copies(old, id, out);
+            if can_host {
+                self.reassign_copies(old, id, out);
+            }
             let queues = self.all_queues().filter(|queue| queue.is_local_to(old));
             for queue in queues.map(|queue| queue.id).collect::<Vec<_>>() {
                 self.recreate_queue(queue, id, out);
