@@ -568,7 +568,7 @@ impl RpcQueue for QuorumQueue {
             (QueueOp::Browse(request), Some(replica)) => {
                 // The client can learn of a new leader before the local replica steps down.
                 if self.proxy.client.leader().map(|leader| leader.term) == replica.leader_term() {
-                    replica.browse(cx, self.proxy.spec.id, *request);
+                    replica.browse(cx, &self.proxy.spec, request);
                 }
             }
             (QueueOp::Unacknowledged(request), Some(replica)) => {

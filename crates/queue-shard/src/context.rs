@@ -79,7 +79,8 @@ pub struct ShardContext {
     pub durable_lsn: Lsn,
     /// Whether bodies were read from the journal, which may have overfilled the cache.
     pub bodies_loaded: bool,
-    pub(super) forwarding_time: TimeBudget,
+    /// Limits forwarding and the search for retained messages.
+    pub time_budget: TimeBudget,
     pub(super) posted_letters: PostedLetters,
     /// Whether the queues may lack a completed change of policies or bindings. They then discard and
     /// forward nothing. [`ShardEvent::LeaseChanged`] announces each change.
@@ -138,7 +139,7 @@ impl ShardContext {
             batch_confirms: Vec::new(),
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
-            forwarding_time: TimeBudget::default(),
+            time_budget: TimeBudget::default(),
             posted_letters: PostedLetters::default(),
             is_outdated: false,
             dirty: Vec::new(),

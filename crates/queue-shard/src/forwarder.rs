@@ -435,7 +435,7 @@ impl Forwarder {
         source: SourceQueue<'_>,
         reason: DiscardReason,
     ) -> u64 {
-        if cx.forwarding_time.pause(&source.spec.vhost, cx.now + LARGE_DEBT).is_none() {
+        if cx.time_budget.pause(&source.spec.vhost, cx.now + LARGE_DEBT).is_none() {
             self.send(cx, source, true);
         }
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
@@ -452,7 +452,7 @@ impl Forwarder {
     /// Sets the deadline for the end of a pause.
     fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
         if cx.now >= self.paused_until
-            && let Some(pause) = (cx.forwarding_time.pause(vhost, cx.now))
+            && let Some(pause) = (cx.time_budget.pause(vhost, cx.now))
                 .or_else(|| cx.posted_letters.is_full(vhost).then_some(Duration::ZERO))
         {
             // The random delay gives each waiting queue the same chance of the next turn.
@@ -470,7 +470,7 @@ impl Forwarder {
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
         if !spent.is_zero() {
-            cx.forwarding_time.charge(&source.spec.vhost, now, spent, ORDINARY_PASS);
+            cx.time_budget.charge(&source.spec.vhost, now, spent, ORDINARY_PASS);
         }
     }
 

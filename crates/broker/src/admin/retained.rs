@@ -76,7 +76,7 @@ pub(super) async fn read_local(
     let name = || node.config.node.name.clone();
     let not_serving = || BrowseError::NotServing(name());
     let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
-    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let _memory = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES).await;
     let (mut page, mut bytes, mut failed_seq, mut attempts) = (Page::default(), 0, None, 0);
     loop {
         let (reply_tx, reply_rx) = oneshot::channel();

@@ -1,11 +1,12 @@
 //! Reads the messages of a quorum queue or delay queue without changing them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use model::id::QueueId;
 use queue_shard::browse::BrowseRequest;
-use queue_shard::command::{Batch, Command};
+use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::context::ShardContext;
+use queue_shard::spec::QueueSpec;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
 
 use super::Replica;
@@ -15,7 +16,34 @@ use crate::state_machine::store::Store;
 
 impl Replica {
     /// Serves the request on the leader, and drops it on a follower.
-    pub(crate) fn browse(&self, cx: &ShardContext, queue: QueueId, request: BrowseRequest) {
+    pub(crate) fn browse(
+        &self,
+        cx: &mut ShardContext,
+        spec: &QueueSpec,
+        request: Box<BrowseRequest>,
+    ) {
+        if request.topics.is_none() {
+            return self.select_and_read(cx, spec, *request);
+        }
+        // Any subscriber can start a search for retained messages, and make it expensive.
+        let started_at = cx.journal.now();
+        if let Some(pause) = cx.time_budget.pause(&spec.vhost, started_at) {
+            let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);
+            runtime::task::spawn(async move {
+                tokio::time::sleep(pause).await;
+                if !request.reply_tx.is_closed() {
+                    inbox.post(Batch::single(Command::Queue(queue, QueueOp::Browse(request))));
+                }
+            });
+            return;
+        }
+        self.select_and_read(cx, spec, *request);
+        let now = cx.journal.now();
+        let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
+        cx.time_budget.charge(&spec.vhost, now, spent, Duration::ZERO);
+    }
+
+    fn select_and_read(&self, cx: &ShardContext, spec: &QueueSpec, request: BrowseRequest) {
         let Some(leader) = &self.leader else { return };
         let now = cx.now.max(self.machine.timestamp());
         let messages = match (self.machine.store(), &request.topics) {
@@ -36,7 +64,7 @@ impl Replica {
             entry.arrived_at = self.machine.store().arrived_at(entry.seq);
         }
         let (locations, _) = reads.finish();
-        let inbox = Arc::clone(&cx.inbox);
+        let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);
         self.read_in_background(cx, locations, move |bodies| {
             batch.fill(bodies.into_iter().map(|(seq, result)| (seq, result.ok())));
             if batch.entries.iter().all(|entry| entry.message.is_some()) {
