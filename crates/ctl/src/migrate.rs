@@ -170,6 +170,8 @@ fn delete_placement_policies(client: &Client) -> Result<()> {
 
 pub(crate) fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
     // The state goes first, so that a running command stops instead of replacing the shovels.
+    // Only administrators see it, so this must fail for others before it seems to be absent.
+    http::get(&cx.client, "users")?;
     state::delete(&cx.client)?;
     let shovels = plan::parse_shovels(&http::get(&cx.client, "shovels")?);
     for key in shovels.keys() {

@@ -164,7 +164,7 @@ impl Row {
         // Unless they are all in the queue, duplicates can have replaced messages that were dropped
         // after the last reading before a restart.
         let may_hide_drops = !is_stream
-            && target.is_some_and(Queue::may_discard)
+            && record.may_have_discarded
             && self.surplus < self.possible_duplicates.max(record.has_shovel_restarted.into());
         if target.is_none() && self.arrived + self.taken_by_others > 0 {
             (Outcome::Missing, "the queue has expired or was deleted on Leveret")

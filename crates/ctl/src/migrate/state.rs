@@ -115,6 +115,8 @@ pub(super) struct Record {
     pub(super) counters_id: Option<String>,
     /// That ID has changed, so Leveret's counters are incomplete.
     pub(super) has_target_restarted: bool,
+    /// The queue on Leveret has had a length limit or TTL at some reading.
+    pub(super) may_have_discarded: bool,
     pub(super) forwarded: Counter,
     pub(super) forwarded_again: Counter,
     pub(super) possible_duplicates: Counter,
@@ -212,6 +214,7 @@ impl Record {
             self.has_target_restarted = true;
             (self.arrived.last, self.taken.last, self.evicted.last) = (0, 0, 0);
         }
+        self.may_have_discarded |= target.may_discard();
         self.arrived.observe(target.arrivals());
         self.taken.observe(target.counter("deliver_get"));
         self.evicted.observe(target.evicted());

@@ -505,8 +505,11 @@ fn duplicates_hide_no_drops_at_a_restart_on_leveret() {
         (json!({}), 14, 10, Outcome::Differs),
     ] {
         let source = json!({"messages": 0, "message_stats": {"ack": 10, "deliver_get": delivered}});
-        let target = |id, ready| json!({"counters_id": id, "messages": ready, "arguments": limit});
-        let polls = [target("a", 0), target("b", ready)];
+        // The limit has been removed by the last reading.
+        let polls = [
+            json!({"counters_id": "a", "messages": 0, "arguments": limit}),
+            json!({"counters_id": "b", "messages": ready}),
+        ];
         let row = drain(&depth(10), &polls.map(|it| (source.clone(), status(1, 0), it))).1;
         assert_eq!(row.outcome, outcome, "{row:?}");
     }

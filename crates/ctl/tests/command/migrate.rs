@@ -97,7 +97,7 @@ fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
 
 #[test]
 fn abort_deletes_only_its_own_shovels_and_the_state() {
-    let responses = [SAVED, DONE, DONE, SHOVEL, DONE, NONE];
+    let responses = [NONE, SAVED, DONE, DONE, SHOVEL, DONE, NONE];
     let (exit, _, _, mut requests) = run_ctl(&["migrate", "--abort"], &responses);
     assert_eq!(exit, Exit::Success);
     requests.retain(|request| !request.starts_with("GET "));
