@@ -26,9 +26,9 @@ const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
-/// The memory for consumers and channels that a limited virtual host gets for each connection that
-/// it may open. Every listing copies them several times, so a whole share could raise the alarm.
-const LIMITED_CONNECTION_BYTES: u64 = 64 << 10;
+/// A virtual host with `max-storage-bytes` gets this fraction of the pool for consumers and channels.
+/// Each listing copies those of all nodes several times, so a whole share could raise the alarm.
+const LIMITED_SHARE_DIVISOR: u64 = 64;
 const MIN_LIMITED_BYTES: u64 = 4 << 20;
 
 /// How many consumers one connection may have. The absolute limit bounds the time for which removing
@@ -41,10 +41,10 @@ impl Gateway {
     /// Reserves memory for a consumer or channel. Returns `None` if the virtual host has no more.
     pub(super) fn reserve_consumer_memory(&self, bytes: u64) -> Result<Option<Reservation>, Error> {
         let VhostSession { state, vhost, .. } = self.session()?;
-        let share = self.cx.memory.consumers.share(vhost);
+        let pool = &self.cx.memory.consumers;
+        let share = pool.share(vhost);
         let limit = (state.vhost_limit(vhost, VhostLimit::MaxStorageBytes))
-            .and(state.vhost_limit(vhost, VhostLimit::MaxConnections))
-            .map(|count| count.saturating_mul(LIMITED_CONNECTION_BYTES).max(MIN_LIMITED_BYTES));
+            .map(|_| (pool.capacity() / LIMITED_SHARE_DIVISOR).max(MIN_LIMITED_BYTES));
         Ok(share.try_reserve(bytes).filter(|_| limit.is_none_or(|limit| share.used() <= limit)))
     }
 
@@ -279,8 +279,8 @@ impl Gateway {
         let slots = self.consumer_slots.try_reserve(1).zip(memory).ok_or_else(|| {
             Error::limit_reached(format!(
                 "cannot consume from queue '{name}' in vhost '{vhost}': this connection, virtual \
-                 host or node has as many consumers as its memory allows; cancel some, or raise \
-                 memory.limit and the limits of the virtual host"
+                 host or node has as many consumers as its memory allows; cancel some or raise \
+                 memory.limit"
             ))
         })?;
         credit.hold(slots.into());

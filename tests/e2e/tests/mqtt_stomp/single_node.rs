@@ -314,10 +314,9 @@ fn a_stomp_subscription_ends_with_its_topic_permission() {
 
 #[test]
 fn a_limited_virtual_host_has_few_consumers() {
-    let Some((mut broker, _)) = start() else { return };
-    for (limit, value) in [("max-storage-bytes", 1 << 30), ("max-connections", 50)] {
-        broker.api.put(&format!("vhost-limits/%2F/{limit}"), &json!({ "value": value }));
-    }
+    let setup = NodeBuilder::new().listeners(&["stomp"]).set("memory.limit", "1GiB");
+    let Some(mut broker) = Broker::start_local(setup) else { return };
+    broker.api.put("vhost-limits/%2F/max-storage-bytes", &json!({ "value": 1 << 30 }));
     let mut client = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
 
     let refused = (0..5000).find(|id| {
