@@ -1,6 +1,7 @@
 //! Reads retained MQTT messages from the node that leads their store.
 
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use admin_api::browse::{BrowseError, Page};
 use admin_api::request::{Nodes as _, Retained};
@@ -18,6 +19,9 @@ use tokio::sync::oneshot;
 
 use crate::admin::browse::{self, MAX_READ_ATTEMPTS, READ_BYTES};
 use crate::node::Node;
+
+/// Shorter than the timeout of a remote caller, so that abandoned reads do not accumulate.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Implements the gateways' [`RetainedReader`]. The node is set once it has been assembled.
 #[derive(Debug, Clone, Default)]
@@ -76,7 +80,8 @@ pub(super) async fn read_local(
     let name = || node.config.node.name.clone();
     let not_serving = || BrowseError::NotServing(name());
     let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
-    let _memory = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES).await;
+    let reserve = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES);
+    let _memory = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| not_serving())?;
     let (mut page, mut bytes, mut failed_seq, mut attempts) = (Page::default(), 0, None, 0);
     loop {
         let (reply_tx, reply_rx) = oneshot::channel();

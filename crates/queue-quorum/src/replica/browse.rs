@@ -30,7 +30,8 @@ impl Replica {
         if let Some(pause) = cx.time_budget.pause(&spec.vhost, started_at) {
             let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);
             runtime::task::spawn(async move {
-                tokio::time::sleep(pause).await;
+                // The longest of the forwarders' random delays, so that they get their turn first.
+                tokio::time::sleep(pause + Duration::from_millis(20)).await;
                 if !request.reply_tx.is_closed() {
                     inbox.post(Batch::single(Command::Queue(queue, QueueOp::Browse(request))));
                 }
