@@ -284,6 +284,7 @@ impl OpenedStorage {
         });
 
         let mut options = journal::options::Options::new(journal_dir);
+        options.position_file = Some(integrity::position_file(&config.data_dir));
         options.segment_bytes = config.journal.segment_size;
         options.reserve_segments = config.journal.reserve_segments;
         options.log_reserve_segments = config.journal.log_reserve_segments;

@@ -90,6 +90,7 @@ pub(crate) fn open_journal(
 ) -> Result<(Journal, Recovery, Arc<JournalListener>), OpenFailure> {
     let listener = Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
     let mut options = journal::options::Options::new(data);
+    options.position_file = crate::dir::position_file(&options.dir);
     options.segment_bytes = cx.settings.segment_size;
     options.reserve_segments = cx.settings.reserve_segments;
     options.sync_delay = cx.settings.sync_delay;

@@ -9,6 +9,7 @@
 //!    declarations       the declarations of the journal's queues
 //!    data/              the copy: a complete journal
 //!    saved/             replaced copies in SEQUENCE-NUMBER/, with their state files
+//!  positions/NAME-UID   how far the copy is synced, which reveals an earlier copy of the directory
 //! ```
 
 use std::io;
@@ -407,6 +408,12 @@ impl JournalDir for FsJournalDir {
             active::open_journal(cx, name, self.data_path(), io_progress)?;
         Ok((Box::new(cx.pairs.journals.register(journal)), recovery, listener))
     }
+}
+
+/// Returns the position file of the copy in `data`, which is `DATA_DIR/journals/NAME-UID/data`.
+pub(crate) fn position_file(data: &Path) -> Option<PathBuf> {
+    let (data_dir, name) = (data.ancestors().nth(3)?, data.parent()?.file_name()?);
+    Some(journal::data_dir::position_file(data_dir, name))
 }
 
 /// Returns the total size in bytes of the files in `dir`, or 0 if it does not exist.

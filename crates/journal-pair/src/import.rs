@@ -64,6 +64,7 @@ pub async fn copy_queues(
         Arc::new(JournalListener::new(&target.name, watch::channel(None).0, Arc::default()));
     let mut durable = listener.watch_durable();
     let mut options = Options::new(dir.data_path());
+    options.position_file = crate::dir::position_file(&options.dir);
     options.segment_bytes = settings.segment_size;
     options.reserve_segments = settings.reserve_segments;
     let (journal, found) =

@@ -1,4 +1,4 @@
-//! Named journals with missing or truncated segments.
+//! Named journals that have lost data.
 //!
 //! A copy of a pair is marked as damaged and is replaced from the other node. A journal that never
 //! had a backup continues with its remaining records, like the node's own journal.
@@ -11,7 +11,7 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::sequence::ActivationSequence;
 use runtime::disk::{self, Disk};
 
-use crate::dir::FsJournalDir;
+use crate::dir::{FsJournalDir, position_file};
 use crate::loss_log;
 use crate::storage::JournalDir as _;
 
@@ -50,7 +50,9 @@ impl FsJournalDir {
     pub(super) fn accept_loss(&self, must_exist: bool) -> io::Result<()> {
         if let Some(loss) = self.find_loss(&*disk::current(), must_exist)? {
             loss_log::record(&self.data_dir, &self.data_path(), &loss)?;
-            loss::accept(&*disk::current(), &self.data_path()).map_err(into_io)?;
+            let data = self.data_path();
+            loss::accept(&*disk::current(), &data, position_file(&data).as_deref())
+                .map_err(into_io)?;
         }
         Ok(())
     }
@@ -65,7 +67,8 @@ impl FsJournalDir {
     }
 
     fn find_loss(&self, disk: &dyn Disk, must_exist: bool) -> io::Result<Option<String>> {
-        match loss::check(disk, &self.data_path()) {
+        let data = self.data_path();
+        match loss::check(disk, &data, position_file(&data).as_deref()) {
             Ok(None) => Ok(must_exist.then(|| "the directory is missing or empty".to_owned())),
             Ok(Some(report)) if report.losses.is_empty() => Ok(None),
             Ok(Some(report)) => Ok(Some(loss::describe(&report.losses))),

@@ -57,7 +57,7 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
     {
         file.write_at(&header.encode(), 0).expect("the simulated disk has no capacity limit");
     }
-    if crate::loss::accept(&disk, dir).is_err() {
+    if crate::loss::accept(&disk, dir, None).is_err() {
         return;
     }
     let options = Options { segment_bytes: 1 << 20, ..Options::new(dir) };
@@ -94,7 +94,7 @@ pub fn seed_image() -> Vec<u8> {
         .and_then(|()| disk.create(Path::new("/journal/JOURNAL")))
         .and_then(|file| file.write_at(&Identity { uid: UID }.encode(), 0));
     identity.expect("the simulated disk has no capacity limit");
-    crate::loss::accept(&disk, &options.dir).expect("the disk does not fail");
+    crate::loss::accept(&disk, &options.dir, None).expect("the disk does not fail");
     let (mut journal, recovery) =
         InlineJournal::open(options, Arc::new(disk.clone())).expect("the disk does not fail");
     drop(recovery);

@@ -141,7 +141,7 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
         version: VERSION,
         uid: format!("{uid:016x}"),
         holder,
-        losses: Directory { disk, dir }.find_losses()?,
+        losses: Directory { disk, dir }.find_losses()?.0,
         disk_bytes: segments.iter().map(|segment| segment.bytes).sum(),
         live_bytes: index.live_bytes(),
         keyspaces: index.sorted_keyspaces().iter().map(keyspace).collect(),
@@ -161,7 +161,7 @@ pub fn verify(
 ) -> Result<Verification, OpenError> {
     let (_, _, replayed) = replay_read_only(disk, dir, even_if_locked)?;
     let (live, index) = (replayed.index.live_records, Mutex::new(replayed.index));
-    let losses = Directory { disk, dir }.find_losses()?;
+    let losses = Directory { disk, dir }.find_losses()?.0;
     let mut result = Verification { live, losses, ..Verification::default() };
     let mut live_intact = 0;
     // Segments without a readable header appear only in the recovery report.

@@ -18,6 +18,7 @@ use crate::format::{
 };
 use crate::index::Slot;
 use crate::manifest::ManifestEntry;
+use crate::position::{self, Position};
 use crate::recovery::IDENTITY_FILE;
 use crate::recovery::replay::Directory;
 use crate::scan::{read_header, read_segment, read_trailer};
@@ -26,7 +27,7 @@ use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot
 /// A segment that was in use and has lost some or all of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct SegmentLoss {
-    /// The number in the segment's file name, or 0 for [`LossKind::Manifest`].
+    /// The number in the segment's file name, or 0 if the segment is unknown.
     pub segment: u32,
     pub kind: LossKind,
 }
@@ -50,6 +51,8 @@ pub enum LossKind {
     Corrupt,
     /// The manifest is lost, so segments may be missing unnoticed.
     Manifest,
+    /// The journal ends before the position in its position file.
+    Rollback,
 }
 
 impl fmt::Display for SegmentLoss {
@@ -65,6 +68,7 @@ impl fmt::Display for SegmentLoss {
             LossKind::Manifest => {
                 write!(f, "the list of segments in {IDENTITY_FILE} is missing or damaged")
             }
+            LossKind::Rollback => f.write_str("it was replaced by an earlier copy"),
         }
     }
 }
@@ -89,12 +93,17 @@ pub struct CheckResult {
     pub losses: Vec<SegmentLoss>,
 }
 
-/// Checks the segments in `dir` against the manifest, without writing anything. Returns
-/// `None` if `dir` holds no journal; only the caller knows whether it should.
+/// Checks the segments in `dir` against the manifest and the
+/// [position file](crate::options::Options::position_file), without writing anything. Returns `None`
+/// if `dir` holds no journal; only the caller knows whether it should.
 ///
 /// # Errors
 /// If the journal is in use, has another format version or cannot be read.
-pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenError> {
+pub fn check(
+    disk: &dyn Disk,
+    dir: &Path,
+    position_file: Option<&Path>,
+) -> Result<Option<CheckResult>, OpenError> {
     let directory = Directory { disk, dir };
     if disk.list(dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(None);
@@ -103,12 +112,16 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenErr
     if let Some(pid) = directory.lock_holder()? {
         return Err(OpenError::Locked { dir: dir.into(), pid });
     }
-    Ok(Some(CheckResult { uid, losses: directory.find_losses()? }))
+    let (mut losses, position) = directory.find_losses()?;
+    if losses.is_empty() {
+        losses = directory.find_rollback(position_file, uid, position)?;
+    }
+    Ok(Some(CheckResult { uid, losses }))
 }
 
 /// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its ID.
 /// Creates an empty journal if there is none. It can be repeated after a crash.
-pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
+pub fn accept(disk: &dyn Disk, dir: &Path, position_file: Option<&Path>) -> Result<u64, OpenError> {
     let directory = Directory { disk, dir };
     let (_lock, uid) = directory.lock_and_init()?;
     if let Err(OpenError::Incomplete { .. }) = directory.open_manifest(Access::Read) {
@@ -125,15 +138,25 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
                 manifest.set(segment, None)
             }
             LossKind::Truncated { .. } => seal_truncated(&*open_segment(disk, dir, segment)?),
-            LossKind::Corrupt | LossKind::Manifest => Ok(()),
+            LossKind::Corrupt | LossKind::Manifest | LossKind::Rollback => Ok(()),
         };
         repair().map_err(directory.io_error(format!("repairing {name}")))?;
     }
-    for (segment, entry) in directory.find_corrupt(&directory.check_files()?)? {
+    let (corrupt, position) = directory.find_corrupt(&directory.check_files()?)?;
+    for (segment, entry) in corrupt {
         // The entry must not cover records that exist only in the page cache.
         open_segment(disk, dir, segment)
             .and_then(|file| file.sync())
             .and_then(|()| manifest.set(segment, Some(entry)))
+            .map_err(directory.io_error("updating the manifest"))?;
+    }
+    // Later segments get higher generations, so the lost data cannot pass for newer data.
+    if let Some(recorded) = directory.recorded_position(position_file, uid)?
+        && recorded > position
+    {
+        manifest
+            .write_freed(recorded.generation)
+            .and_then(|()| manifest.sync())
             .map_err(directory.io_error("updating the manifest"))?;
     }
     Ok(uid)
@@ -142,7 +165,7 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
 /// Seals the last segment after its last intact record. Recovery would otherwise discard the intact
 /// records that follow damage in the last write. Must be followed by [`accept`].
 pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
-    if check(disk, dir)?.is_none_or(|checked| checked.losses.is_empty()) {
+    if check(disk, dir, None)?.is_none_or(|checked| checked.losses.is_empty()) {
         return Ok(());
     }
     let directory = Directory { disk, dir };
@@ -188,22 +211,52 @@ pub(crate) struct CheckedFiles {
     pub(crate) losses: Vec<SegmentLoss>,
     /// The other segments in use.
     present: Vec<(Slot, SegmentHeader, Option<ManifestEntry>)>,
+    /// See [`Manifest::freed`](crate::manifest::Manifest::freed).
+    freed: Position,
 }
 
 impl Directory<'_> {
-    /// Finds losses of every kind. Reads as much as a replay does.
-    pub(crate) fn find_losses(&self) -> Result<Vec<SegmentLoss>, OpenError> {
+    /// Finds the losses that the directory itself shows, and the journal's position. Reads as much
+    /// as a replay does.
+    pub(crate) fn find_losses(&self) -> Result<(Vec<SegmentLoss>, Position), OpenError> {
         let mut files = self.check_files()?;
-        for (segment, _) in self.find_corrupt(&files)? {
+        let (corrupt, position) = self.find_corrupt(&files)?;
+        for (segment, _) in corrupt {
             files.losses.push(SegmentLoss { segment, kind: LossKind::Corrupt });
         }
-        Ok(files.losses)
+        Ok((files.losses, position))
     }
 
-    /// Returns the segments that have lost records, each with the entry that accepts the loss.
-    fn find_corrupt(&self, files: &CheckedFiles) -> Result<Vec<(Slot, ManifestEntry)>, OpenError> {
+    /// Returns a loss if the position file is ahead of the journal, which ends at `position`.
+    pub(crate) fn find_rollback(
+        &self,
+        position_file: Option<&Path>,
+        uid: u64,
+        position: Position,
+    ) -> Result<Vec<SegmentLoss>, OpenError> {
+        let is_behind = self.recorded_position(position_file, uid)? > Some(position);
+        Ok(Vec::from_iter(
+            is_behind.then_some(SegmentLoss { segment: 0, kind: LossKind::Rollback }),
+        ))
+    }
+
+    fn recorded_position(
+        &self,
+        file: Option<&Path>,
+        uid: u64,
+    ) -> Result<Option<Position>, OpenError> {
+        let recorded = file.map_or(Ok(None), |file| position::read(self.disk, file, uid));
+        recorded.map_err(self.io_error("reading the position file"))
+    }
+
+    /// Returns the segments that have lost records, each with the entry that accepts the loss, and
+    /// the journal's position.
+    fn find_corrupt(
+        &self,
+        files: &CheckedFiles,
+    ) -> Result<(Vec<(Slot, ManifestEntry)>, Position), OpenError> {
         let last = files.present.iter().map(|(_, header, _)| header.generation).max();
-        let mut corrupt = Vec::new();
+        let (mut corrupt, mut position) = (Vec::new(), files.freed);
         for (slot, header, listed) in &files.present {
             let (name, generation) = (file_name(*slot), header.generation);
             let (seed, is_last) = (checksum_seed(header.uid, generation), last == Some(generation));
@@ -212,18 +265,22 @@ impl Directory<'_> {
             });
             let (scan, _) = scan.map_err(self.io_error(format!("reading {name}")))?;
             let entry = ManifestEntry::scanned(generation, &scan);
+            position = position.max(entry.position());
             if entry.has_new_loss(listed.as_ref()) {
                 corrupt.push((*slot, entry));
             }
         }
-        Ok(corrupt)
+        Ok((corrupt, position))
     }
 
     /// Compares the segment files with the manifest and with the lengths in their headers.
     pub(crate) fn check_files(&self) -> Result<CheckedFiles, OpenError> {
-        let (mut listed, mut losses) = match self.open_manifest(Access::Read) {
-            Err(OpenError::Incomplete { losses, .. }) => (BTreeMap::new(), losses),
-            manifest => (manifest?.entries(), Vec::new()),
+        let (mut listed, freed, mut losses) = match self.open_manifest(Access::Read) {
+            Ok(manifest) => (manifest.entries(), manifest.freed(), Vec::new()),
+            Err(OpenError::Incomplete { losses, .. }) => {
+                (BTreeMap::new(), Position::default(), losses)
+            }
+            Err(error) => return Err(error),
         };
         let mut present = Vec::new();
         for name in self.list()? {
@@ -253,6 +310,6 @@ impl Directory<'_> {
         }
         let missing = |segment: Slot| SegmentLoss { segment, kind: LossKind::Missing };
         losses.extend(listed.into_keys().map(missing));
-        Ok(CheckedFiles { losses, present })
+        Ok(CheckedFiles { losses, present, freed })
     }
 }

@@ -7,6 +7,9 @@
 //!
 //! After each sync, the writer stores the synced length in the segment's entry, without syncing it.
 //! That length is a lower bound which distinguishes a damaged last write from a torn one.
+//!
+//! No segment has slot 0. Its entry keeps the highest generation that was freed, so that the
+//! journal's [position](crate::position) never decreases.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,6 +22,7 @@ use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File};
 use crate::format::{Identity, checksum, u32_at};
 use crate::index::{MAX_SLOT, Slot};
+use crate::position::Position;
 use crate::recovery::IDENTITY_FILE;
 use crate::scan::ScanResult;
 
@@ -44,6 +48,10 @@ pub(crate) struct ManifestEntry {
 impl ManifestEntry {
     pub(crate) fn synced(generation: u64, intact_bytes: u32) -> Self {
         Self { generation, intact_bytes, has_accepted_loss: false }
+    }
+
+    pub(crate) fn position(self) -> Position {
+        Position { generation: self.generation, bytes: self.intact_bytes }
     }
 
     /// Describes a durable segment as a scan found it.
@@ -97,6 +105,19 @@ impl Manifest {
         let slots = (1..).zip(manifest.image[offset(1)..].chunks_exact(ENTRY_LEN));
         let listed = slots.filter(|(_, bytes)| *bytes != [0; ENTRY_LEN]);
         listed.map(|(slot, bytes)| (slot, decode(bytes))).collect()
+    }
+
+    /// The end of the latest segment that was freed, or whose loss was accepted.
+    pub(crate) fn freed(&self) -> Position {
+        decode(&self.0.lock().image[offset(0)..offset(1)]).position()
+    }
+
+    /// Records that the segment of `generation` is no longer needed, without syncing.
+    pub(crate) fn write_freed(&self, generation: u64) -> io::Result<()> {
+        if generation > self.freed().generation {
+            self.write(0, Some(ManifestEntry::synced(generation, !7)))?;
+        }
+        Ok(())
     }
 
     /// Allocates disk space for the entry of `slot`.

@@ -11,6 +11,9 @@ pub struct Options {
     /// The directory that the journal owns. Created when missing; its parent must exist or be
     /// creatable.
     pub dir: PathBuf,
+    /// A file outside `dir` that records how far the journal is synced, so that an earlier copy of
+    /// `dir` is [incomplete](crate::loss). Created when missing. Default: none.
+    pub position_file: Option<PathBuf>,
     /// Size of a segment file, from 64 KiB to 1 GiB. Default: 32 MiB. May change between runs;
     /// existing segments keep their size until they are recycled.
     pub segment_bytes: u64,
@@ -45,6 +48,7 @@ impl Options {
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self {
             dir: dir.into(),
+            position_file: None,
             segment_bytes: Self::DEFAULT_SEGMENT_BYTES,
             reserve_segments: 2,
             log_reserve_segments: 0,

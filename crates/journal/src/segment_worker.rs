@@ -217,6 +217,7 @@ impl SegmentWorker {
         match job {
             Job::Prepare { slot, bytes } => self.prepare(slot, bytes),
             Job::Retire { slot, file, header, remove } => {
+                self.manifest.write_freed(header.generation)?;
                 self.manifest.set(slot, None)?;
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;

@@ -42,6 +42,7 @@ use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::op::{BodyLocation, Key, Lsn, Op, Payload, PutClass, RecordMeta};
 use crate::options::Options;
+use crate::position::PositionFile;
 use crate::release_batch::ReleaseBatch;
 use crate::scrub::Scrubber;
 use crate::segment_worker::{Job, JobResult};
@@ -127,6 +128,7 @@ pub(crate) struct Writer {
     disk: Arc<dyn Disk>,
     uid: u64,
     manifest: Manifest,
+    position_file: Option<PositionFile>,
     /// Random ID, generated each time the journal is opened.
     instance: u64,
     index: Arc<Mutex<Index>>,
@@ -177,6 +179,7 @@ pub(crate) struct WriterParams {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
+    pub(crate) position_file: Option<PositionFile>,
     pub(crate) instance: u64,
     pub(crate) index: Arc<Mutex<Index>>,
     pub(crate) stats: Arc<Mutex<Stats>>,
@@ -208,6 +211,7 @@ impl Writer {
             disk: params.disk,
             uid: params.uid,
             manifest: params.manifest,
+            position_file: params.position_file,
             instance: params.instance,
             index: params.index,
             stats: params.stats,
@@ -736,6 +740,9 @@ impl Writer {
         current.file.sync()?;
         let entry = ManifestEntry::synced(current.header.generation, current.end);
         self.manifest.write(current.slot, Some(entry))?;
+        if let Some(file) = &self.position_file {
+            file.write(entry.position())?;
+        }
         tracing::trace!(target: "message_path", "sync");
         current.synced = current.end;
         self.synced = self.written;

@@ -58,6 +58,9 @@ const MAX_POSTED_LETTERS: usize = 8192;
 const TIME_SLICE: Millis = Millis(5);
 /// The same before a purge or deletion, which drops the remaining messages.
 const LAST_TIME_SLICE: Millis = Millis(50);
+/// The longest random delay after a pause. It gives each waiting queue the same chance of the next
+/// turn.
+pub const MAX_JITTER: Millis = Millis(20);
 /// Only an expensive message makes a pass take longer than this.
 const ORDINARY_PASS: Duration = Duration::from_millis(TIME_SLICE.0 + 1);
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
@@ -455,8 +458,8 @@ impl Forwarder {
             && let Some(pause) = (cx.time_budget.pause(vhost, cx.now))
                 .or_else(|| cx.posted_letters.is_full(vhost).then_some(Duration::ZERO))
         {
-            // The random delay gives each waiting queue the same chance of the next turn.
-            self.paused_until = cx.now + Millis::from(pause) + Millis(rand::random_range(1..=20));
+            let jitter = Millis(rand::random_range(1..=MAX_JITTER.0));
+            self.paused_until = cx.now + Millis::from(pause) + jitter;
         }
         self.deadline = Some(self.paused_until).filter(|until| cx.now < *until);
         self.deadline.is_none() && !cx.is_outdated

@@ -16,7 +16,7 @@ use e2e::{node, table};
 use memchr::memmem;
 use serde_json::json;
 
-use crate::identity::{fill, run_leveret};
+use crate::identity::{copy_dir, fill, run_leveret};
 use crate::single_node::flip;
 
 const INTEGRITY_CHECK: &str = "health/checks/journal-integrity";
@@ -269,6 +269,26 @@ fn an_incomplete_active_copy_is_replaced_from_the_backup() {
     cluster.start(1);
     await_state(&cluster, 0, &["in_sync", "active_replicated"]);
     cluster.await_depth(0, "q", 10);
+}
+
+#[test]
+fn an_earlier_copy_of_the_backup_does_not_take_over() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    let (copy, old) = (named_journal_dir(&cluster, 1), cluster.node(1).temp_dir().join("old"));
+    fill(&cluster, 0, "q", 10);
+    copy_dir(&copy, &old);
+    fill(&cluster, 0, "q", 1);
+    for node in [2, 0, 1] {
+        cluster.kill(node);
+    }
+    fs::remove_dir_all(&copy).unwrap();
+    copy_dir(&old, &copy);
+    cluster.spawn(2);
+    cluster.start(1);
+    await_state(&cluster, 1, &["discovering"]);
+    cluster.start(0);
+    await_in_sync(&cluster, 0);
+    cluster.await_depth(1, "q", 11);
 }
 
 #[test]

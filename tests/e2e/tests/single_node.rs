@@ -149,7 +149,7 @@ fn an_unusable_store_is_rebuilt_from_the_log() {
 
 #[test]
 fn an_earlier_copy_of_the_journal_is_reported_as_a_loss() {
-    for is_grown in [false, true] {
+    for (is_grown, has_position) in [(false, true), (false, false), (true, false)] {
         let mut cluster = start_single();
         if is_grown {
             grow(&mut cluster);
@@ -163,8 +163,15 @@ fn an_earlier_copy_of_the_journal_is_reported_as_a_loss() {
         cluster.node(0).stop();
         fs::remove_dir_all(&journal).unwrap();
         copy_dir(&old, &journal);
+        if !has_position {
+            fs::remove_dir_all(journal.with_file_name("positions")).unwrap();
+        }
         cluster.start(0);
-        cluster.node(0).await_log("has lost data: it is older than the metadata store");
+        cluster.node(0).await_log(if has_position {
+            "has lost data: it was replaced by an earlier copy"
+        } else {
+            "has lost data: it is older than the metadata store"
+        });
         cluster.await_depth(0, "late", 0);
         await_messages(&cluster, 0);
     }
@@ -233,7 +240,9 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
     cluster.node(0).stop();
     fs::remove_dir_all(&journal).unwrap();
     copy_dir(&old, &journal);
-    fs::remove_dir_all(journal.with_file_name("metadata")).unwrap();
+    for newer in ["metadata", "positions"] {
+        fs::remove_dir_all(journal.with_file_name(newer)).unwrap();
+    }
     cluster.node(0).start();
     until("the queues move again", || cluster.node(0).log().matches("moving queues").count() == 2);
 

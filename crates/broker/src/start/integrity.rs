@@ -24,7 +24,11 @@ use crate::start::StartError;
 pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartError> {
     let stored = identity::read(data_dir)?;
     let expected = stored.as_ref().and_then(|stored| stored.journal);
-    let loss = match (loss::check(&*disk::current(), dir).map_err(StartError::new)?, expected) {
+    let position_file = position_file(data_dir);
+    let loss = match (
+        loss::check(&*disk::current(), dir, Some(&position_file)).map_err(StartError::new)?,
+        expected,
+    ) {
         (None, None) => None,
         (None, Some(_)) => Some("the directory is missing or empty".to_owned()),
         (Some(found), Some(uid)) if found.uid != uid => {
@@ -39,7 +43,12 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
         }
         record_loss(data_dir, dir, &loss)?;
     }
-    loss::accept(&*disk::current(), dir).map_err(StartError::new)
+    loss::accept(&*disk::current(), dir, Some(&position_file)).map_err(StartError::new)
+}
+
+/// The position file of the node's journal.
+pub(super) fn position_file(data_dir: &Path) -> PathBuf {
+    journal::data_dir::position_file(data_dir, "journal")
 }
 
 /// Records that the node's journal in `dir` has lost data, and marks a cluster node for a resync.

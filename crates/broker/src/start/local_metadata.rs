@@ -108,8 +108,8 @@ fn read_store(opened: &OpenedStorage, kv: &dyn KvStore) -> Result<AppliedMetadat
     Ok(stored)
 }
 
-/// Records a loss if a journal without any damage lacks entries that the store has applied. An
-/// earlier copy of the journal is complete in itself, so nothing else reveals it.
+/// Records a loss if a journal without any damage lacks entries that the store has applied. This
+/// reveals an earlier copy of the journal whose position file is missing or as old as the copy.
 pub(super) fn detect_rollback(
     opened: &mut OpenedStorage,
     stored: &AppliedMetadata,

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use model::id::{KeyspaceId, Seq};
 
-use super::support::{SEGMENT_BYTES, apply, open, options, put, read, release, update_meta};
+use super::support::{
+    SEGMENT_BYTES, apply, open, options, position_file, put, read, release, update_meta,
+};
 use crate::disk::Disk;
 use crate::error::{OpenError, ReadError};
 use crate::inline::InlineJournal;
@@ -245,7 +247,7 @@ fn bit_flips_never_yield_wrong_payloads() {
             }
         }
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-        loss::accept(&sim, Path::new(DIR)).unwrap();
+        loss::accept(&sim, Path::new(DIR), position_file().as_deref()).unwrap();
         let (journal, recovery) = open(&disk, Path::new(DIR));
         let mut keys = Vec::new();
         recovery.for_each(|keyspace, seq, _, _| keys.push((keyspace, seq))).unwrap();
@@ -330,7 +332,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     sim.flip_bit(&path, offset, 0);
     let refused = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk));
     assert!(matches!(refused, Err(OpenError::Incomplete { .. })));
-    loss::accept(&sim, Path::new(DIR)).unwrap();
+    loss::accept(&sim, Path::new(DIR), position_file().as_deref()).unwrap();
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, false), "{report:?}");
@@ -345,7 +347,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     sim.flip_bit(&path, offset, 0);
     let refused = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk));
     assert!(matches!(refused, Err(OpenError::Incomplete { .. })));
-    loss::accept(&sim, Path::new(DIR)).unwrap();
+    loss::accept(&sim, Path::new(DIR), position_file().as_deref()).unwrap();
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, true), "{report:?}");
@@ -435,8 +437,11 @@ fn unreadable_page_does_not_prevent_opening() {
                     sim.add_bad_sector(&path, 0);
                     sim.add_bad_sector(&path, 512);
                 }
-                let losses = loss::check(&sim, Path::new(DIR)).unwrap().unwrap().losses;
-                loss::accept(&sim, Path::new(DIR)).unwrap();
+                let losses = loss::check(&sim, Path::new(DIR), position_file().as_deref())
+                    .unwrap()
+                    .unwrap()
+                    .losses;
+                loss::accept(&sim, Path::new(DIR), position_file().as_deref()).unwrap();
                 let disk: Arc<dyn Disk> = Arc::new(sim.clone());
                 let (mut journal, recovery) = open(&disk, Path::new(DIR));
                 let report = recovery.report().clone();

@@ -9,13 +9,15 @@ use std::time::Duration;
 use model::id::{KeyspaceId, Seq};
 
 use super::support::{
-    SEGMENT_BYTES, apply, open, open_only, options, put, read, recovered_records, release,
+    SEGMENT_BYTES, apply, open, open_only, options, position_file, put, read, recovered_records,
+    release,
 };
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::inline::InlineJournal;
 use crate::inspect::{inspect, verify};
 use crate::loss::{self, LossKind};
+use crate::options::Options;
 use crate::read_only::ReadOnlyJournal;
 use crate::sim::{Fault, SimDisk};
 
@@ -66,14 +68,17 @@ fn assert_incomplete(sim: &SimDisk, expected: &[LossKind]) {
     let error = InlineJournal::open(options(dir()), as_disk(sim)).unwrap_err();
     let OpenError::Incomplete { losses, .. } = error else { panic!("{error}") };
     assert_eq!(losses.iter().map(|loss| loss.kind).collect::<Vec<_>>(), expected);
-    assert_eq!(loss::check(sim, dir()).unwrap().unwrap().losses, losses);
+    assert_eq!(
+        loss::check(sim, dir(), position_file().as_deref()).unwrap().unwrap().losses,
+        losses
+    );
     assert!(!verify(sim, dir(), false).unwrap().is_intact());
     assert!(contents() == before, "an incomplete journal is left unchanged");
 }
 
 /// Accepts the loss and returns the number of remaining records.
 fn accept(sim: &SimDisk) -> u64 {
-    loss::accept(sim, dir()).unwrap();
+    loss::accept(sim, dir(), position_file().as_deref()).unwrap();
     sim.crash();
     assert!(verify(sim, dir(), false).unwrap().is_intact());
     let (journal, recovery) = open(&as_disk(sim), dir());
@@ -151,6 +156,48 @@ fn corrupt_manifest_is_rebuilt() {
 }
 
 #[test]
+fn earlier_copy_of_the_directory_is_detected() {
+    // One more record stays in the segment that was current during the copy.
+    for added in [1, RECORDS] {
+        let sim = SimDisk::new(1);
+        let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
+        let puts =
+            |first, count| (first..first + count).map(|seq| put(1, seq, &[7; 1500])).collect();
+        let files = || sim.paths().into_iter().filter(|path| path.starts_with(dir()));
+        apply(&mut journal, &mut now, puts(1, RECORDS));
+        let copy: Vec<_> = files().filter_map(|path| Some((sim.bytes(&path)?, path))).collect();
+        apply(&mut journal, &mut now, puts(RECORDS + 1, added));
+        drop(journal);
+        files().for_each(|path| sim.remove(&path).unwrap());
+        for (bytes, path) in &copy {
+            overwrite(&sim, path, bytes);
+        }
+        let error = InlineJournal::open(options(dir()), as_disk(&sim)).unwrap_err();
+        assert!(error.to_string().contains("replaced by an earlier copy"), "{error}");
+        let checked = loss::check(&sim, dir(), position_file().as_deref()).unwrap().unwrap();
+        assert_eq!(checked.losses[0].kind, LossKind::Rollback);
+        assert_eq!(accept(&sim), RECORDS);
+    }
+}
+
+#[test]
+fn removal_of_the_latest_segments_is_not_a_rollback() {
+    let sim = populated_disk(1, true);
+    let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
+    apply(&mut journal, &mut now, vec![release(1, 1, RECORDS)]);
+    drop(journal);
+    // The first start frees the last segment, and the second removes it because of its size.
+    for factor in [1, 2, 1] {
+        let options = Options { segment_bytes: factor * SEGMENT_BYTES, ..options(dir()) };
+        let mut journal = InlineJournal::open(options, as_disk(&sim)).unwrap().0;
+        now = journal.run_until_idle(now, 1000).unwrap();
+        drop(journal);
+        sim.crash();
+        assert_eq!(segments(&sim, false), [] as [PathBuf; 0]);
+    }
+}
+
+#[test]
 fn lost_manifest_is_a_loss_and_keeps_all_records() {
     let faults: [fn(&SimDisk, &Path); 4] = [
         |sim, path| sim.remove(path).unwrap(),
@@ -176,7 +223,7 @@ fn zeroed_end_of_segment_is_detected_each_time_it_grows() {
             bytes[from..].fill(0);
             overwrite(&sim, path, &bytes);
             assert_incomplete(&sim, &[LossKind::Corrupt]);
-            loss::accept(&sim, dir()).unwrap();
+            loss::accept(&sim, dir(), position_file().as_deref()).unwrap();
             for _ in 0..2 {
                 assert!(open(&as_disk(&sim), dir()).1.report().records < RECORDS);
             }
@@ -192,7 +239,7 @@ fn accept_can_be_retried_after_power_loss() {
         truncate(&sim, &in_use[0], 10_000);
         truncate(&sim, &in_use[1], 0);
         sim.fail_at(sim.steps() + step, Fault::Offline);
-        drop(loss::accept(&sim, dir()));
+        drop(loss::accept(&sim, dir(), position_file().as_deref()));
         sim.crash();
         assert!(accept(&sim) > 0);
     }
@@ -226,20 +273,22 @@ fn crash_during_segment_lifecycle_is_not_a_loss() {
             sim.fail_at(sim.steps() + reopen_step, Fault::Offline);
             drop(InlineJournal::open(options(dir()), as_disk(&sim)));
             sim.crash();
-            let losses = loss::check(&sim, dir()).unwrap().map(|checked| checked.losses);
+            let losses = loss::check(&sim, dir(), position_file().as_deref())
+                .unwrap()
+                .map(|checked| checked.losses);
             assert_eq!(losses.unwrap_or_default(), [], "steps {step} and {reopen_step}");
         }
     }
 }
 
 #[test]
-fn put_within_segment_costs_two_writes_and_one_sync() {
+fn put_within_segment_costs_three_writes_and_one_sync() {
     let sim = SimDisk::new(1);
     let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
     apply(&mut journal, &mut now, vec![put(1, 1, b"first")]);
     let before = sim.steps();
     apply(&mut journal, &mut now, vec![put(1, 2, b"second")]);
-    assert_eq!(sim.steps() - before, 3);
+    assert_eq!(sim.steps() - before, 4);
 }
 
 #[test]
@@ -260,7 +309,7 @@ fn records_after_damage_in_the_last_write_can_be_salvaged() {
     assert!((1..=5).filter(|seq| released.contains(KeyspaceId(1), Seq(*seq))).eq([1, 2]));
 
     loss::seal_last_segment(&sim, dir()).unwrap();
-    loss::accept(&sim, dir()).unwrap();
+    loss::accept(&sim, dir(), position_file().as_deref()).unwrap();
     let mut journal = open_only(&as_disk(&sim), dir());
     apply(&mut journal, &mut now, vec![put(1, 3, &[7; 1500])]);
     journal.close(now).unwrap();

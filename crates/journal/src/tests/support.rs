@@ -28,8 +28,14 @@ pub(super) fn on_both_disks(test: impl Fn(&Arc<dyn Disk>, &Path)) {
     test(&sim, &PathBuf::from("/journal"));
 }
 
+/// The position file of the journal in `/journal`.
+pub(super) fn position_file() -> Option<PathBuf> {
+    options(Path::new("/journal")).position_file
+}
+
 pub(super) fn options(dir: &Path) -> Options {
-    Options { segment_bytes: SEGMENT_BYTES, scrub_rate: 0, ..Options::new(dir) }
+    let position_file = Some(dir.with_extension("position"));
+    Options { position_file, segment_bytes: SEGMENT_BYTES, scrub_rate: 0, ..Options::new(dir) }
 }
 
 pub(super) fn open(disk: &Arc<dyn Disk>, dir: &Path) -> (InlineJournal, Recovery) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::context::ShardContext;
+use queue_shard::forwarder::MAX_JITTER;
 use queue_shard::spec::QueueSpec;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
 
@@ -30,8 +31,8 @@ impl Replica {
         if let Some(pause) = cx.time_budget.pause(&spec.vhost, started_at) {
             let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);
             runtime::task::spawn(async move {
-                // The longest of the forwarders' random delays, so that they get their turn first.
-                tokio::time::sleep(pause + Duration::from_millis(20)).await;
+                // The forwarders get their turn first.
+                tokio::time::sleep(pause + Duration::from_millis(MAX_JITTER.0)).await;
                 if !request.reply_tx.is_closed() {
                     inbox.post(Batch::single(Command::Queue(queue, QueueOp::Browse(request))));
                 }

@@ -1,0 +1,87 @@
+//! The position file, which records outside a journal's directory how far the journal was synced.
+//!
+//! An earlier copy of the directory is complete in itself, so only this file reveals it. The writer
+//! overwrites the file after each sync, without syncing it, so its content is a lower bound. A file
+//! that is missing or damaged, or belongs to another journal, says nothing.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use crate::disk::tolerant::TolerantReader;
+use crate::disk::{Access, Disk, File};
+use crate::format::{u32_at, u64_at};
+
+/// The journal ID, the generation, the length and a CRC-32 of these, all little-endian.
+const FILE_LEN: usize = 24;
+
+/// A point in the sequence of a journal's writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Position {
+    /// The generation of a segment.
+    pub(crate) generation: u64,
+    /// A length in that segment.
+    pub(crate) bytes: u32,
+}
+
+/// The position file of one journal, open for writing.
+#[derive(Debug)]
+pub(crate) struct PositionFile {
+    file: Arc<dyn File>,
+    uid: u64,
+}
+
+impl PositionFile {
+    /// Opens or creates the file, and durably stores `position` in it.
+    pub(crate) fn open(
+        disk: &dyn Disk,
+        path: &Path,
+        uid: u64,
+        position: Position,
+    ) -> io::Result<Self> {
+        let file = match read(disk, path, uid)? {
+            Some(_) => disk.open(path, Access::Write)?,
+            // A partial write to an unreadable block would fail.
+            None => create(disk, path)?,
+        };
+        let opened = Self { file, uid };
+        opened.write(position)?;
+        opened.file.sync()?;
+        Ok(opened)
+    }
+
+    /// Stores `position`, up to which the journal must be durable.
+    pub(crate) fn write(&self, position: Position) -> io::Result<()> {
+        self.file.write_at(&encode(self.uid, position), 0)
+    }
+}
+
+fn create(disk: &dyn Disk, path: &Path) -> io::Result<Arc<dyn File>> {
+    let dir = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    disk.create_dir(dir)?;
+    let file = disk.create(path)?;
+    dir.ancestors().take(2).try_for_each(|dir| disk.sync_dir(dir))?;
+    Ok(file)
+}
+
+/// Returns the position that the file `path` records for the journal `uid`.
+pub(crate) fn read(disk: &dyn Disk, path: &Path, uid: u64) -> io::Result<Option<Position>> {
+    let file = match disk.open(path, Access::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = [0; FILE_LEN];
+    TolerantReader::new(&*file).read_at(&mut bytes, 0)?;
+    let position = Position { generation: u64_at(&bytes, 8), bytes: u32_at(&bytes, 16) };
+    Ok((bytes == encode(uid, position)).then_some(position))
+}
+
+fn encode(uid: u64, position: Position) -> [u8; FILE_LEN] {
+    let mut bytes = [0; FILE_LEN];
+    bytes[..8].copy_from_slice(&uid.to_le_bytes());
+    bytes[8..16].copy_from_slice(&position.generation.to_le_bytes());
+    bytes[16..20].copy_from_slice(&position.bytes.to_le_bytes());
+    let checksum = crc32fast::hash(&bytes[..20]);
+    bytes[20..].copy_from_slice(&checksum.to_le_bytes());
+    bytes
+}
