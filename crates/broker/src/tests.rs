@@ -5,6 +5,7 @@ mod fixture;
 mod hanging_disk;
 mod in_process;
 mod replicated_metadata;
+mod retained;
 mod revocation;
 mod shovels;
 mod statistics;

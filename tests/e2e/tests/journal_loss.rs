@@ -154,6 +154,36 @@ fn both_nodes_of_a_cluster_of_two_keep_their_queues_after_metadata_damage() {
 }
 
 #[test]
+fn a_recovery_from_an_earlier_copy_of_the_journal_keeps_the_newer_metadata() {
+    let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
+    let dir = cluster.node(0).directory.clone();
+    let (journal, old) = (dir.join("journal"), cluster.node(0).temp_dir().join("old"));
+    cluster.node(0).stop();
+    copy_dir(&journal, &old);
+    cluster.start(0);
+    cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
+    // The metadata store is written in the background, so a kill can leave it behind.
+    cluster.node(0).stop();
+    cluster.kill(1);
+    cluster.kill(2);
+    fs::remove_dir_all(&journal).unwrap();
+    copy_dir(&old, &journal);
+    // Only the metadata store may reveal the loss.
+    fs::remove_dir_all(dir.join("positions")).ok();
+
+    let data_dir = format!("data_dir={}", dir.display());
+    let mut args = vec!["recover-metadata", "--from-this-node", "--confirm", "shop"];
+    args.extend(["--set", &data_dir, "--set", "cluster.name=shop"]);
+    let output = run_leveret(&args);
+    assert!(output.status.success(), "{output:?}");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("This node's journal has lost data"), "{report}");
+    assert!(report.contains("Repaired the metadata log from the metadata store"), "{report}");
+    cluster.start(0);
+    cluster.await_depth(0, "late", 0);
+}
+
+#[test]
 fn force_shrink_names_the_recovery_when_most_nodes_wait_for_a_resync() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();

@@ -40,3 +40,17 @@ async fn sums_replace_individual_queues() {
     let sums: Vec<_> = sums.iter().map(|sum| (sum.vhost.as_str(), sum.queues, sum.ready)).collect();
     assert_eq!(sums, [("/", 3, 3)]);
 }
+
+#[tokio::test]
+async fn consumers_are_always_counted_but_listed_only_on_request() {
+    let (fixture, backend) = start().await;
+    let mut client = fixture.client().await;
+    client.consume("a", false, 1).await;
+    let id = fixture.queue_id("a").unwrap();
+    for (consumers, listed) in [(false, 0), (true, 1)] {
+        let query = StatsQuery { consumers, ..StatsQuery::queue(id) };
+        let report = backend.collect_reports(query).await.remove(0);
+        let queue = &report.queues[0];
+        assert_eq!((queue.stats.consumers, queue.consumers.len()), (1, listed));
+    }
+}

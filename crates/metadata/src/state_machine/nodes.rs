@@ -197,6 +197,7 @@ mod tests {
     use super::*;
     use crate::command::{Command, DeclareQueue};
     use crate::fixture::{StateExt, exclusive, put_node as put, queue, state};
+    use crate::objects::node::NodeRole;
 
     #[test]
     fn boot_from_copied_data_directory_is_refused() {
@@ -268,6 +269,21 @@ mod tests {
         assert!(!new.lost && new.number == 2);
         assert!(state.expect_refusal(put(7, "a", 5)).text.contains("was replaced"));
         assert_eq!(state.node_by_name("a").unwrap().id, NodeId(8));
+    }
+
+    #[test]
+    fn wiped_witness_inherits_the_classic_queues_of_its_previous_incarnation() {
+        let put_witness = |id| match put(id, "a", 1) {
+            Command::PutNode(put) => Command::PutNode(PutNode { role: NodeRole::Witness, ..put }),
+            other => other,
+        };
+        let mut state = state();
+        state.apply(put_witness(7)).unwrap();
+        state.apply(Command::DeclareQueue(DeclareQueue { home: NodeId(7), ..queue("q") })).unwrap();
+        state.apply(put_witness(8)).unwrap();
+        // On the lost incarnation, the queue would stay down and be deleted when that is forgotten.
+        assert_eq!(state.queue("/", "q").unwrap().home, NodeId(8));
+        assert!(state.apply(Command::ForgetNode { id: 7 }).unwrap().queues_deleted.is_empty());
     }
 
     #[test]

@@ -1,3 +1,5 @@
+mod time_budget;
+
 use client_api::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
