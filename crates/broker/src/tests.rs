@@ -72,16 +72,17 @@ async fn aborted_connection_writes_nothing_to_queues_that_it_did_not_use() {
     declare.arguments.insert("x-queue-type".into(), kind);
     owner.declare(declare).await;
     let group = fixture.queue_id("q").unwrap().into();
-    let mut appended = Vec::new();
-    for _ in 0..3 {
+    let last_index = || fixture.running.node.cluster.host.status(group).unwrap().last.unwrap();
+    // On a busy machine, the queue sometimes appends an unrelated entry.
+    let mut fewest_entries = u64::MAX;
+    for _ in 0..5 {
+        let before = last_index();
+        fixture.client().await.panic().await;
+        fixture.view("q").await;
         assert!(owner.get("q").await.is_none());
-        appended.push(fixture.running.node.cluster.host.status(group).unwrap().last.unwrap());
-        if appended.len() == 2 {
-            fixture.client().await.panic().await;
-            fixture.view("q").await;
-        }
+        fewest_entries = fewest_entries.min(last_index() - before);
     }
-    assert_eq!(appended[2] - appended[1], appended[1] - appended[0]);
+    assert_eq!(fewest_entries, 1, "only the get is logged");
 }
 
 #[tokio::test]

@@ -149,7 +149,12 @@ fn requests_time_out_without_majority() {
     for ((operation, request), mut client) in requests.into_iter().zip(clients) {
         let started_at = Instant::now();
         let failure = request(&mut client).expect_err(operation);
-        assert_eq!(failure.reply(), Some((541, &*timeout_error("q"))), "{operation}");
+        // Once the node has lost its read lease, it refuses a purge itself.
+        let is_refused = operation == "purge"
+            && matches!(failure.reply(), Some((541, text)) if text.contains("cannot confirm its"));
+        if !is_refused {
+            assert_eq!(failure.reply(), Some((541, &*timeout_error("q"))), "{operation}");
+        }
         assert!(
             started_at.elapsed() < Duration::from_secs(10),
             "{operation}: {:?}",
