@@ -228,6 +228,13 @@ fn exercise_messaging(cluster: &Cluster, audit: &mut Audit) {
         }
         audit.observe(cluster);
     }
+    // On a busy machine, the queue can hibernate before a whole observation reaches it.
+    until("the queue is seen awake", || {
+        client.get(1, "quorum", true).unwrap();
+        let rows = cluster.api(1).get_json("queues/quorum/%2F/quorum/status");
+        audit.record("replica", &rows);
+        rows.as_array().unwrap().iter().any(|row| row["Hibernated"] == false)
+    });
     publish_unroutable(&mut client);
     client.qos(1, 1, false).unwrap();
     for queue in QUEUES {
