@@ -194,6 +194,9 @@ pub enum BrowseError {
     Unreachable(String),
     #[error("node '{node}' cannot read message {seq} from disk; check that node's log and disk")]
     Unreadable { node: String, seq: u64 },
+    /// Occurs only if the request has a strict limit.
+    #[error("the next message has {0} bytes, which exceeds the limit of the request")]
+    TooLarge(u64),
 }
 
 /// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.

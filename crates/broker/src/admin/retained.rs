@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, Page};
 use admin_api::request::{Nodes as _, Retained};
+use client_api::request::Reply;
 use futures_util::future::BoxFuture;
 use gateway::mqtt::retained::RetainedReader;
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
-use model::message::Message;
 use model::mqtt::{self, TopicCursor};
 use model::time::Millis;
 use queue_shard::browse::BrowseRequest;
@@ -33,7 +33,7 @@ impl RetainedReader for LeaderReader {
         store: QueueId,
         cursor: TopicCursor,
         max_bytes: u64,
-    ) -> BoxFuture<'_, Result<Vec<Message>, Refusal>> {
+    ) -> BoxFuture<'_, Result<Reply, Refusal>> {
         Box::pin(async move {
             let node = self.0.get().and_then(Weak::upgrade);
             let node = node.ok_or_else(|| Refusal::unavailable("the node is stopping"))?;
@@ -41,15 +41,22 @@ impl RetainedReader for LeaderReader {
             // The leader may change between the search and the read.
             for _ in 0..2 {
                 match read(&node, store, cursor.clone(), max_bytes).await {
-                    Ok(page) => {
-                        return Ok(page.messages.into_iter().map(|it| it.message).collect());
-                    }
+                    Ok(page) => return Ok(to_reply(&page, cursor)),
+                    Err(BrowseError::TooLarge(bytes)) => return Ok(Reply::TooLarge(bytes)),
                     Err(failure) => error = failure,
                 }
             }
             Err(Refusal::unavailable(format!("failed to read retained messages: {error}")))
         })
     }
+}
+
+fn to_reply(page: &Page, cursor: TopicCursor) -> Reply {
+    let last = page.messages.last().filter(|_| page.next.is_some());
+    let after = last.map(|last| amqp_codec::mqtt::topic(&last.message));
+    // Each message is a slice of a larger buffer.
+    let messages = page.messages.iter().map(|it| it.message.detach()).collect();
+    Reply::Retained { messages, next: after.map(|after| TopicCursor { after, ..cursor }) }
 }
 
 async fn read(
@@ -70,7 +77,8 @@ async fn read(
     page.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(leader)))?.0
 }
 
-/// See [`RetainedReader::read`]. Fails unless this node leads the store.
+/// See [`RetainedReader::read`]. Fails unless this node leads the store. The page has a `next` range
+/// if more messages may follow.
 pub(super) async fn read_local(
     node: &Node,
     store: QueueId,
@@ -82,6 +90,7 @@ pub(super) async fn read_local(
     let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
     let reserve = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES);
     let _memory = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| not_serving())?;
+    let target_bytes = max_bytes.min(Page::TARGET_BYTES as u64);
     let (mut page, mut bytes, mut failed_seq, mut attempts) = (Page::default(), 0, None, 0);
     loop {
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -89,7 +98,7 @@ pub(super) async fn read_local(
             cursor: Cursor::Range(SeqRange::ALL),
             topics: Some(cursor.clone()),
             max_messages: usize::MAX,
-            max_bytes: max_bytes - bytes,
+            max_bytes: target_bytes - bytes,
             reply_tx,
         };
         let batch = browse::call_local(node, &queue, QueueOp::Browse(Box::new(request)), reply_rx);
@@ -110,9 +119,14 @@ pub(super) async fn read_local(
             cursor.after = amqp_codec::mqtt::topic(&entry.message);
             if mqtt::matches(&cursor.filter, &cursor.after) && entry.ttl != Some(Millis(0)) {
                 bytes += entry.message.encoded_len() as u64;
-                page.messages.push(entry);
-                if bytes > max_bytes {
-                    return Ok(page);
+                // The caller has memory for `max_bytes` only, which also bounds the peer traffic.
+                if bytes <= max_bytes {
+                    page.messages.push(entry);
+                } else if page.messages.is_empty() {
+                    return Err(BrowseError::TooLarge(bytes));
+                }
+                if bytes > target_bytes {
+                    return Ok(Page { next: Some(SeqRange::ALL), ..page });
                 }
             }
         }

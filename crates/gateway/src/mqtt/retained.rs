@@ -8,26 +8,23 @@ use futures_util::future::BoxFuture;
 use metadata::access::{Access, Right};
 use metadata::command::{Command, DeclareQueue};
 use model::id::QueueId;
-use model::message::Message;
 use model::mqtt::{self, RETAINED_QUEUE, TopicCursor};
 
 use crate::{Gateway, VhostSession};
 
 /// Reads from the node that leads a store of retained messages.
 pub trait RetainedReader: Debug + Send + Sync {
-    /// Returns the messages at `cursor`, up to and including the one with which their total
-    /// [`Message::encoded_len`] exceeds `max_bytes`. A read from the start reflects every confirmed
+    /// Returns [`Reply::Retained`] with the messages at `cursor`, whose total
+    /// [`Message::encoded_len`](model::message::Message::encoded_len) is at most `max_bytes`, or
+    /// [`Reply::TooLarge`] if the first does not fit. A read from the start reflects every confirmed
     /// publish.
     fn read(
         &self,
         store: QueueId,
         cursor: TopicCursor,
         max_bytes: u64,
-    ) -> BoxFuture<'_, Result<Vec<Message>, Error>>;
+    ) -> BoxFuture<'_, Result<Reply, Error>>;
 }
-
-/// Larger pages would save few round trips.
-const MAX_PAGE_BYTES: u64 = 1 << 20;
 
 impl Gateway {
     /// Checks that a retained message may replace another, and creates the store for the first.
@@ -68,19 +65,6 @@ impl Gateway {
         let (exchange, key) = (&self.cx.config.mqtt_exchange, mqtt::routing_key(&cursor.filter));
         let check = |access: &Access| state.check_routing_key(access, Right::Read, exchange, &key);
         principal.authorize(access, check).await?;
-        let page_bytes = max_bytes.min(MAX_PAGE_BYTES);
-        let mut messages =
-            self.cx.retained_reader.read(store.id, cursor.clone(), page_bytes).await?;
-        let bytes: u64 = messages.iter().map(|message| message.encoded_len() as u64).sum();
-        if bytes > max_bytes {
-            if messages.len() == 1 {
-                return Ok(Reply::TooLarge(bytes));
-            }
-            messages.pop();
-        }
-        let last = messages.last().filter(|_| bytes > page_bytes);
-        let next = last.map(|last| TopicCursor { after: amqp_codec::mqtt::topic(last), ..cursor });
-        // A page from another node is one buffer, which includes the message that was removed.
-        Ok(Reply::Retained { messages: messages.iter().map(Message::detach).collect(), next })
+        self.cx.retained_reader.read(store.id, cursor, max_bytes).await
     }
 }
