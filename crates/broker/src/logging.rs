@@ -1,13 +1,15 @@
 //! Log output: levels, format, destination.
 
+mod rate_limit;
 pub(crate) mod recent;
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
-use std::sync::OnceLock;
-use std::time::Duration;
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::MakeWriter;
@@ -16,6 +18,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
+use self::rate_limit::RateLimit;
 use crate::config::{Log, LogFormat};
 
 /// Limit for the lines that wait for standard error, in bytes.
@@ -23,6 +26,8 @@ const BUFFER_BYTES: usize = 4 << 20;
 /// How long [`flush`] waits.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
+static RATE_LIMIT: LazyLock<Mutex<RateLimit<Identifier>>> =
+    LazyLock::new(|| Mutex::new(RateLimit::new()));
 static BUFFER: LogBuffer = LogBuffer::new(BUFFER_BYTES);
 /// Replaces the filter of the global logger. Unset if [`init`] has not installed one.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
@@ -48,6 +53,14 @@ pub fn init(log: &Log) {
     FILTER.get_or_init(|| handle);
     let write_lines = || loop {
         BUFFER.write_batch(io::stderr());
+        let report = RATE_LIMIT.lock().take_report(Instant::now());
+        if let Some(suppressed) = report {
+            tracing::warn!(
+                suppressed,
+                "log lines were suppressed because one kind of event is very frequent; look for \
+                 the client that causes the other lines of that kind"
+            );
+        }
     };
     std::thread::Builder::new()
         .name("log".into())
@@ -83,28 +96,41 @@ struct Output {
 }
 
 impl MakeWriter<'_> for Output {
-    type Writer = Prefixed;
+    type Writer = Line;
 
-    fn make_writer(&self) -> Prefixed {
-        Prefixed(b"")
+    fn make_writer(&self) -> Line {
+        Line { prefix: b"", limited_as: None }
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Prefixed {
-        Prefixed(match *event.level() {
+    fn make_writer_for(&self, event: &Metadata<'_>) -> Line {
+        let prefix: &[u8] = match *event.level() {
             _ if !self.has_priorities => b"",
             Level::ERROR => b"<3>",
             Level::WARN => b"<4>",
             Level::INFO => b"<6>",
             _ => b"<7>",
-        })
+        };
+        // Debug output was asked for, and a flood must not hide a change from the audit log.
+        let is_limited = *event.level() <= Level::INFO && event.target() != "audit";
+        Line { prefix, limited_as: is_limited.then(|| event.callsite()) }
     }
 }
 
-struct Prefixed(&'static [u8]);
+struct Line {
+    prefix: &'static [u8],
+    limited_as: Option<Identifier>,
+}
 
-impl Write for Prefixed {
+impl Write for Line {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        (&BUFFER).write_all(&[self.0, line].concat()).map(|()| line.len())
+        let is_admitted = self
+            .limited_as
+            .take()
+            .is_none_or(|site| RATE_LIMIT.lock().admit(site, line.len(), Instant::now()));
+        if is_admitted {
+            (&BUFFER).write_all(&[self.prefix, line].concat())?;
+        }
+        Ok(line.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -233,7 +259,6 @@ pub(crate) fn check_filter(level: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use std::io::Read as _;
-    use std::time::Instant;
 
     use super::*;
 
