@@ -155,8 +155,7 @@ pub fn accept(disk: &dyn Disk, dir: &Path, position_file: Option<&Path>) -> Resu
         && recorded > position
     {
         manifest
-            .write_freed(recorded.generation)
-            .and_then(|()| manifest.sync())
+            .set_freed(recorded.generation)
             .map_err(directory.io_error("updating the manifest"))?;
     }
     Ok(uid)
@@ -265,7 +264,7 @@ impl Directory<'_> {
             });
             let (scan, _) = scan.map_err(self.io_error(format!("reading {name}")))?;
             let entry = ManifestEntry::scanned(generation, &scan);
-            position = position.max(entry.position());
+            position = position.max(entry.position_if_listed(listed.as_ref()));
             if entry.has_new_loss(listed.as_ref()) {
                 corrupt.push((*slot, entry));
             }

@@ -54,6 +54,15 @@ impl ManifestEntry {
         Position { generation: self.generation, bytes: self.intact_bytes }
     }
 
+    /// The position that this scanned segment proves. A segment that the manifest does not list
+    /// proves none, because the manifest and other segments may be from an earlier copy.
+    pub(crate) fn position_if_listed(self, listed: Option<&Self>) -> Position {
+        // An entry with a wrong checksum may be that of any generation.
+        let is_listed =
+            listed.is_some_and(|listed| [self.generation, 0].contains(&listed.generation));
+        if is_listed { self.position() } else { Position::default() }
+    }
+
     /// Describes a durable segment as a scan found it.
     pub(crate) fn scanned(generation: u64, scan: &ScanResult) -> Self {
         let corrupt = scan.corruptions.iter().filter(|found| found.offset < scan.records_end);
@@ -112,10 +121,10 @@ impl Manifest {
         decode(&self.0.lock().image[offset(0)..offset(1)]).position()
     }
 
-    /// Records that the segment of `generation` is no longer needed, without syncing.
-    pub(crate) fn write_freed(&self, generation: u64) -> io::Result<()> {
+    /// Durably records that the segment of `generation` is no longer needed.
+    pub(crate) fn set_freed(&self, generation: u64) -> io::Result<()> {
         if generation > self.freed().generation {
-            self.write(0, Some(ManifestEntry::synced(generation, !7)))?;
+            self.set(0, Some(ManifestEntry::synced(generation, !7)))?;
         }
         Ok(())
     }

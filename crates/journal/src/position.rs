@@ -5,12 +5,15 @@
 //! that is missing or damaged, or belongs to another journal, says nothing.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File};
 use crate::format::{u32_at, u64_at};
+use crate::segment_worker::is_disk_full;
 
 /// The journal ID, the generation, the length and a CRC-32 of these, all little-endian.
 const FILE_LEN: usize = 24;
@@ -24,11 +27,13 @@ pub(crate) struct Position {
     pub(crate) bytes: u32,
 }
 
-/// The position file of one journal, open for writing.
+/// The position file of one journal. The writer updates it, and the scrub restores it.
 #[derive(Debug)]
 pub(crate) struct PositionFile {
-    file: Arc<dyn File>,
+    path: PathBuf,
     uid: u64,
+    /// The file is absent while there is no disk space to create it.
+    state: Mutex<(Option<Arc<dyn File>>, Position)>,
 }
 
 impl PositionFile {
@@ -39,21 +44,43 @@ impl PositionFile {
         uid: u64,
         position: Position,
     ) -> io::Result<Self> {
-        let file = match read(disk, path, uid)? {
-            Some(_) => disk.open(path, Access::Write)?,
-            // A partial write to an unreadable block would fail.
-            None => create(disk, path)?,
+        let file = match store(disk, path, uid, position) {
+            // A journal must open on a full disk, so that its consumers can free space.
+            Err(error) if is_disk_full(&error) => None,
+            stored => Some(stored?),
         };
-        let opened = Self { file, uid };
-        opened.write(position)?;
-        opened.file.sync()?;
-        Ok(opened)
+        Ok(Self { path: path.into(), uid, state: Mutex::new((file, position)) })
     }
 
     /// Stores `position`, up to which the journal must be durable.
     pub(crate) fn write(&self, position: Position) -> io::Result<()> {
-        self.file.write_at(&encode(self.uid, position), 0)
+        let mut state = self.state.lock();
+        state.1 = position;
+        state.0.as_ref().map_or(Ok(()), |file| file.write_at(&encode(self.uid, position), 0))
     }
+
+    /// Writes the file again if it was damaged, deleted or replaced. Returns whether it was.
+    pub(crate) fn scrub(&self, disk: &dyn Disk) -> io::Result<bool> {
+        let (file, position) = &mut *self.state.lock();
+        if file.is_some() && read(disk, &self.path, self.uid)? == Some(*position) {
+            return Ok(false);
+        }
+        // If this fails on a full disk, the writer must not try to extend the file.
+        let was_open = file.take().is_some();
+        *file = Some(store(disk, &self.path, self.uid, *position)?);
+        Ok(was_open)
+    }
+}
+
+fn store(disk: &dyn Disk, path: &Path, uid: u64, position: Position) -> io::Result<Arc<dyn File>> {
+    let file = match read(disk, path, uid)? {
+        Some(_) => disk.open(path, Access::Write)?,
+        // A partial write to an unreadable block would fail.
+        None => create(disk, path)?,
+    };
+    file.write_at(&encode(uid, position), 0)?;
+    file.sync()?;
+    Ok(file)
 }
 
 fn create(disk: &dyn Disk, path: &Path) -> io::Result<Arc<dyn File>> {

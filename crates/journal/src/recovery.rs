@@ -25,11 +25,11 @@ use crate::loss::{LossKind, SegmentLoss};
 use crate::manifest::ManifestEntry;
 use crate::op::RecordMeta;
 use crate::options::Options;
-use crate::position::{Position, PositionFile};
+use crate::position::PositionFile;
 use crate::read::ReadStats;
 use crate::recovery::replay::{Directory, Runs};
 use crate::scrub::Scrubber;
-use crate::segment_worker::{SegmentWorker, is_disk_full};
+use crate::segment_worker::SegmentWorker;
 use crate::stats::Stats;
 use crate::submit_queue::SubmitQueue;
 use crate::summary::{Bitmap, Layer, PAGE_LEN, PageId};
@@ -265,7 +265,8 @@ pub(crate) fn open(
     let corrupt = in_use.iter().filter(|(slot, entry)| entry.has_new_loss(listed.get(slot)));
     let kind = LossKind::Corrupt;
     refuse_if_any(corrupt.map(|(&segment, _)| SegmentLoss { segment, kind }).collect())?;
-    let position = in_use.values().map(|entry| entry.position()).fold(manifest.freed(), Ord::max);
+    let positions = in_use.iter().map(|(slot, entry)| entry.position_if_listed(listed.get(slot)));
+    let position = positions.fold(manifest.freed(), Ord::max);
     refuse_if_any(directory.find_rollback(options.position_file.as_deref(), uid, position)?)?;
     let mut resumed = None;
     if let Some(tail) = replayed.tail.take() {
@@ -286,7 +287,9 @@ pub(crate) fn open(
         .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
         .and_then(|()| manifest.reconcile(&in_use))
         .map_err(directory.io_error("updating the manifest"))?;
-    let position_file = open_position_file(&*disk, &options, uid, position)
+    let position_file = (options.position_file.as_ref())
+        .map(|path| PositionFile::open(&*disk, path, uid, position).map(Arc::new))
+        .transpose()
         .map_err(directory.io_error("writing the position file"))?;
     replayed.report.took = started.elapsed();
 
@@ -318,6 +321,7 @@ pub(crate) fn open(
         dir: options.dir.clone(),
         uid,
         manifest: manifest.clone(),
+        position_file: position_file.clone(),
         min_free_bytes: options.disk_free_min,
         index: Arc::clone(&index),
     };
@@ -336,26 +340,6 @@ pub(crate) fn open(
         resumed,
     };
     Ok(JournalParts { writer: Writer::new(params), worker, recovery, lock, index, stats })
-}
-
-fn open_position_file(
-    disk: &dyn Disk,
-    options: &Options,
-    uid: u64,
-    position: Position,
-) -> io::Result<Option<PositionFile>> {
-    let Some(path) = &options.position_file else { return Ok(None) };
-    match PositionFile::open(disk, path, uid, position) {
-        // A journal must open on a full disk, so that its consumers can free space.
-        Err(error) if is_disk_full(&error) => {
-            tracing::warn!(
-                file = %path.display(),
-                "no disk space for the position file; it is created when the journal next opens"
-            );
-            Ok(None)
-        }
-        opened => opened.map(Some),
-    }
 }
 
 fn recovered_keyspaces(index: &Index) -> Vec<RecoveredKeyspace> {

@@ -22,6 +22,7 @@ use crate::index::{Index, Slot};
 use crate::manifest::Manifest;
 use crate::op::{Key, RecordMeta};
 use crate::options::Options;
+use crate::position::PositionFile;
 use crate::read::ReadStats;
 use crate::scrub::{ScrubOutcome, Scrubber};
 use crate::summary::{Bitmap, Layer, PageId, Row};
@@ -196,6 +197,7 @@ pub(crate) struct SegmentWorker {
     pub(crate) dir: PathBuf,
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
+    pub(crate) position_file: Option<Arc<PositionFile>>,
     /// Free space that must remain after creating a segment.
     pub(crate) min_free_bytes: u64,
     pub(crate) index: Arc<Mutex<Index>>,
@@ -217,7 +219,7 @@ impl SegmentWorker {
         match job {
             Job::Prepare { slot, bytes } => self.prepare(slot, bytes),
             Job::Retire { slot, file, header, remove } => {
-                self.manifest.write_freed(header.generation)?;
+                self.manifest.set_freed(header.generation)?;
                 self.manifest.set(slot, None)?;
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;

@@ -128,7 +128,7 @@ pub(crate) struct Writer {
     disk: Arc<dyn Disk>,
     uid: u64,
     manifest: Manifest,
-    position_file: Option<PositionFile>,
+    position_file: Option<Arc<PositionFile>>,
     /// Random ID, generated each time the journal is opened.
     instance: u64,
     index: Arc<Mutex<Index>>,
@@ -179,7 +179,7 @@ pub(crate) struct WriterParams {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
-    pub(crate) position_file: Option<PositionFile>,
+    pub(crate) position_file: Option<Arc<PositionFile>>,
     pub(crate) instance: u64,
     pub(crate) index: Arc<Mutex<Index>>,
     pub(crate) stats: Arc<Mutex<Stats>>,

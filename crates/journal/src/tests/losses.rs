@@ -158,7 +158,8 @@ fn corrupt_manifest_is_rebuilt() {
 #[test]
 fn earlier_copy_of_the_directory_is_detected() {
     // One more record stays in the segment that was current during the copy.
-    for added in [1, RECORDS] {
+    // If the copy is put back while the journal is open, the later segments end up next to it.
+    for (added, keeps_later_segments) in [(1, false), (RECORDS, false), (RECORDS, true)] {
         let sim = SimDisk::new(1);
         let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
         let puts =
@@ -168,15 +169,17 @@ fn earlier_copy_of_the_directory_is_detected() {
         let copy: Vec<_> = files().filter_map(|path| Some((sim.bytes(&path)?, path))).collect();
         apply(&mut journal, &mut now, puts(RECORDS + 1, added));
         drop(journal);
-        files().for_each(|path| sim.remove(&path).unwrap());
-        for (bytes, path) in &copy {
+        let latest = segments(&sim, false).pop().filter(|_| keeps_later_segments);
+        let is_replaced = |path: &PathBuf| latest.as_ref() != Some(path);
+        files().filter(is_replaced).for_each(|path| sim.remove(&path).unwrap());
+        for (bytes, path) in copy.iter().filter(|(_, path)| is_replaced(path)) {
             overwrite(&sim, path, bytes);
         }
         let error = InlineJournal::open(options(dir()), as_disk(&sim)).unwrap_err();
         assert!(error.to_string().contains("replaced by an earlier copy"), "{error}");
         let checked = loss::check(&sim, dir(), position_file().as_deref()).unwrap().unwrap();
         assert_eq!(checked.losses[0].kind, LossKind::Rollback);
-        assert_eq!(accept(&sim), RECORDS);
+        assert!((RECORDS..RECORDS + added).contains(&accept(&sim)));
     }
 }
 

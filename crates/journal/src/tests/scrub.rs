@@ -6,7 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::support::{SEGMENT_BYTES, apply, open, options, put, read, recovered_records, release};
+use super::support::{
+    SEGMENT_BYTES, apply, open, options, position_file, put, read, recovered_records, release,
+};
 use crate::disk::Disk;
 use crate::disk::real::RealDisk;
 use crate::inline::InlineJournal;
@@ -39,6 +41,24 @@ fn scrub_keeps_its_rate_and_finds_nothing_in_a_busy_journal() {
     let stats = journal.stats();
     assert!((70..=100).contains(&(stats.scrubbed_bytes / SEGMENT_BYTES)), "{stats:?}");
     assert!(stats.scrub_passes > 5 && stats.damaged_files == 0, "{stats:?}");
+}
+
+#[test]
+fn scrub_restores_a_deleted_or_outdated_position_file() {
+    let (sim, path) = (SimDisk::new(1), position_file().unwrap());
+    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+    let (mut journal, mut now) = (open_scrubbed(&disk, Path::new("/journal"), 1), Duration::ZERO);
+    let outdated = sim.bytes(&path).unwrap();
+    for (seq, is_replaced) in [(1, false), (2, true)] {
+        apply(&mut journal, &mut now, vec![put(1, seq, b"x")]);
+        let current = sim.bytes(&path);
+        sim.remove(&path).unwrap();
+        if is_replaced {
+            sim.create(&path).unwrap().write_at(&outdated, 0).unwrap();
+        }
+        run_for(&mut journal, &mut now, 10);
+        assert_eq!((sim.bytes(&path), journal.stats().damaged_files), (current, seq));
+    }
 }
 
 #[test]
