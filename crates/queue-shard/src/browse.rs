@@ -27,11 +27,20 @@ pub struct BrowseRequest {
     pub cursor: Cursor,
     /// Replaces `cursor` in a store of retained messages. The last entry may be one that does not
     /// match, and only tells where to continue.
-    pub topics: Option<TopicCursor>,
+    pub topics: Option<TopicSearch>,
     pub max_messages: usize,
     /// The last message may exceed this limit.
     pub max_bytes: u64,
     pub reply_tx: oneshot::Sender<BrowseBatch>,
+}
+
+/// A search in a store of retained messages.
+#[derive(Debug)]
+pub struct TopicSearch {
+    pub cursor: TopicCursor,
+    /// A message with a larger body ends the batch before it or, if it is the first, is listed alone
+    /// and without being read.
+    pub max_body_bytes: u64,
 }
 
 /// The reply to a [`BrowseRequest`].

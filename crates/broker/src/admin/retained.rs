@@ -13,7 +13,7 @@ use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
 use model::mqtt::{self, TopicCursor};
 use model::time::Millis;
-use queue_shard::browse::BrowseRequest;
+use queue_shard::browse::{BrowseRequest, TopicSearch};
 use queue_shard::command::QueueOp;
 use tokio::sync::oneshot;
 
@@ -96,7 +96,7 @@ pub(super) async fn read_local(
         let (reply_tx, reply_rx) = oneshot::channel();
         let request = BrowseRequest {
             cursor: Cursor::Range(SeqRange::ALL),
-            topics: Some(cursor.clone()),
+            topics: Some(TopicSearch { cursor: cursor.clone(), max_body_bytes: max_bytes }),
             max_messages: usize::MAX,
             max_bytes: target_bytes - bytes,
             reply_tx,
@@ -107,6 +107,9 @@ pub(super) async fn read_local(
             return Ok(page);
         }
         for entry in batch.entries {
+            if u64::from(entry.meta.bytes) > max_bytes {
+                return end_before(page, entry.meta.size());
+            }
             let seq = entry.seq.0;
             // The message may have been replaced during the read.
             let Some(entry) = browse::to_browsed(entry, batch.now, None) else {
@@ -119,16 +122,23 @@ pub(super) async fn read_local(
             cursor.after = amqp_codec::mqtt::topic(&entry.message);
             if mqtt::matches(&cursor.filter, &cursor.after) && entry.ttl != Some(Millis(0)) {
                 bytes += entry.message.encoded_len() as u64;
-                // The caller has memory for `max_bytes` only, which also bounds the peer traffic.
-                if bytes <= max_bytes {
-                    page.messages.push(entry);
-                } else if page.messages.is_empty() {
-                    return Err(BrowseError::TooLarge(bytes));
+                if bytes > max_bytes {
+                    return end_before(page, bytes);
                 }
+                page.messages.push(entry);
                 if bytes > target_bytes {
                     return Ok(Page { next: Some(SeqRange::ALL), ..page });
                 }
             }
         }
     }
+}
+
+/// Ends a page before a message that does not fit, and that needs `bytes` if it is the first. The
+/// limit is the memory that the reader has reserved, so it also bounds the traffic between nodes.
+fn end_before(page: Page, bytes: u64) -> Result<Page, BrowseError> {
+    if page.messages.is_empty() {
+        return Err(BrowseError::TooLarge(bytes));
+    }
+    Ok(Page { next: Some(SeqRange::ALL), ..page })
 }

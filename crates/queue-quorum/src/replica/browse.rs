@@ -49,10 +49,17 @@ impl Replica {
         let Some(leader) = &self.leader else { return };
         let now = cx.now.max(self.machine.timestamp());
         let messages = match (self.machine.store(), &request.topics) {
-            (Store::Retained(store), Some(topics)) => store.find(topics, now),
+            (Store::Retained(store), Some(topics)) => store.find(&topics.cursor, now),
             (store, _) => store.browse(request.cursor),
         };
         let mut batch = request.select(messages, self.machine.last_seq(), &self.bodies, now);
+        let max_body_bytes = request.topics.as_ref().map_or(u64::MAX, |it| it.max_body_bytes);
+        let too_large =
+            batch.entries.iter().position(|it| u64::from(it.meta.bytes) > max_body_bytes);
+        batch.entries.truncate(too_large.map_or(usize::MAX, |index| index.max(1)));
+        if too_large == Some(0) {
+            return request.reply(batch, []);
+        }
         let (mut reads, body_index) =
             (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
         let fitting = batch.entries.iter().take_while(|entry| {

@@ -14,7 +14,7 @@ use model::id::{KeyspaceId, Seq};
 use model::mqtt::TopicCursor;
 use model::time::{Millis, Timestamp};
 use queue_shard::body_cache::MemoryUsage;
-use queue_shard::browse::{BrowseBatch, BrowseRequest};
+use queue_shard::browse::{BrowseBatch, BrowseRequest, TopicSearch};
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{Command, QueueOp};
 use queue_shard::context::{ShardConfig, ShardContext};
@@ -111,9 +111,10 @@ fn serve(cx: &mut ShardContext, request: Box<BrowseRequest>) {
 /// Starts a search for retained messages if there is a `filter`, and otherwise an ordinary browse.
 fn browse(cx: &mut ShardContext, filter: Option<&str>) -> oneshot::Receiver<BrowseBatch> {
     let (reply_tx, reply_rx) = oneshot::channel();
+    let cursor = filter.map(|filter| TopicCursor { filter: filter.into(), after: String::new() });
     let request = BrowseRequest {
         cursor: Cursor::Range(SeqRange::ALL),
-        topics: filter.map(|filter| TopicCursor { filter: filter.into(), after: String::new() }),
+        topics: cursor.map(|cursor| TopicSearch { cursor, max_body_bytes: 1 }),
         max_messages: 1,
         max_bytes: 1,
         reply_tx,
