@@ -71,7 +71,7 @@ pub fn init(log: &Log) {
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let text = panic.payload_as_str().unwrap_or("no message");
         let backtrace = std::backtrace::Backtrace::force_capture();
-        tracing::error!(location, %backtrace, "panic: {text}");
+        tracing::error!(target: "broker::panic", location, %backtrace, "panic: {text}");
         // The process ends without another flush if this is the main thread or the panic aborts.
         flush();
     }));
@@ -110,8 +110,9 @@ impl MakeWriter<'_> for Output {
             Level::INFO => b"<6>",
             _ => b"<7>",
         };
-        // Debug output was asked for, and a flood must not hide a change from the audit log.
-        let is_limited = *event.level() <= Level::INFO && event.target() != "audit";
+        // Debug output was asked for, and a flood must not hide a change or a panic.
+        let is_limited =
+            *event.level() <= Level::INFO && !matches!(event.target(), "audit" | "broker::panic");
         Line { prefix, limited_as: is_limited.then(|| event.callsite()) }
     }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Access, Disk, File};
+use crate::disk::{Access, Disk, File, is_out_of_descriptors};
 use crate::format::{u32_at, u64_at};
 use crate::segment_worker::is_disk_full;
 
@@ -32,7 +32,7 @@ pub(crate) struct Position {
 pub(crate) struct PositionFile {
     path: PathBuf,
     uid: u64,
-    /// The file is absent while there is no disk space to create it.
+    /// The file is absent while it cannot be written.
     state: Mutex<(Option<Arc<dyn File>>, Position)>,
 }
 
@@ -46,7 +46,10 @@ impl PositionFile {
     ) -> io::Result<Self> {
         let file = match store(disk, path, uid, position) {
             // A journal must open on a full disk, so that its consumers can free space.
-            Err(error) if is_disk_full(&error) => None,
+            Err(error) if is_disk_full(&error) => {
+                warn_unwritten(path, &error);
+                None
+            }
             stored => Some(stored?),
         };
         Ok(Self { path: path.into(), uid, state: Mutex::new((file, position)) })
@@ -59,17 +62,38 @@ impl PositionFile {
         state.0.as_ref().map_or(Ok(()), |file| file.write_at(&encode(self.uid, position), 0))
     }
 
-    /// Writes the file again if it was damaged, deleted or replaced. Returns whether it was.
-    pub(crate) fn scrub(&self, disk: &dyn Disk) -> io::Result<bool> {
-        let (file, position) = &mut *self.state.lock();
-        if file.is_some() && read(disk, &self.path, self.uid)? == Some(*position) {
-            return Ok(false);
+    /// Writes the file again if it was damaged, deleted or replaced, and returns whether it was. A
+    /// failure does not endanger the journal, and is retried by the next call.
+    pub(crate) fn scrub(&self, disk: &dyn Disk) -> bool {
+        let mut state = self.state.lock();
+        let position = state.1;
+        match read(disk, &self.path, self.uid) {
+            Ok(found) if found == Some(position) && state.0.is_some() => return false,
+            Err(error) if is_out_of_descriptors(&error) => return false,
+            _ => {}
         }
-        // If this fails on a full disk, the writer must not try to extend the file.
-        let was_open = file.take().is_some();
-        *file = Some(store(disk, &self.path, self.uid, *position)?);
-        Ok(was_open)
+        // The writer must not wait for the repair, or extend a truncated file on a full disk.
+        let was_open = state.0.take().is_some();
+        drop(state);
+        let repair = store(disk, &self.path, self.uid, position).and_then(|file| {
+            let mut state = self.state.lock();
+            file.write_at(&encode(self.uid, state.1), 0)?;
+            state.0 = Some(file);
+            Ok(())
+        });
+        if let Some(error) = repair.err().filter(|_| was_open) {
+            warn_unwritten(&self.path, &error);
+        }
+        was_open
     }
+}
+
+fn warn_unwritten(path: &Path, error: &io::Error) {
+    tracing::warn!(
+        file = %path.display(), %error,
+        "failed to write the position file, without which an earlier copy of the journal goes \
+         unnoticed; the scrub will retry"
+    );
 }
 
 fn store(disk: &dyn Disk, path: &Path, uid: u64, position: Position) -> io::Result<Arc<dyn File>> {

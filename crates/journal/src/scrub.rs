@@ -127,7 +127,7 @@ impl SegmentWorker {
         }
         outcome.damaged_files += u64::from(self.manifest.scrub(&*self.disk, &self.dir)?);
         if let Some(file) = &self.position_file {
-            outcome.damaged_files += u64::from(file.scrub(&*self.disk)?);
+            outcome.damaged_files += u64::from(file.scrub(&*self.disk));
         }
         Ok(())
     }
