@@ -4,10 +4,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use admin_api::browse::{BrowseError, Page};
-use admin_api::request::{Nodes as _, Retained};
+use admin_api::request::{Browsed, Nodes as _, Request as _, Retained};
+use bytes::Bytes;
 use client_api::request::Reply;
 use futures_util::future::BoxFuture;
 use gateway::mqtt::retained::RetainedReader;
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
@@ -15,6 +17,7 @@ use model::mqtt::{self, TopicCursor};
 use model::time::Millis;
 use queue_shard::browse::{BrowseRequest, TopicSearch};
 use queue_shard::command::QueueOp;
+use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 
 use crate::admin::browse::{self, MAX_READ_ATTEMPTS, READ_BYTES};
@@ -71,25 +74,47 @@ async fn read(
     }
     let leader = browse::find_server(node, store, true).await.ok_or(BrowseError::NoLeader)?;
     if leader == node.cluster.local.node {
-        return read_local(node, store, cursor, max_bytes).await;
+        return read_local(node, store, cursor, max_bytes).await.map(|(page, _)| page);
     }
     let page = node.call(leader, Retained { store, cursor, max_bytes }).await;
     page.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(leader)))?.0
 }
 
-/// See [`RetainedReader::read`]. Fails unless this node leads the store. The page has a `next` range
-/// if more messages may follow.
-pub(super) async fn read_local(
+/// Answers another node. The response counts against the virtual host until it has been written.
+pub(super) async fn serve(node: &Node, request: &Retained) -> Bytes {
+    match read_local(node, request.store, request.cursor.clone(), request.max_bytes).await {
+        Ok((page, mut memory)) => {
+            let response = request.reply(Ok(Browsed(Ok(page))));
+            memory.resize(response.len() as u64);
+            Bytes::from_owner(memory.attach_to(response))
+        }
+        Err(error) => request.reply(Ok(Browsed(Err(error)))),
+    }
+}
+
+/// See [`RetainedReader::read`]. Fails unless this node leads the store.
+async fn read_local(
     node: &Node,
     store: QueueId,
+    cursor: TopicCursor,
+    max_bytes: u64,
+) -> Result<(Page, Reservation), BrowseError> {
+    let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
+    let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
+    let reserve = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES.max(max_bytes));
+    let memory = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| not_serving())?;
+    Ok((read_page(node, &queue, cursor, max_bytes).await?, memory))
+}
+
+/// The page has a `next` range if more messages may follow.
+async fn read_page(
+    node: &Node,
+    queue: &Queue,
     mut cursor: TopicCursor,
     max_bytes: u64,
 ) -> Result<Page, BrowseError> {
     let name = || node.config.node.name.clone();
     let not_serving = || BrowseError::NotServing(name());
-    let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
-    let reserve = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES);
-    let _memory = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| not_serving())?;
     let target_bytes = max_bytes.min(Page::TARGET_BYTES as u64);
     let (mut page, mut bytes, mut failed_seq, mut attempts) = (Page::default(), 0, None, 0);
     loop {
@@ -101,7 +126,7 @@ pub(super) async fn read_local(
             max_bytes: target_bytes - bytes,
             reply_tx,
         };
-        let batch = browse::call_local(node, &queue, QueueOp::Browse(Box::new(request)), reply_rx);
+        let batch = browse::call_local(node, queue, QueueOp::Browse(Box::new(request)), reply_rx);
         let batch = batch.await.ok_or_else(not_serving)?;
         if batch.entries.is_empty() {
             return Ok(page);

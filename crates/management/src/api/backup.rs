@@ -51,21 +51,9 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 #[expect(dead_code, reason = "only describes bodies")]
 struct BackupData(Vec<u8>);
 
-/// A response body that counts against the memory budget until it has been sent.
-struct ReservedBody {
-    bytes: Vec<u8>,
-    _memory: Reservation,
-}
-
-impl AsRef<[u8]> for ReservedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 fn respond(bytes: Vec<u8>, mut memory: Reservation) -> ApiResponse {
     memory.resize(bytes.len() as u64);
-    ApiResponse::Binary(Bytes::from_owner(ReservedBody { bytes, _memory: memory }))
+    ApiResponse::Binary(Bytes::from_owner(memory.attach_to(bytes)))
 }
 
 fn queue_not_found() -> ApiError {
