@@ -28,6 +28,7 @@ use queue_shard::rpc::response::Reply;
 use queue_shard::spec::journal_owner;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
 use queue_shard::{cc_bcc, dead_letter};
+use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
@@ -36,7 +37,9 @@ use crate::node::Node;
 /// How long a queue may take to respond to one operation.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// An estimate of the memory for a page and for the journal records that contain its messages.
-pub(super) const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
+const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
+/// Shorter than the timeout of a remote caller, so that abandoned reads do not accumulate.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 /// A read also fails if the message is settled or relocated meanwhile. A message counts as
 /// unreadable only if the queue keeps listing it.
 pub(super) const MAX_READ_ATTEMPTS: u32 = 3;
@@ -109,6 +112,13 @@ pub(super) async fn call(node: &Node, queue: QueueId, command: QueueCommand) -> 
     timeout(QUEUE_TIMEOUT, node.shards.request(queue, command)).await.ok()?.ok()
 }
 
+/// Reserves memory for a page of `queue`, and at least `min_bytes`. The reads of a virtual host wait
+/// only for each other. Returns `None` after [`MEMORY_TIMEOUT`].
+pub(super) async fn reserve(node: &Node, queue: &Queue, min_bytes: u64) -> Option<Reservation> {
+    let share = node.memory.reads.share(&queue.vhost);
+    timeout(MEMORY_TIMEOUT, share.reserve(READ_BYTES.max(min_bytes))).await.ok()
+}
+
 /// Like [`browse`], for a queue that this node leads or hosts.
 pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<Page, BrowseError> {
     let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
@@ -116,7 +126,7 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<
     if !matches!(query.cursor, Cursor::Position(_)) {
         probe(node, queue.id).await.ok_or_else(not_serving)?;
     }
-    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let _memory = reserve(node, &queue, 0).await.ok_or_else(not_serving)?;
     let (mut messages, mut free_bytes) = (Vec::new(), Page::TARGET_BYTES);
     let (mut failed_seq, mut attempts) = (None, 0);
     loop {

@@ -12,7 +12,7 @@ use model::message::Message;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 
-use super::browse::{self, READ_BYTES};
+use super::browse;
 use crate::node::Node;
 
 /// A page ends after this many reads, because large messages are read one at a time.
@@ -32,7 +32,7 @@ pub(super) async fn list_local(node: &Node, query: DelayedQuery) -> Option<Delay
     let DelayedQuery { queue, mut after, max_messages } = query;
     let record = node.router.state().queue_by_id(queue).cloned()?;
     browse::probe(node, queue).await?;
-    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let _memory = browse::reserve(node, &record, 0).await?;
     let mut messages = Vec::new();
     for _ in 0..MAX_BATCHES {
         // One more than requested shows whether another page follows.

@@ -1,7 +1,6 @@
 //! Reads retained MQTT messages from the node that leads their store.
 
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use admin_api::browse::{BrowseError, Page};
 use admin_api::request::{Browsed, Nodes as _, Request as _, Retained};
@@ -20,11 +19,8 @@ use queue_shard::command::QueueOp;
 use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 
-use crate::admin::browse::{self, MAX_READ_ATTEMPTS, READ_BYTES};
+use crate::admin::browse::{self, MAX_READ_ATTEMPTS};
 use crate::node::Node;
-
-/// Shorter than the timeout of a remote caller, so that abandoned reads do not accumulate.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Implements the gateways' [`RetainedReader`]. The node is set once it has been assembled.
 #[derive(Debug, Clone, Default)]
@@ -101,8 +97,7 @@ async fn read_local(
 ) -> Result<(Page, Reservation), BrowseError> {
     let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
     let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
-    let reserve = node.memory.reads.share(&queue.vhost).reserve(READ_BYTES.max(max_bytes));
-    let memory = tokio::time::timeout(MEMORY_TIMEOUT, reserve).await.map_err(|_| not_serving())?;
+    let memory = browse::reserve(node, &queue, max_bytes).await.ok_or_else(not_serving)?;
     Ok((read_page(node, &queue, cursor, max_bytes).await?, memory))
 }
 

@@ -14,19 +14,38 @@ use metadata::objects::Name;
 use parking_lot::Mutex;
 use runtime::task::AbortOnDrop;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Maximum requests of one tenant that are handled at once. Further ones wait.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// How long a request may occupy the thread at a stretch without delaying the next of its user.
 const MAX_BUSY_TIME: Duration = Duration::from_millis(20);
+/// How long a cancelled request keeps its turn, because other nodes may still be working on it.
+const CANCELLATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of a tenant that has requests or must pause.
 #[derive(Debug)]
 struct Turns {
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
     paused_until: Mutex<Instant>,
+}
+
+/// Keeps a turn for [`CANCELLATION_DELAY`] if it is dropped while still held.
+struct Turn<'a> {
+    runtime: &'a Handle,
+    held: Option<(Arc<Turns>, OwnedSemaphorePermit)>,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if let Some(held) = self.held.take() {
+            self.runtime.spawn(async move {
+                sleep(CANCELLATION_DELAY).await;
+                drop(held);
+            });
+        }
+    }
 }
 
 /// Schedules the requests of tenants.
@@ -55,13 +74,15 @@ impl Tenants {
     /// Runs `handler` once another request of `user` may be handled.
     pub(super) async fn take_turn<T>(&self, user: &Name, handler: impl Future<Output = T>) -> T {
         let turns = self.turns_of(user);
-        let _permit = turns.permits.acquire().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&turns.permits).acquire_owned().await;
+        let permit = permit.expect("the semaphore is never closed");
         let paused_until = || Some(*turns.paused_until.lock()).filter(|at| *at > Instant::now());
         while let Some(at) = paused_until() {
             sleep_until(at).await;
         }
+        let mut turn = Turn { runtime: &self.runtime, held: Some((Arc::clone(&turns), permit)) };
         let mut handler = pin!(handler);
-        poll_fn(|cx| {
+        let result = poll_fn(|cx| {
             let started_at = Instant::now();
             let result = handler.as_mut().poll(cx);
             let busy = started_at.elapsed();
@@ -76,13 +97,15 @@ impl Tenants {
             }
             result
         })
-        .await
+        .await;
+        turn.held = None;
+        result
     }
 
     fn turns_of(&self, user: &Name) -> Arc<Turns> {
         let mut all = self.turns.lock();
         all.get(user).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let permits = Semaphore::new(MAX_CONCURRENT_REQUESTS);
+            let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
             let turns = Arc::new(Turns { permits, paused_until: Mutex::new(Instant::now()) });
             all.retain(|_, turns| turns.strong_count() > 0);
             all.insert(Arc::clone(user), Arc::downgrade(&turns));
@@ -93,7 +116,20 @@ impl Tenants {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn cancelled_requests_keep_their_turns_for_a_while() {
+        let (tenants, user) = (Tenants::new(Handle::current()), Name::from("user"));
+        for _ in 0..MAX_CONCURRENT_REQUESTS {
+            tenants.take_turn(&user, std::future::pending::<()>()).now_or_never();
+        }
+        let started_at = Instant::now();
+        let waited = tenants.take_turn(&user, async { started_at.elapsed() }).await;
+        assert_eq!(waited, CANCELLATION_DELAY);
+    }
 
     #[tokio::test]
     async fn a_tenant_that_has_occupied_the_thread_pauses_for_as_long() {
