@@ -15,7 +15,7 @@ pub const IDENTITY_COPY_FILE: &str = "identity.copy";
 /// The text before the version in the first line of the identity file.
 pub const HEADER_PREFIX: &str = "leveret identity ";
 /// Format version of the data directory. Increment it when any stored format changes.
-pub const VERSION: u32 = 18;
+pub const VERSION: u32 = 19;
 
 /// Returns the [position file](crate::options::Options::position_file) of the journal that is stored
 /// under a directory called `name` in `data_dir`.

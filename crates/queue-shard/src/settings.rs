@@ -92,7 +92,11 @@ impl TypeSettings {
                 Self::Quorum { queue: queue_settings(Semantics::Quorum), deduplication }
             }
             QueueKind::Stream => Self::Stream(StreamSettings {
-                retention: Retention { max_bytes: effective.max_bytes, max_age: effective.max_age },
+                retention: Retention {
+                    max_bytes: effective.max_bytes,
+                    max_age: effective.max_age,
+                    is_suspended: false,
+                },
                 // A forced shrink gives the group a new address.
                 shrink_epoch: queue.members.first().map_or(0, |member| member.group),
                 deduplication,
@@ -106,7 +110,7 @@ impl TypeSettings {
     pub fn without_discards(mut self) -> Self {
         match &mut self {
             Self::Classic(queue) | Self::Quorum { queue, .. } => queue.suspend_discards(),
-            Self::Stream(stream) => stream.retention = Retention::default(),
+            Self::Stream(stream) => stream.retention.is_suspended = true,
             Self::Delay(_) | Self::Retained(_) => {}
         }
         self
@@ -139,7 +143,8 @@ impl TypeSettings {
                 Some(queue.overflow as u64 * 2 + u64::from(queue.dead_letter)),
             ],
             Self::Stream(StreamSettings { retention, .. }) => {
-                [retention.max_bytes, retention.max_age.map(|age| age.0), None, None]
+                let Retention { max_bytes, max_age, is_suspended } = *retention;
+                [max_bytes, max_age.map(|age| age.0), is_suspended.then_some(1), None]
             }
             Self::Delay(_) | Self::Retained(_) => return 0,
         };

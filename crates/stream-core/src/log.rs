@@ -200,7 +200,7 @@ impl StreamLog {
         let is_too_large =
             !self.closed.is_empty() && retention.max_bytes.is_some_and(|limit| self.bytes > limit);
         let is_too_old = |age| self.oldest().is_some_and(|oldest| oldest.expires_at(age) <= now);
-        if !is_too_large && !retention.max_age.is_some_and(is_too_old) {
+        if retention.is_suspended || !(is_too_large || retention.max_age.is_some_and(is_too_old)) {
             return None;
         }
         let oldest = self.oldest()?;
@@ -211,7 +211,7 @@ impl StreamLog {
 
     /// When [`Self::pop_excess`] must be called if nothing else happens to the stream.
     pub fn next_deadline(&self, retention: Retention) -> Option<Timestamp> {
-        let max_age = retention.max_age?;
+        let max_age = retention.max_age.filter(|_| !retention.is_suspended)?;
         let (min, max) = EXPIRY_DELAY_MS.into_inner();
         let delay = Millis((max_age.0 / EXPIRY_DELAY_DIVISOR).clamp(min, max));
         Some(self.oldest()?.expires_at(max_age) + delay)

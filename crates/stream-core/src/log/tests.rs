@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::*;
 
-const UNLIMITED: Retention = Retention { max_bytes: None, max_age: None };
+const UNLIMITED: Retention = Retention { max_bytes: None, max_age: None, is_suspended: false };
 
 /// A log with one message of 100 bytes at each of the times, in milliseconds.
 fn log_with(times: &[u64]) -> StreamLog {
@@ -34,6 +34,20 @@ fn age_limit_empties_an_idle_stream_but_never_early() {
     let deadline = log.next_deadline(retention).unwrap();
     assert_eq!(log.pop_excess(deadline, retention), Some(Seq(1)..=Seq(1)));
     assert_eq!((log.first_offset(), log.bytes(), log.next_deadline(retention)), (1, 0, None));
+}
+
+#[test]
+fn messages_that_fit_the_limit_survive_the_end_of_a_suspension() {
+    let retention = Retention { max_bytes: Some(800), max_age: Some(Millis(1)), ..UNLIMITED };
+    let suspended = Retention { is_suspended: true, ..retention };
+    let mut log = StreamLog::default();
+    for (seq, time, bytes) in [(1, 0, 2000), (2, 0, 10), (3, 1000, 10)] {
+        log.append(Timestamp(time), Seq(seq), bytes, suspended);
+    }
+    assert_eq!(log.pop_excess(Timestamp(9000), suspended), None);
+    assert_eq!(log.next_deadline(suspended), None);
+    assert_eq!(log.pop_excess(Timestamp(1000), retention), Some(Seq(1)..=Seq(1)));
+    assert_eq!(log.pop_excess(Timestamp(1000), retention), None);
 }
 
 #[test]
@@ -84,7 +98,7 @@ proptest! {
         max_bytes in prop::option::of(0..5000_u64),
         max_age in prop::option::of(1..9000_u64),
     ) {
-        let retention = Retention { max_bytes, max_age: max_age.map(Millis) };
+        let retention = Retention { max_bytes, max_age: max_age.map(Millis), ..UNLIMITED };
         let (mut log, mut list) = (StreamLog::default(), VecDeque::new());
         let (mut seq, mut now) = (0, 0);
         for (skip, dropped, elapsed, bytes) in steps {
