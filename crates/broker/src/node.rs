@@ -57,7 +57,6 @@ pub(crate) struct Node {
     pub(crate) resource_limits: watch::Sender<ResourceLimits>,
     /// Notified when an administrator requests a shutdown.
     pub(crate) shutdown_requested: Arc<Notify>,
-    pub(crate) response_window: crate::admin::rpc::ResponseWindow,
     pub(crate) memory: runtime::memory::MemoryBudget,
     pub(crate) sockets: runtime::sockets::SocketBudget,
     pub(crate) gateway: Arc<GatewayContext>,

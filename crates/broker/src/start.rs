@@ -535,7 +535,6 @@ impl OpenedStorage {
             limits: parking_lot::Mutex::new(config.limits),
             resource_limits: watch::Sender::new(resource_limits.clone()),
             shutdown_requested: Arc::default(),
-            response_window: crate::admin::rpc::ResponseWindow::new(),
             memory,
             started_at_ms: clock::system_time_ms(),
             shards: Arc::clone(&shards),

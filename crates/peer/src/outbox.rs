@@ -5,13 +5,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{MutexGuard, Notify, oneshot};
 
 use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES, lane_of};
 use crate::links::RequestError;
 
 #[cfg(test)]
 mod tests;
+
+/// A smaller response is never paced.
+const MIN_PACED_BYTES: usize = 64 << 10;
 
 /// The reason a message or request was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -39,6 +42,8 @@ pub(crate) struct Outbox {
     writer_wakeup: Arc<Notify>,
     capacity_available: Notify,
     max_bytes: usize,
+    /// Held by the paced response that is queued next.
+    pacing: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +64,8 @@ impl Outbox {
     /// unwritten in their lane.
     pub(crate) fn new(writer_wakeup: Arc<Notify>, max_bytes: usize) -> Self {
         let state = Mutex::new(State { open: true, ..State::default() });
-        Self { state, writer_wakeup, capacity_available: Notify::new(), max_bytes }
+        let (capacity_available, pacing) = Default::default();
+        Self { state, writer_wakeup, capacity_available, max_bytes, pacing }
     }
 
     pub(crate) fn push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
@@ -132,6 +138,20 @@ impl Outbox {
         }
     }
 
+    /// Waits until a response of `bytes` may be queued. Keep the guard until it has been.
+    pub(crate) async fn pace(&self, channel: u8, bytes: usize) -> Option<MutexGuard<'_, ()>> {
+        if bytes < MIN_PACED_BYTES {
+            return None;
+        }
+        let turn = self.pacing.lock().await;
+        self.wait_until_below(channel, self.max_paced_bytes()).await;
+        Some(turn)
+    }
+
+    fn max_paced_bytes(&self) -> usize {
+        self.max_bytes.div_ceil(4)
+    }
+
     pub(crate) fn is_full(&self, channel: u8) -> bool {
         self.state.lock().bytes[lane_of(channel)] >= self.max_bytes
     }
@@ -153,9 +173,9 @@ impl Outbox {
     pub(crate) fn on_written(&self, written: [usize; 2]) {
         let mut has_new_capacity = false;
         for (bytes, written) in self.state.lock().bytes.iter_mut().zip(written) {
-            let was_full = *bytes >= self.max_bytes;
-            *bytes = bytes.saturating_sub(written);
-            has_new_capacity |= was_full && *bytes < self.max_bytes;
+            let before = std::mem::replace(bytes, bytes.saturating_sub(written));
+            let fell_below = |limit| *bytes < limit && limit <= before;
+            has_new_capacity |= fell_below(self.max_bytes) || fell_below(self.max_paced_bytes());
         }
         if has_new_capacity {
             self.capacity_available.notify_waiters();
@@ -164,6 +184,10 @@ impl Outbox {
 
     /// Waits until the lane of `channel` has capacity or the outbox is closed.
     pub(crate) async fn wait_for_capacity(&self, channel: u8) {
+        self.wait_until_below(channel, self.max_bytes).await;
+    }
+
+    async fn wait_until_below(&self, channel: u8, limit: usize) {
         loop {
             let notified = self.capacity_available.notified();
             tokio::pin!(notified);
@@ -171,7 +195,7 @@ impl Outbox {
             notified.as_mut().enable();
             {
                 let state = self.state.lock();
-                if !state.open || state.bytes[lane_of(channel)] < self.max_bytes {
+                if !state.open || state.bytes[lane_of(channel)] < limit {
                     return;
                 }
             }

@@ -27,6 +27,15 @@ impl Responder {
         self.sent = true;
         self.outbox.push_response(self.channel, self.correlation_id, Some(payload));
     }
+
+    /// Like [`send`](Self::send), but a large payload waits until the send queue is less than a
+    /// quarter full. Use it where clients can request many such payloads: a link whose queue is full
+    /// stops reading, which holds up all traffic with that peer.
+    pub async fn send_paced(self, payload: Bytes) {
+        let outbox = Arc::clone(&self.outbox);
+        let _turn = outbox.pace(self.channel, payload.len()).await;
+        self.send(payload);
+    }
 }
 
 impl Drop for Responder {

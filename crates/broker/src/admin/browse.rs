@@ -6,9 +6,10 @@ use std::time::Duration;
 use admin_api::browse::{
     BrowseError, BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len,
 };
-use admin_api::request::{Browse, Nodes as _, Unacknowledged};
+use admin_api::request::{Browse, Browsed, Nodes as _, Request, Unacknowledged};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
+use bytes::Bytes;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
@@ -49,7 +50,7 @@ pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, Brow
     let may_wake = !matches!(query.cursor, Cursor::Position(_));
     let server = find_server(node, query.queue, may_wake).await.ok_or(BrowseError::NoLeader)?;
     if server == node.cluster.local.node {
-        return browse_local(node, query).await;
+        return browse_local(node, query).await.map(|(page, _)| page);
     }
     let browsed = node.call(server, Browse { query }).await;
     browsed.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(server)))?.0
@@ -112,27 +113,42 @@ pub(super) async fn call(node: &Node, queue: QueueId, command: QueueCommand) -> 
     timeout(QUEUE_TIMEOUT, node.shards.request(queue, command)).await.ok()?.ok()
 }
 
-/// Reserves memory for a page of `queue`, and at least `min_bytes`. The reads of a virtual host wait
-/// only for each other. Returns `None` after [`MEMORY_TIMEOUT`].
+/// Reserves memory for a page of `queue`, and at least `min_bytes`. One virtual host can take only its
+/// share of the pool for reads. Returns `None` after [`MEMORY_TIMEOUT`].
 pub(super) async fn reserve(node: &Node, queue: &Queue, min_bytes: u64) -> Option<Reservation> {
     let share = node.memory.reads.share(&queue.vhost);
     timeout(MEMORY_TIMEOUT, share.reserve(READ_BYTES.max(min_bytes))).await.ok()
 }
 
+/// A page, and the memory that was reserved for it.
+pub(super) type LocalPage = Result<(Page, Reservation), BrowseError>;
+
+/// Encodes the response to another node, which holds the page's memory until it has been written.
+pub(super) fn reply(request: &impl Request<Response = Browsed>, page: LocalPage) -> Bytes {
+    match page {
+        Ok((page, mut memory)) => {
+            let response = request.reply(Ok(Browsed(Ok(page))));
+            memory.resize(response.len() as u64);
+            Bytes::from_owner(memory.attach_to(response))
+        }
+        Err(error) => request.reply(Ok(Browsed(Err(error)))),
+    }
+}
+
 /// Like [`browse`], for a queue that this node leads or hosts.
-pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<Page, BrowseError> {
+pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> LocalPage {
     let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
     let queue = node.router.state().queue_by_id(query.queue).cloned().ok_or_else(not_serving)?;
     if !matches!(query.cursor, Cursor::Position(_)) {
         probe(node, queue.id).await.ok_or_else(not_serving)?;
     }
-    let _memory = reserve(node, &queue, 0).await.ok_or_else(not_serving)?;
+    let memory = reserve(node, &queue, 0).await.ok_or_else(not_serving)?;
     let (mut messages, mut free_bytes) = (Vec::new(), Page::TARGET_BYTES);
     let (mut failed_seq, mut attempts) = (None, 0);
     loop {
         let batch = read_batch(node, &queue, query, free_bytes).await.ok_or_else(not_serving)?;
         if batch.entries.is_empty() {
-            return Ok(Page { messages, next: None });
+            return Ok((Page { messages, next: None }, memory));
         }
         for entry in batch.entries {
             let seq = entry.seq.0;
@@ -150,12 +166,12 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<
             free_bytes = free_bytes.saturating_sub(message.untruncated_len());
             messages.push(message);
             let Cursor::Range(range) = &mut query.cursor else {
-                return Ok(Page { messages, next: None });
+                return Ok((Page { messages, next: None }, memory));
             };
             *range = SeqRange { first: seq + 1, last: range.last.min(batch.last_seq.0) };
             query.max_messages = query.max_messages.saturating_sub(1);
             if free_bytes == 0 || query.max_messages == 0 {
-                return Ok(Page { messages, next: Some(*range) });
+                return Ok((Page { messages, next: Some(*range) }, memory));
             }
         }
     }

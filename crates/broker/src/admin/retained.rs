@@ -3,8 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use admin_api::browse::{BrowseError, Page};
-use admin_api::request::{Browsed, Nodes as _, Request as _, Retained};
-use bytes::Bytes;
+use admin_api::request::{Nodes as _, Retained};
 use client_api::request::Reply;
 use futures_util::future::BoxFuture;
 use gateway::mqtt::retained::RetainedReader;
@@ -16,7 +15,6 @@ use model::mqtt::{self, TopicCursor};
 use model::time::Millis;
 use queue_shard::browse::{BrowseRequest, TopicSearch};
 use queue_shard::command::QueueOp;
-use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 
 use crate::admin::browse::{self, MAX_READ_ATTEMPTS};
@@ -76,25 +74,13 @@ async fn read(
     page.map_err(|_| BrowseError::Unreachable(node.router.state().node_name(leader)))?.0
 }
 
-/// Answers another node. The response counts against the virtual host until it has been written.
-pub(super) async fn serve(node: &Node, request: &Retained) -> Bytes {
-    match read_local(node, request.store, request.cursor.clone(), request.max_bytes).await {
-        Ok((page, mut memory)) => {
-            let response = request.reply(Ok(Browsed(Ok(page))));
-            memory.resize(response.len() as u64);
-            Bytes::from_owner(memory.attach_to(response))
-        }
-        Err(error) => request.reply(Ok(Browsed(Err(error)))),
-    }
-}
-
 /// See [`RetainedReader::read`]. Fails unless this node leads the store.
-async fn read_local(
+pub(super) async fn read_local(
     node: &Node,
     store: QueueId,
     cursor: TopicCursor,
     max_bytes: u64,
-) -> Result<(Page, Reservation), BrowseError> {
+) -> browse::LocalPage {
     let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
     let queue = node.router.state().queue_by_id(store).cloned().ok_or_else(not_serving)?;
     let memory = browse::reserve(node, &queue, max_bytes).await.ok_or_else(not_serving)?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::request::{
-    AdminRequest, Browsed, MemberStatus, Nodes, Report, Request as _, Snapshot, TransferLeadership,
+    AdminRequest, MemberStatus, Nodes, Report, Request as _, Snapshot, TransferLeadership,
 };
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
@@ -23,10 +23,8 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::identity::Identity;
-use peer::options::DEFAULT_MAX_QUEUE_BYTES;
 use peer::responder::Responder;
 use raft::group::GroupId;
-use runtime::memory::Pool;
 
 use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
 use crate::node::Node;
@@ -183,29 +181,6 @@ impl Nodes for Node {
     }
 }
 
-/// Keeps large responses, such as pages of messages, from filling the send queue of a link. A link
-/// whose queue is full stops reading, which holds up all traffic with that peer.
-#[derive(Debug)]
-pub(crate) struct ResponseWindow(Pool);
-
-impl ResponseWindow {
-    const MIN_BYTES: usize = 64 << 10;
-
-    /// Each peer's share is a quarter of its send queue, plus one response.
-    pub(crate) fn new() -> Self {
-        Self(Pool::new(DEFAULT_MAX_QUEUE_BYTES as u64))
-    }
-
-    /// Waits for room in the window of `peer`, which the result occupies until it has been written.
-    async fn admit(&self, peer: NodeId, response: Bytes) -> Bytes {
-        if response.len() < Self::MIN_BYTES {
-            return response;
-        }
-        let room = self.0.share(&peer.to_string()).reserve(response.len() as u64).await;
-        Bytes::from_owner(room.attach_to(response))
-    }
-}
-
 /// Handles admin requests from other nodes.
 impl ChannelHandler for Node {
     fn on_request(self: Arc<Self>, from: NodeId, _: u8, request: Bytes, responder: Responder) {
@@ -227,7 +202,7 @@ impl ChannelHandler for Node {
                     "dropping admin response that exceeds the maximum payload size"
                 );
             } else {
-                responder.send(self.response_window.admit(from, bytes).await);
+                responder.send_paced(bytes).await;
             }
         });
     }
@@ -269,9 +244,12 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                 it.reply(Ok(take_local_snapshots(node, &it.queues).await))
             }
             AdminRequest::Browse(it) => {
-                it.reply(Ok(Browsed(browse::browse_local(node, it.query).await)))
+                browse::reply(&it, browse::browse_local(node, it.query).await)
             }
-            AdminRequest::Retained(it) => retained::serve(node, &it).await,
+            AdminRequest::Retained(it) => {
+                let page = retained::read_local(node, it.store, it.cursor.clone(), it.max_bytes);
+                browse::reply(&it, page.await)
+            }
             AdminRequest::Unacknowledged(it) => {
                 it.reply(Ok(browse::unacknowledged_local(node, it.query).await))
             }
@@ -377,21 +355,5 @@ async fn transfer_local_leadership(node: &Node, queue: QueueId, to: NodeId) -> R
             Err(format!("{} was elected instead", report::node_names(node).name_of(leader)))
         }
         _ => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_response_waits_until_the_previous_one_for_its_peer_is_written() {
-        let window = ResponseWindow::new();
-        let admit = |peer, bytes| window.admit(NodeId(peer), vec![0; bytes].into()).now_or_never();
-        let first = admit(1, 16 << 20).unwrap();
-        assert!(admit(1, 1 << 20).is_none());
-        assert!(admit(1, 100).is_some() && admit(2, 1 << 20).is_some());
-        drop(first);
-        assert!(admit(1, 1 << 20).is_some());
     }
 }

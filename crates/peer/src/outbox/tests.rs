@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use super::*;
 use crate::frame::HEADER_LEN;
 
@@ -29,6 +31,20 @@ async fn full_outbox_rejects_until_frames_are_written() {
     outbox.on_written([0, 201]);
     waiter.await.unwrap();
     assert_eq!(outbox.push_message(1, payload), Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_response_waits_until_the_queue_is_less_than_a_quarter_full() {
+    let outbox = outbox(400);
+    let pace = |bytes| tokio::time::timeout(Duration::from_secs(1), outbox.pace(1, bytes));
+    outbox.push_response(1, 1, Some(vec![0; 100 - HEADER_LEN].into()));
+    assert!(pace(MIN_PACED_BYTES - 1).await.is_ok());
+    assert!(pace(MIN_PACED_BYTES).await.is_err());
+    let started_at = tokio::time::Instant::now();
+    let (turn, ()) =
+        tokio::join!(biased; pace(MIN_PACED_BYTES), async { outbox.on_written([0, 1]) });
+    assert!(turn.is_ok() && started_at.elapsed().is_zero());
+    assert!(pace(MIN_PACED_BYTES).await.is_err(), "the first response has not been queued yet");
 }
 
 #[tokio::test]
