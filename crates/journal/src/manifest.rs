@@ -31,6 +31,8 @@ use crate::scan::ScanResult;
 const PAGE_BYTES: usize = 4096;
 /// Size of an entry. It divides the sector size, so an entry is never torn.
 const ENTRY_LEN: usize = 16;
+/// The bits of a length, which is a multiple of eight, and so also the greatest length.
+const LENGTH_MASK: u32 = !7;
 /// Size of a new `JOURNAL` file.
 pub(crate) const INITIAL_BYTES: u64 = 2 * PAGE_BYTES as u64;
 
@@ -67,7 +69,7 @@ impl ManifestEntry {
     pub(crate) fn scanned(generation: u64, scan: &ScanResult) -> Self {
         let corrupt = scan.corruptions.iter().filter(|found| found.offset < scan.records_end);
         let corrupt_bytes = corrupt.fold(0, |sum, found| found.bytes.saturating_add(sum));
-        let intact_bytes = scan.records_end.saturating_sub(corrupt_bytes) & !7;
+        let intact_bytes = scan.records_end.saturating_sub(corrupt_bytes) & LENGTH_MASK;
         Self { generation, intact_bytes, has_accepted_loss: !scan.corruptions.is_empty() }
     }
 
@@ -124,7 +126,7 @@ impl Manifest {
     /// Durably records that the segment of `generation` is no longer needed.
     pub(crate) fn set_freed(&self, generation: u64) -> io::Result<()> {
         if generation > self.freed().generation {
-            self.set(0, Some(ManifestEntry::synced(generation, !7)))?;
+            self.set(0, Some(ManifestEntry::synced(generation, LENGTH_MASK)))?;
         }
         Ok(())
     }
@@ -228,7 +230,10 @@ fn encode(entry: ManifestEntry) -> [u8; ENTRY_LEN] {
 fn decode(bytes: &[u8]) -> ManifestEntry {
     let generation = u64::from_le_bytes(*bytes.first_chunk().expect("16 bytes"));
     let length = u32_at(bytes, 12);
-    let entry =
-        ManifestEntry { generation, intact_bytes: length & !7, has_accepted_loss: length & 1 != 0 };
+    let entry = ManifestEntry {
+        generation,
+        intact_bytes: length & LENGTH_MASK,
+        has_accepted_loss: length & 1 != 0,
+    };
     if bytes == encode(entry) { entry } else { ManifestEntry::default() }
 }

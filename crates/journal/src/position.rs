@@ -32,8 +32,14 @@ pub(crate) struct Position {
 pub(crate) struct PositionFile {
     path: PathBuf,
     uid: u64,
-    /// The file is absent while it cannot be written.
-    state: Mutex<(Option<Arc<dyn File>>, Position)>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// `None` while the file cannot be written.
+    file: Option<Arc<dyn File>>,
+    position: Position,
 }
 
 impl PositionFile {
@@ -52,33 +58,33 @@ impl PositionFile {
             }
             stored => Some(stored?),
         };
-        Ok(Self { path: path.into(), uid, state: Mutex::new((file, position)) })
+        Ok(Self { path: path.into(), uid, state: Mutex::new(State { file, position }) })
     }
 
     /// Stores `position`, up to which the journal must be durable.
     pub(crate) fn write(&self, position: Position) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.1 = position;
-        state.0.as_ref().map_or(Ok(()), |file| file.write_at(&encode(self.uid, position), 0))
+        state.position = position;
+        state.file.as_ref().map_or(Ok(()), |file| file.write_at(&encode(self.uid, position), 0))
     }
 
     /// Writes the file again if it was damaged, deleted or replaced, and returns whether it was. A
     /// failure does not endanger the journal, and is retried by the next call.
     pub(crate) fn scrub(&self, disk: &dyn Disk) -> bool {
         let mut state = self.state.lock();
-        let position = state.1;
+        let position = state.position;
         match read(disk, &self.path, self.uid) {
-            Ok(found) if found == Some(position) && state.0.is_some() => return false,
+            Ok(found) if found == Some(position) && state.file.is_some() => return false,
             Err(error) if is_out_of_descriptors(&error) => return false,
             _ => {}
         }
         // The writer must not wait for the repair, or extend a truncated file on a full disk.
-        let was_open = state.0.take().is_some();
+        let was_open = state.file.take().is_some();
         drop(state);
         let repair = store(disk, &self.path, self.uid, position).and_then(|file| {
             let mut state = self.state.lock();
-            file.write_at(&encode(self.uid, state.1), 0)?;
-            state.0 = Some(file);
+            file.write_at(&encode(self.uid, state.position), 0)?;
+            state.file = Some(file);
             Ok(())
         });
         if let Some(error) = repair.err().filter(|_| was_open) {
@@ -92,7 +98,7 @@ fn warn_unwritten(path: &Path, error: &io::Error) {
     tracing::warn!(
         file = %path.display(), %error,
         "failed to write the position file, without which an earlier copy of the journal goes \
-         unnoticed; the scrub will retry"
+         unnoticed; the next scrub or start will retry"
     );
 }
 
