@@ -18,7 +18,7 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-use self::rate_limit::RateLimit;
+use self::rate_limit::{REPORT_INTERVAL, RateLimit};
 use crate::config::{Log, LogFormat};
 
 /// Limit for the lines that wait for standard error, in bytes.
@@ -165,10 +165,10 @@ impl LogBuffer {
         Self { capacity, state: Mutex::new(state), changed: Condvar::new() }
     }
 
-    /// Waits for lines, writes them to `output`, and logs how many were dropped.
+    /// Waits up to [`REPORT_INTERVAL`] for lines, writes them, and logs how many were dropped.
     fn write_batch(&self, mut output: impl Write) {
         let mut state = self.state.lock();
-        self.changed.wait_while(&mut state, |state| state.is_empty());
+        self.changed.wait_while_for(&mut state, |state| state.is_empty(), REPORT_INTERVAL);
         let writing = BufferState { lines: Vec::new(), dropped: 0, is_writing: true };
         let BufferState { lines, dropped, .. } = std::mem::replace(&mut *state, writing);
         drop(state);
@@ -278,6 +278,22 @@ mod tests {
         let log = String::from_utf8(output).unwrap();
         let ends: Vec<_> = log.lines().map(|line| line.split_at(line.len() - 9).1).collect();
         assert_eq!(ends, ["000000000", "000000001", "dropped=3"]);
+    }
+
+    #[test]
+    fn flood_is_suppressed_except_in_the_audit_log_and_for_panics() {
+        let logger = tracing_subscriber::fmt().with_writer(Output { has_priorities: false });
+        let (text, mut written) = ("x".repeat(1200 << 10), Vec::new());
+        tracing::subscriber::with_default(logger.finish(), || {
+            for _ in 0..6 {
+                tracing::warn!("ordinary {text}");
+                tracing::info!(target: "audit", "change {text}");
+                tracing::error!(target: "broker::panic", "bug {text}");
+                BUFFER.write_batch(&mut written);
+            }
+        });
+        let log = String::from_utf8(written).unwrap();
+        assert_eq!(["ordinary", "change", "bug"].map(|it| log.matches(it).count()), [4, 6, 6]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 const BYTES_PER_SECOND: u64 = 4 << 10;
 /// Worth 4 MiB, which is enough for 25,000 clients that reconnect at once.
 const BURST: Duration = Duration::from_secs(1024);
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(super) struct RateLimit<Kind> {
