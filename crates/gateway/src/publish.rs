@@ -403,7 +403,8 @@ impl Gateway {
 
     fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
         let message = cc_bcc::strip_bcc(publish.message.clone());
-        let accepted = self.may_reply_to(message.routing_key()) && self.cx.reply_to.send(&message);
+        let accepted = self.may_reply_to(message.routing_key())
+            && self.cx.reply_to.send(&self.handle, &message);
         if !accepted && publish.mandatory {
             self.return_unroutable(publish);
         } else if !accepted {

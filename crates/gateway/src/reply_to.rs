@@ -18,6 +18,7 @@ use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Delivery, Event};
 use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
+use cluster::send_queues::Flow;
 use model::id::{ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
@@ -88,14 +89,17 @@ impl ReplyToRegistry {
     }
 
     /// Sends a direct reply to the consumer identified by its routing key. Returns `false` if a
-    /// local consumer is gone or a remote consumer's node is disconnected.
-    pub fn send(&self, message: &Message) -> bool {
+    /// local consumer is gone or a remote consumer's node is disconnected. A reply that waits for a
+    /// peer link takes room in the publish window of `publisher`.
+    pub fn send(&self, publisher: &Arc<ConnectionHandle>, message: &Message) -> bool {
         let name = message.routing_key();
         match parse_node(name).filter(|node| *node != self.cluster.local.node) {
             Some(node) => {
                 let mut reply = BytesMut::with_capacity(message.encoded_len());
                 message.encode_into(&mut reply);
-                self.cluster.send_queues.send(node, channel::DIRECT_REPLIES, reply.freeze())
+                let flow = Flow::DirectReplies(parse_vhost_incarnation(name).unwrap_or_default());
+                let reply = publisher.hold_in_flight(reply);
+                self.cluster.send_queues.send(node, flow, channel::DIRECT_REPLIES, reply)
             }
             None => self.deliver(name, message),
         }

@@ -95,6 +95,10 @@ impl QueueTransport for PairClusterHandle {
         self.inner.is_disk_full(node)
     }
 
+    fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool {
+        self.inner.is_overloaded(to, queue)
+    }
+
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         self.inner.send_commands(to, queue, batch);
     }

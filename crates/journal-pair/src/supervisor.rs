@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cluster::send_queues::Flow;
 use cluster::{Cluster, channel};
 use journal_activation::copy_state::{CopyState, LocalState};
 use journal_activation::file::{JournalUid, StateFileError};
@@ -191,7 +192,7 @@ async fn stop_drivers(running: BTreeMap<JournalUid, DriverHandle>) {
 
 impl PairTransport for Cluster {
     fn send(&self, to: NodeId, frame: Bytes) -> bool {
-        self.send_queues.send(to, channel::PAIRS, frame)
+        self.send_queues.send(to, Flow::Node, channel::PAIRS, frame)
     }
 
     fn is_up(&self, node: NodeId) -> bool {

@@ -123,7 +123,7 @@ impl RpcQueue for RemoteQueue {
                 if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
                     client.on_disk_full(cx.now);
                 }
-                self.proxy.tick(cx);
+                self.proxy.tick(cx, &*self.transport);
             }
             op => self.proxy.handle(cx, op),
         }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
+use cluster::send_queues::Flow;
 use journal_activation::file::JournalUid;
 use metadata::access::Right;
 use metadata::objects::user::User;
@@ -120,6 +121,10 @@ impl QueueTransport for NodeClusterHandle {
         if is_local { alarms.local_alarms().disk } else { alarms.remote_alarms(node).disk }
     }
 
+    fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool {
+        self.cluster.send_queues.is_overloaded(to, Flow::Queue(queue))
+    }
+
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if to == self.cluster.local.node {
             return self.post_commands(queue, batch);
@@ -128,7 +133,7 @@ impl QueueTransport for NodeClusterHandle {
         out.put_u64_le(queue.0);
         out.put_slice(&batch);
         // A failed send needs no handling: the shards are notified of every disconnect.
-        self.send(to, channel::QUEUE_COMMANDS, out.freeze());
+        self.send(to, queue, channel::QUEUE_COMMANDS, out.freeze());
     }
 
     fn send_to_journal(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
@@ -139,11 +144,11 @@ impl QueueTransport for NodeClusterHandle {
         // A failed send needs no handling: a disconnected node resets its state and resends its
         // requests after reconnecting.
         if response.size_hint() <= MAX_RESPONSE_BYTES {
-            self.send(to, channel::QUEUE_RESPONSES, response.encode());
+            self.send(to, response.queue, channel::QUEUE_RESPONSES, response.encode());
             return;
         }
         for part in response.split(MAX_RESPONSE_BYTES) {
-            self.send(to, channel::QUEUE_RESPONSES, part.encode());
+            self.send(to, response.queue, channel::QUEUE_RESPONSES, part.encode());
         }
     }
 }
@@ -178,15 +183,28 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
-        self.send(from, channel::BODY_FETCH, codec::encode(&BodyFetch::Request(queue, seqs)));
+        self.send(
+            from,
+            queue,
+            channel::BODY_FETCH,
+            codec::encode(&BodyFetch::Request(queue, seqs)),
+        );
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.send(to, channel::BODY_FETCH, codec::encode(&BodyFetch::Response(queue, bodies)));
+        self.send(
+            to,
+            queue,
+            channel::BODY_FETCH,
+            codec::encode(&BodyFetch::Response(queue, bodies)),
+        );
     }
 
     fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage) {
-        self.send(to, channel::STREAM_READS, codec::encode(&(queue, message)));
+        // A reader asks again after a timeout, even if the first response is still waiting here.
+        if !(matches!(message, ReadMessage::Chunk(_)) && self.is_overloaded(to, queue)) {
+            self.send(to, queue, channel::STREAM_READS, codec::encode(&(queue, message)));
+        }
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
@@ -309,8 +327,12 @@ impl NodeClusterHandle {
         self.remote_leaders.lock().retain(|_, leader| leader.node != node);
     }
 
-    fn send(&self, to: NodeId, channel: u8, message: Bytes) {
-        self.cluster.send_queues.send(to, channel, message);
+    fn send(&self, to: NodeId, queue: QueueId, channel: u8, message: Bytes) {
+        self.cluster.send_queues.send(to, Flow::Queue(queue), channel, message);
+    }
+
+    fn announce(&self, to: NodeId, announcements: Bytes) {
+        self.cluster.send_queues.send(to, Flow::Node, channel::LEADER_ANNOUNCEMENTS, announcements);
     }
 
     fn post_commands(&self, queue: QueueId, batch: Bytes) {
@@ -381,7 +403,7 @@ impl NodeClusterHandle {
     fn broadcast_leader(&self, queue: QueueId, leader: Leader) {
         let bytes = codec::encode([(queue, leader)].as_slice());
         for peer in self.cluster.connected_peers() {
-            self.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
+            self.announce(peer.id, bytes.clone());
         }
     }
 
@@ -436,7 +458,7 @@ impl NodeClusterHandle {
         let led_queues: Vec<(QueueId, Leader)> =
             self.led_queues.lock().iter().map(|(queue, leader)| (*queue, *leader)).collect();
         for chunk in led_queues.chunks(MAX_ANNOUNCEMENTS_PER_MESSAGE) {
-            self.send(to, channel::LEADER_ANNOUNCEMENTS, codec::encode(chunk));
+            self.announce(to, codec::encode(chunk));
         }
     }
 }

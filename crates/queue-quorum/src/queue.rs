@@ -499,7 +499,7 @@ impl QuorumQueue {
             self.on_node_timed_out(node);
         }
         self.restart_publish_timeout(cx);
-        self.proxy.tick(cx);
+        self.proxy.tick(cx, &*self.host);
     }
 
     /// Whether this node's replica has applied entries and knows of no leader.

@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Event};
 use model::id::ConnectionId;
 use tokio::sync::{Notify, oneshot};
 
+use crate::command::Enqueue;
 use crate::event_sink::EventSink;
 use crate::totals::Totals;
 
@@ -34,10 +36,28 @@ impl ConnectionHandle {
     pub fn is_shovel(&self) -> bool {
         self.is_shovel.load(Ordering::Relaxed)
     }
+
+    /// Counts `buffer` as in flight until the result and all its clones have been dropped.
+    pub fn hold_in_flight(self: &Arc<Self>, buffer: BytesMut) -> Bytes {
+        struct Held(BytesMut, Arc<ConnectionHandle>);
+        impl AsRef<[u8]> for Held {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+        impl Drop for Held {
+            fn drop(&mut self) {
+                self.1.in_flight.release(self.0.len() + Enqueue::OVERHEAD);
+            }
+        }
+        self.in_flight.add(buffer.len() + Enqueue::OVERHEAD);
+        Bytes::from_owner(Held(buffer, Arc::clone(self)))
+    }
 }
 
-/// Bytes published by a connection that the queues have not yet stored. The connection stops
-/// reading its socket at a limit, which bounds the inboxes and the journal's backlog.
+/// Bytes published by a connection that are not yet stored or, for direct replies, sent. The
+/// connection stops reading its socket at a limit, which bounds the inboxes, the journal's backlog
+/// and the send queues of peer links.
 #[derive(Debug, Default)]
 pub struct InFlightBytes {
     bytes: AtomicUsize,

@@ -104,6 +104,27 @@ fn a_direct_reply_reaches_its_requester_on_any_node() {
 }
 
 #[test]
+fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
+    let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    let (mut client, mut server) = (cluster.channel(2), cluster.channel(0));
+    server.declare_queue(1, "requests", DURABLE, &table! {}).unwrap();
+    let name = "amq.rabbitmq.reply-to";
+    client.consume_with(1, name, "me", NO_ACK, &table! {}).unwrap();
+    let request = Properties { reply_to: Some(name.into()), ..Properties::default() };
+    client.publish(1, "", "requests", &request, "question").unwrap();
+    client.flush().unwrap();
+    let address = server.await_get(1, "requests").properties.reply_to.expect("reply-to is set");
+
+    cluster.pause(2);
+    server.stream().set_write_timeout(Some(Duration::from_secs(1))).unwrap();
+    let flood = (0..100).try_for_each(|_| {
+        server.publish(1, "", &address, &Properties::default(), vec![0; 1 << 20])?;
+        server.flush()
+    });
+    assert!(flood.is_err(), "the node has buffered 100 MiB");
+}
+
+#[test]
 fn a_wrong_secret_is_refused() {
     let mut cluster =
         ClusterBuilder::new().set_on(2, "cluster.secret", "another-secret-than-theirs").prepare();

@@ -447,6 +447,11 @@ impl QueueClient {
         }
     }
 
+    /// Restarts the resend timeout, because the commands have not left this node yet.
+    pub(super) fn postpone_resend(&mut self, now: Timestamp) {
+        self.last_progress = now;
+    }
+
     /// Resends all pending commands. The queue deduplicates them.
     fn resend(&mut self, now: Timestamp) {
         self.last_progress = now;

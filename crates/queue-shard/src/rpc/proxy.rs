@@ -10,6 +10,7 @@ use crate::context::ShardContext;
 use crate::rpc::client::{Leader, QueueClient, Waiter};
 use crate::rpc::command::{self, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::transport::QueueTransport;
 use crate::spec::QueueSpec;
 use crate::view::QueueView;
 
@@ -162,9 +163,12 @@ impl QueueProxy {
     }
 
     /// Resends unanswered commands and nacks the publishes that have timed out.
-    pub fn tick(&mut self, cx: &ShardContext) {
+    pub fn tick(&mut self, cx: &ShardContext, transport: &dyn QueueTransport) {
         self.deadline = None;
         self.used_at = cx.now;
+        if self.client.leader().is_some_and(|it| transport.is_overloaded(it.node, self.spec.id)) {
+            self.client.postpone_resend(cx.now);
+        }
         self.client.tick(cx.now);
         let cutoff = Timestamp(cx.now.0.saturating_sub(cx.publish_timeout.0));
         let refused = self.client.expire_publishes(cutoff);

@@ -19,6 +19,11 @@ pub trait QueueTransport: ClusterStatus {
     /// Whether `node` reports that its disk is full.
     fn is_disk_full(&self, node: NodeId) -> bool;
 
+    /// Whether messages of `queue` wait for a link that is far behind.
+    fn is_overloaded(&self, _to: NodeId, _queue: QueueId) -> bool {
+        false
+    }
+
     /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
     /// and the shards are notified that the node is lost.
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes);
