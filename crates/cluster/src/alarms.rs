@@ -11,7 +11,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::id::NodeId;
 
-use crate::send_queues::Flow;
 use crate::storage_alarms::BytesByVhost;
 use crate::{Cluster, channel};
 
@@ -73,7 +72,7 @@ impl Cluster {
         // Read and send under one lock so that the last message carries the latest state.
         let _guard = self.alarm_send_lock.lock();
         // A disconnected peer receives the state when it reconnects.
-        self.send_queues.send(to, Flow::Node, channel::ALARMS, encode(self.alarms.local_alarms()));
+        self.transport.send_in_flow(to, channel::ALARMS, 0, encode(self.alarms.local_alarms()));
     }
 
     /// Reports the size of the queues that this node serves. Call it periodically while `limits` is not
@@ -82,7 +81,7 @@ impl Cluster {
         let message = model::codec::encode(&used);
         self.alarms.set_local_storage(limits, used);
         for peer in self.connected_peers() {
-            self.send_queues.send(peer.id, Flow::Node, channel::STORAGE, message.clone());
+            self.transport.send_in_flow(peer.id, channel::STORAGE, 0, message.clone());
         }
     }
 

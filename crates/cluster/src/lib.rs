@@ -18,7 +18,7 @@
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
-//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
+//! | Peer traffic | [`channel`], [`transport`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
 //! | The time of queues | [`clock`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
@@ -47,7 +47,6 @@ pub mod proposer;
 pub mod read_lease;
 pub mod resource_alarms;
 pub mod resync;
-pub mod send_queues;
 mod sole_member;
 pub mod storage_alarms;
 pub mod stored_metadata;
@@ -87,7 +86,6 @@ use crate::metadata_replica::MetadataReplica;
 use crate::observer::{PeerEvent, PeerObserver};
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
-use crate::send_queues::SendQueues;
 use crate::transport::PeerTransport;
 
 /// ID of the metadata Raft group and of its keyspace.
@@ -110,8 +108,6 @@ pub struct Cluster {
     pub name: String,
     pub host: Host,
     pub transport: PeerTransport,
-    /// Carries messages that must not be dropped while the peer is connected.
-    pub send_queues: Arc<SendQueues<PeerTransport>>,
     pub metadata_group: MetadataGroup,
     /// Currently connected peers.
     pub peers: Mutex<BTreeMap<NodeId, Identity>>,
@@ -218,7 +214,6 @@ impl Cluster {
             refused_as_foreign: AtomicBool::new(false),
             name: name.to_owned(),
             host,
-            send_queues: Arc::new(SendQueues::new(transport.clone())),
             transport,
             metadata_group,
             peers: Mutex::default(),
@@ -467,7 +462,6 @@ impl Cluster {
         let node = peer.id;
         self.log_departure(peer, reason);
         self.peers.lock().remove(&node);
-        self.send_queues.on_disconnected(node);
         self.notify(PeerEvent::Disconnected(node));
         self.alarms.set_remote(node, None);
         self.report_space();

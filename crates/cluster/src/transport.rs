@@ -1,8 +1,6 @@
 //! Sends Raft and other cluster traffic over the peer links.
 
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +12,6 @@ use raft::api::{
 };
 use raft::group::GroupId;
 
-use crate::send_queues::MessageSink;
 use crate::{METADATA_GROUP, channel};
 
 /// Shared handle to the peer links. Empty during early startup and without a peer listener.
@@ -36,6 +33,23 @@ impl PeerTransport {
         self.links().is_some_and(|links| links.send(to, channel, payload).is_ok())
     }
 
+    /// Sends a message that must not be dropped while the peer is connected; see
+    /// [`Links::send_in_flow`]. Returns `false` if the peer is not, or the message is too large.
+    pub fn send_in_flow(&self, to: NodeId, channel: u8, key: u64, payload: Bytes) -> bool {
+        let Some(links) = self.links() else { return false };
+        let sent = links.send_in_flow(to, channel, key, payload);
+        if let Err(error @ SendError::TooLarge(_)) = sent {
+            tracing::error!(node = %to, channel, %error, "failed to send oversized message to peer");
+        }
+        sent.is_ok()
+    }
+
+    /// Whether the flow must not repeat a message after a timeout. The first copy may still be
+    /// waiting, and no window bounds the copies.
+    pub fn is_overloaded(&self, to: NodeId, channel: u8, key: u64) -> bool {
+        self.links().is_some_and(|links| links.is_overloaded(to, channel, key))
+    }
+
     /// Sends a request. Returns `None` on failure or timeout.
     pub async fn request(
         &self,
@@ -48,29 +62,15 @@ impl PeerTransport {
     }
 }
 
-impl MessageSink for PeerTransport {
-    fn try_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
-        self.links().ok_or(SendError::NotConnected)?.send(to, channel, payload)
-    }
-
-    async fn wait_for_capacity(&self, to: NodeId) {
-        if let Some(links) = self.links() {
-            links.wait_for_capacity(to).await;
-        }
-    }
-}
-
 impl Transport for PeerTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
-        let links = self.links().ok_or(NotConnected)?;
-        let channel = if message_group(&payload).is_some_and(|group| self.has_priority(group)) {
+        let group = message_group(&payload).expect("every Raft message starts with its group");
+        let channel = if self.has_priority(group) {
             channel::METADATA_RAFT_MESSAGES
         } else {
             channel::RAFT_MESSAGES
         };
-        // Bypass the outbox limit: a per-group window already bounds appends and their responses,
-        // and they would not be resent if unrelated traffic caused them to be dropped.
-        links.force_send(to, channel, payload).map_err(|_| NotConnected)
+        self.send_in_flow(to, channel, group.0, payload).then_some(()).ok_or(NotConnected)
     }
 
     fn has_priority(&self, group: GroupId) -> bool {
@@ -80,17 +80,6 @@ impl Transport for PeerTransport {
     fn node_name(&self, node: NodeId) -> String {
         let name = self.links().and_then(|links| links.peer_name(node));
         name.map_or_else(|| node.to_string(), |name| name.to_string())
-    }
-
-    fn has_capacity(&self, to: NodeId) -> bool {
-        let Some(links) = self.links() else { return true };
-        let mut context = Context::from_waker(Waker::noop());
-        pin!(links.wait_for_capacity(to)).as_mut().poll(&mut context).is_ready()
-    }
-
-    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
-        let transport = self.clone();
-        Box::pin(async move { MessageSink::wait_for_capacity(&transport, to).await })
     }
 
     fn request(

@@ -18,7 +18,6 @@ use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Delivery, Event};
 use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
-use cluster::send_queues::Flow;
 use model::id::{ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
@@ -97,9 +96,9 @@ impl ReplyToRegistry {
             Some(node) => {
                 let mut reply = BytesMut::with_capacity(message.encoded_len());
                 message.encode_into(&mut reply);
-                let flow = Flow::DirectReplies(parse_vhost_incarnation(name).unwrap_or_default());
+                let vhost = parse_vhost_incarnation(name).unwrap_or_default();
                 let reply = publisher.hold_in_flight(reply);
-                self.cluster.send_queues.send(node, flow, channel::DIRECT_REPLIES, reply)
+                self.cluster.transport.send_in_flow(node, channel::DIRECT_REPLIES, vhost, reply)
             }
             None => self.deliver(name, message),
         }

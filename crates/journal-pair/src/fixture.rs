@@ -167,6 +167,10 @@ impl QueueTransport for NoPeers {
         (node == self.0.node).then_some(self.0)
     }
 
+    fn is_overloaded(&self, _: NodeId, _: QueueId) -> bool {
+        false
+    }
+
     fn is_disk_full(&self, _: NodeId) -> bool {
         false
     }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use cluster::send_queues::Flow;
 use cluster::{Cluster, channel};
 use journal_activation::copy_state::{CopyState, LocalState};
 use journal_activation::file::{JournalUid, StateFileError};
@@ -192,7 +191,9 @@ async fn stop_drivers(running: BTreeMap<JournalUid, DriverHandle>) {
 
 impl PairTransport for Cluster {
     fn send(&self, to: NodeId, frame: Bytes) -> bool {
-        self.send_queues.send(to, Flow::Node, channel::PAIRS, frame)
+        // A frame starts with the random ID of its journal.
+        let journal = frame.first_chunk().copied().map_or(0, u64::from_le_bytes);
+        self.transport.send_in_flow(to, channel::PAIRS, journal, frame)
     }
 
     fn is_up(&self, node: NodeId) -> bool {

@@ -18,8 +18,8 @@ use model::id::NodeId;
 
 /// The cluster connectivity that a journal driver needs.
 pub trait PairTransport: fmt::Debug + Send + Sync + 'static {
-    /// Sends or queues a frame, preserving order. Returns `false` if the node is disconnected or
-    /// the frame is too large.
+    /// Sends a frame after the earlier ones of its journal. Returns `false` if the node is
+    /// disconnected or the frame is too large.
     fn send(&self, to: NodeId, frame: Bytes) -> bool;
 
     /// Whether a node is connected.

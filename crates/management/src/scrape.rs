@@ -108,6 +108,14 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
     let unreachable = node.other_nodes().iter().filter(|other| !other.running).count();
     let help = "Cluster members that this node is not connected to";
     families.gauge("rabbitmq_unreachable_cluster_peers_count", help, unreachable as u64);
+    families.gauges(
+        "leveret_peer_send_queue_bytes",
+        "Size of the messages that wait to be written to another node",
+        stats
+            .links
+            .iter()
+            .map(|link| (vec![("peer", link.name.as_str())], to_f64(link.unwritten_bytes))),
+    );
     let counters = node.counters();
     let consumers = report.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
     aggregated::write_globals(families, &counters, consumers);

@@ -12,6 +12,7 @@
 //!   │   ├── connection          one socket: write coalescing and read buffering
 //!   │   │   └── frame   (pure)  frame codec
 //!   │   └── outbox              send queue and pending requests
+//!   │       └── backlog (pure)  fair queuing on a congested link
 //!   └── connector  accepts and dials
 //!       ├── handshake   (pure)  mutual authentication with the shared secret
 //!       └── tls                 encryption, with or without certificates
@@ -30,6 +31,7 @@ pub mod secret;
 pub mod shared;
 pub mod tls;
 
+mod backlog;
 mod codec;
 mod connection;
 mod connector;

@@ -151,10 +151,28 @@ impl Links {
         self.shared.route(to).ok_or(SendError::NotConnected)?.push_message(channel, payload)
     }
 
-    /// Like [`send`](Self::send), but ignores the queue limit. For messages that are never
-    /// retransmitted and whose number in flight is bounded by the caller.
-    pub fn force_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
-        self.shared.route(to).ok_or(SendError::NotConnected)?.force_push_message(channel, payload)
+    /// Queues a message whatever the queue limit, so the caller must bound its messages in flight.
+    ///
+    /// The messages with the same `channel` and `key` form a *flow*, and arrive in order. Flows share
+    /// a congested link equally.
+    pub fn send_in_flow(
+        &self,
+        to: NodeId,
+        channel: u8,
+        key: u64,
+        payload: Bytes,
+    ) -> Result<(), SendError> {
+        self.shared.route(to).ok_or(SendError::NotConnected)?.push_in_flow(channel, key, payload)
+    }
+
+    /// Whether the link is far behind, and this [flow](Self::send_in_flow) is one of the causes.
+    pub fn is_overloaded(&self, to: NodeId, channel: u8, key: u64) -> bool {
+        self.shared.route(to).is_some_and(|outbox| outbox.is_overloaded(channel, key))
+    }
+
+    /// The size of the messages and requests that wait to be written to `to`.
+    pub fn unwritten_bytes(&self, to: NodeId) -> usize {
+        self.shared.route(to).map_or(0, |outbox| outbox.unwritten_bytes())
     }
 
     /// Waits until the peer's send queue for channels without priority has capacity, or the peer is

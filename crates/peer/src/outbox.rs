@@ -7,7 +7,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, Notify, oneshot};
 
-use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES, lane_of};
+use crate::backlog::Backlog;
+use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES, PRIORITY, lane_of};
 use crate::links::RequestError;
 
 #[cfg(test)]
@@ -15,6 +16,11 @@ mod tests;
 
 /// A smaller response is never paced.
 const MIN_PACED_BYTES: usize = 64 << 10;
+/// Frames wait in the backlog while their lane holds this much. Nothing overtakes a frame in a lane,
+/// but the writer must not run dry.
+const LANE_BYTES: usize = 1 << 20;
+/// A flow with less in the backlog is not the cause of an overload.
+const MIN_OVERLOAD_BYTES: usize = 256 << 10;
 
 /// The reason a message or request was not queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -53,10 +59,21 @@ struct State {
     frames: [VecDeque<Frame>; 2],
     /// Unwritten bytes per lane, including frames that the writer has already drained.
     bytes: [usize; 2],
+    /// The frames that wait for the lane without priority.
+    backlog: Backlog,
     /// The writer has been notified and has not drained the queue since.
     writer_notified: bool,
     pending: BTreeMap<u64, oneshot::Sender<ResponseResult>>,
     last_correlation_id: u64,
+}
+
+impl State {
+    /// The bytes that count against the limit of `channel`. Frames with a key do not count while they
+    /// are in the backlog, or they could keep requests out for good.
+    fn limited_bytes(&self, channel: u8) -> usize {
+        let lane = lane_of(channel);
+        self.bytes[lane] + if lane == 0 { 0 } else { self.backlog.unkeyed_bytes() }
+    }
 }
 
 impl Outbox {
@@ -72,20 +89,36 @@ impl Outbox {
         let mut state = self.state.lock();
         self.check_can_push(&state, channel, &payload)?;
         let frame = Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload };
-        self.push(&mut state, frame);
+        self.push(&mut state, None, frame);
         Ok(())
     }
 
     /// Queues a message even if the outbox is full. The caller must bound such messages.
-    pub(crate) fn force_push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
+    pub(crate) fn push_in_flow(
+        &self,
+        channel: u8,
+        key: u64,
+        payload: Bytes,
+    ) -> Result<(), SendError> {
         let mut state = self.state.lock();
         match self.check_can_push(&state, channel, &payload) {
             Ok(()) | Err(SendError::Full) => {}
             Err(other) => return Err(other),
         }
         let frame = Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload };
-        self.push(&mut state, frame);
+        self.push(&mut state, Some(key), frame);
         Ok(())
+    }
+
+    pub(crate) fn is_overloaded(&self, channel: u8, key: u64) -> bool {
+        let backlog = &self.state.lock().backlog;
+        backlog.bytes() >= self.max_bytes
+            && backlog.flow_bytes((channel, Some(key))) >= MIN_OVERLOAD_BYTES
+    }
+
+    pub(crate) fn unwritten_bytes(&self) -> usize {
+        let state = self.state.lock();
+        state.bytes.iter().sum::<usize>() + state.backlog.bytes()
     }
 
     /// Queues a request. Returns its correlation ID and a receiver that fails if the connection is
@@ -101,7 +134,11 @@ impl Outbox {
         let correlation_id = state.last_correlation_id;
         let (sender, receiver) = oneshot::channel();
         state.pending.insert(correlation_id, sender);
-        self.push(&mut state, Frame { kind: FrameKind::Request, channel, correlation_id, payload });
+        self.push(
+            &mut state,
+            None,
+            Frame { kind: FrameKind::Request, channel, correlation_id, payload },
+        );
         Ok((correlation_id, receiver))
     }
 
@@ -134,7 +171,7 @@ impl Outbox {
         };
         let mut state = self.state.lock();
         if state.open {
-            self.push(&mut state, Frame { kind, channel, correlation_id, payload });
+            self.push(&mut state, None, Frame { kind, channel, correlation_id, payload });
         }
     }
 
@@ -153,7 +190,7 @@ impl Outbox {
     }
 
     pub(crate) fn is_full(&self, channel: u8) -> bool {
-        self.state.lock().bytes[lane_of(channel)] >= self.max_bytes
+        self.state.lock().limited_bytes(channel) >= self.max_bytes
     }
 
     /// Moves all queued frames to the end of their lane in `lanes`.
@@ -171,12 +208,20 @@ impl Outbox {
 
     /// Releases the capacity of written frames, in bytes per lane.
     pub(crate) fn on_written(&self, written: [usize; 2]) {
+        let mut state = self.state.lock();
         let mut has_new_capacity = false;
-        for (bytes, written) in self.state.lock().bytes.iter_mut().zip(written) {
-            let before = std::mem::replace(bytes, bytes.saturating_sub(written));
-            let fell_below = |limit| *bytes < limit && limit <= before;
+        for channel in [PRIORITY, 0] {
+            let (lane, before) = (lane_of(channel), state.limited_bytes(channel));
+            state.bytes[lane] = state.bytes[lane].saturating_sub(written[lane]);
+            let fell_below = |limit| state.limited_bytes(channel) < limit && limit <= before;
             has_new_capacity |= fell_below(self.max_bytes) || fell_below(self.max_paced_bytes());
         }
+        if state.bytes[1] < LANE_BYTES / 2 && state.backlog.bytes() > 0 {
+            for frame in state.backlog.take(LANE_BYTES / 2) {
+                self.push_to_lane(&mut state, frame);
+            }
+        }
+        drop(state);
         if has_new_capacity {
             self.capacity_available.notify_waiters();
         }
@@ -195,7 +240,7 @@ impl Outbox {
             notified.as_mut().enable();
             {
                 let state = self.state.lock();
-                if !state.open || state.bytes[lane_of(channel)] < limit {
+                if !state.open || state.limited_bytes(channel) < limit {
                     return;
                 }
             }
@@ -206,9 +251,7 @@ impl Outbox {
     /// Discards queued frames, fails pending requests and wakes all waiters.
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
-        state.open = false;
-        state.bytes = [0; 2];
-        let discarded = (std::mem::take(&mut state.frames), std::mem::take(&mut state.pending));
+        let discarded = std::mem::take(&mut *state);
         drop(state);
         drop(discarded);
         self.capacity_available.notify_waiters();
@@ -219,15 +262,24 @@ impl Outbox {
             Err(SendError::NotConnected)
         } else if payload.len() > MAX_PAYLOAD_BYTES {
             Err(SendError::TooLarge(payload.len()))
-        } else if state.bytes[lane_of(channel)] >= self.max_bytes {
+        } else if state.limited_bytes(channel) >= self.max_bytes {
             Err(SendError::Full)
         } else {
             Ok(())
         }
     }
 
+    fn push(&self, state: &mut State, key: Option<u64>, frame: Frame) {
+        let is_congested = state.bytes[1] >= LANE_BYTES || state.backlog.bytes() > 0;
+        if is_congested && lane_of(frame.channel) == 1 {
+            state.backlog.push(key, frame);
+        } else {
+            self.push_to_lane(state, frame);
+        }
+    }
+
     /// Appends a frame, fragmenting a large payload.
-    fn push(&self, state: &mut State, mut frame: Frame) {
+    fn push_to_lane(&self, state: &mut State, mut frame: Frame) {
         let (channel, lane) = (frame.channel, lane_of(frame.channel));
         while frame.payload.len() > MAX_FRAGMENT_BYTES {
             let payload = frame.payload.split_to(MAX_FRAGMENT_BYTES);

@@ -73,6 +73,10 @@ impl QueueTransport for Endpoint {
         Some(HOME)
     }
 
+    fn is_overloaded(&self, _: NodeId, _: QueueId) -> bool {
+        false
+    }
+
     fn is_disk_full(&self, _: NodeId) -> bool {
         false
     }

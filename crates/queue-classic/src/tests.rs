@@ -94,6 +94,10 @@ impl QueueTransport for RecordingTransport {
         None
     }
 
+    fn is_overloaded(&self, _: NodeId, _: QueueId) -> bool {
+        false
+    }
+
     fn is_disk_full(&self, _: NodeId) -> bool {
         false
     }

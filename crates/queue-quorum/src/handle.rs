@@ -13,7 +13,6 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
-use cluster::send_queues::Flow;
 use journal_activation::file::JournalUid;
 use metadata::access::Right;
 use metadata::objects::user::User;
@@ -33,6 +32,7 @@ use queue_shard::spec::QueueSpec;
 use raft::api::{Role, StateMachine};
 use raft::group::GroupId;
 use runtime::memory::Pool;
+use serde::Serialize;
 use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::{BodyFetch, FetchedBody};
@@ -122,7 +122,7 @@ impl QueueTransport for NodeClusterHandle {
     }
 
     fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool {
-        self.cluster.send_queues.is_overloaded(to, Flow::Queue(queue))
+        self.cluster.transport.is_overloaded(to, channel::QUEUE_COMMANDS, queue.0)
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
@@ -192,17 +192,13 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.send(
-            to,
-            queue,
-            channel::BODY_FETCH,
-            codec::encode(&BodyFetch::Response(queue, bodies)),
-        );
+        self.respond_to_read(to, queue, channel::BODY_FETCH, &BodyFetch::Response(queue, bodies));
     }
 
     fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage) {
-        // A reader asks again after a timeout, even if the first response is still waiting here.
-        if !(matches!(message, ReadMessage::Chunk(_)) && self.is_overloaded(to, queue)) {
+        if matches!(message, ReadMessage::Chunk(_)) {
+            self.respond_to_read(to, queue, channel::STREAM_READS, &(queue, message));
+        } else {
             self.send(to, queue, channel::STREAM_READS, codec::encode(&(queue, message)));
         }
     }
@@ -328,11 +324,18 @@ impl NodeClusterHandle {
     }
 
     fn send(&self, to: NodeId, queue: QueueId, channel: u8, message: Bytes) {
-        self.cluster.send_queues.send(to, Flow::Queue(queue), channel, message);
+        self.cluster.transport.send_in_flow(to, channel, queue.0, message);
+    }
+
+    /// A reader asks again after a timeout, even if the first response is still waiting here.
+    fn respond_to_read(&self, to: NodeId, queue: QueueId, channel: u8, response: &impl Serialize) {
+        if !self.cluster.transport.is_overloaded(to, channel, queue.0) {
+            self.send(to, queue, channel, codec::encode(response));
+        }
     }
 
     fn announce(&self, to: NodeId, announcements: Bytes) {
-        self.cluster.send_queues.send(to, Flow::Node, channel::LEADER_ANNOUNCEMENTS, announcements);
+        self.cluster.transport.send_in_flow(to, channel::LEADER_ANNOUNCEMENTS, 0, announcements);
     }
 
     fn post_commands(&self, queue: QueueId, batch: Bytes) {

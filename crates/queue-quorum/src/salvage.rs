@@ -325,14 +325,6 @@ mod tests {
             Err(NotConnected)
         }
 
-        fn has_capacity(&self, _: NodeId) -> bool {
-            true
-        }
-
-        fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-            Box::pin(std::future::ready(()))
-        }
-
         fn request(
             &self,
             _: NodeId,

@@ -114,15 +114,7 @@ impl Transport for ChannelTransport {
         let net = self.net.upgrade().ok_or(NotConnected)?;
         let queues = net.queues.lock();
         let queue = queues.get(&(self.local_id, to)).ok_or(NotConnected)?;
-        queue.send(payload).map_err(|_| NotConnected)
-    }
-
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
+        queue.send(Bytes::copy_from_slice(&payload)).map_err(|_| NotConnected)
     }
 
     fn request(

@@ -220,10 +220,12 @@ pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message without blocking. Messages of one group are delivered in order. A disconnect
     /// loses the messages in flight and is reported to both hosts through `on_down`.
+    ///
+    /// `payload` must be dropped once it is written, because it holds memory that later appends need.
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected>;
 
     /// Returns whether the messages of `group` overtake the send queue, and so need not wait for
-    /// capacity.
+    /// the appends of other groups.
     fn has_priority(&self, _group: GroupId) -> bool {
         false
     }
@@ -232,12 +234,6 @@ pub trait Transport: Send + Sync + 'static {
     fn node_name(&self, node: NodeId) -> String {
         node.to_string()
     }
-
-    /// Returns whether the send queue to `to` is short enough to accept more appends.
-    fn has_capacity(&self, to: NodeId) -> bool;
-
-    /// Waits until the send queue has capacity. Completes immediately if the node is not connected.
-    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()>;
 
     /// Sends a request and waits up to `timeout` for the response.
     fn request(

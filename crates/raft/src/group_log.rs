@@ -201,6 +201,19 @@ impl State {
         last.or(self.purged.map(|(id, _)| id))
     }
 
+    /// Returns the entries that [`GroupLog::read`] would return, and their size.
+    fn prefix(&self, range: Range<u64>, max_bytes: u64) -> (Range<u64>, u64) {
+        let start = range.start.max(self.first_index);
+        let (mut end, mut bytes) = (start, 0);
+        while end < range.end
+            && let Some(slot) = self.slot(end)
+            && (end == start || bytes + u64::from(slot.bytes) <= max_bytes)
+        {
+            (end, bytes) = (end + 1, bytes + u64::from(slot.bytes));
+        }
+        (start..end, bytes)
+    }
+
     fn slot(&self, index: u64) -> Option<&EntrySlot> {
         let offset = index.checked_sub(self.first_index)?;
         self.slots.get(usize::try_from(offset).ok()?)
@@ -814,14 +827,10 @@ impl GroupLog {
         max_bytes: u64,
     ) -> (Vec<Option<Entry>>, Vec<CacheMiss>) {
         let state = self.state.lock();
-        let range = range.start.max(state.first_index)..range.end.min(state.next_index());
-        let (mut entries, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let (range, _) = state.prefix(range, max_bytes);
+        let (mut entries, mut missing) = (Vec::new(), Vec::new());
         for index in range {
             let Some(slot) = state.slot(index) else { break };
-            bytes += u64::from(slot.bytes);
-            if bytes > max_bytes && !entries.is_empty() {
-                break;
-            }
             let (id, kind, position) = (slot.id(index), slot.kind, slot.position);
             if slot.cached.is_none() {
                 missing.push(CacheMiss { offset: entries.len(), id, kind, position });

@@ -69,6 +69,7 @@ mod vote_guard;
 pub mod hibernation;
 
 // Communication between hosts.
+mod append_budget;
 pub mod codec;
 mod inbox;
 mod links;

@@ -6,8 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::id::NodeId;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
+
+use crate::append_budget::AppendBudget;
 
 /// The connection state of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -22,6 +24,7 @@ pub(crate) struct Link {
 pub(crate) struct Links {
     nodes: RwLock<BTreeMap<NodeId, watch::Sender<Link>>>,
     change_count: AtomicU64,
+    budgets: Mutex<BTreeMap<NodeId, AppendBudget>>,
 }
 
 impl Links {
@@ -42,6 +45,10 @@ impl Links {
             return link.subscribe();
         }
         self.nodes.write().entry(node).or_default().subscribe()
+    }
+
+    pub(crate) fn append_budget(&self, node: NodeId) -> AppendBudget {
+        self.budgets.lock().entry(node).or_default().clone()
     }
 
     pub(crate) fn connected_nodes(&self) -> Vec<NodeId> {

@@ -22,6 +22,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use model::id::NodeId;
 use openraft::async_runtime::Select2;
@@ -32,6 +33,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
 use crate::api::{BoxedFuture, Transport};
+use crate::append_budget::{AppendBudget, SessionBudget};
 use crate::group::GroupAddress;
 use crate::group_log::storage::strip_placeholder;
 use crate::links::{Link, Links};
@@ -177,7 +179,7 @@ pub(crate) struct AppendSession<S> {
     in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: usize,
     next_seq: u64,
-    capacity: Option<BoxedFuture<()>>,
+    budget: Arc<SessionBudget>,
     link: Link,
     /// The last entry that was sent, and the commit index that was sent with it.
     sent: Option<SentPosition>,
@@ -202,6 +204,11 @@ impl<S> AppendSession<S> {
         let id = NEXT_SESSION_ID.fetch_add(1, Ordering::Relaxed);
         route.sessions.open.lock().insert(id, sender);
         let state = State::Connecting(wait_connected_or_interrupted(&route, 0));
+        let budget = SessionBudget::new(if route.transport.has_priority(route.address.get()) {
+            AppendBudget::default()
+        } else {
+            route.links.append_budget(route.to)
+        });
         Self {
             route,
             id,
@@ -212,7 +219,7 @@ impl<S> AppendSession<S> {
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             next_seq: 0,
-            capacity: None,
+            budget,
             link: Link::default(),
             sent: None,
             urgent_entry: None,
@@ -279,7 +286,10 @@ impl<S> AppendSession<S> {
             self.urgent_entry = last;
         }
         self.sent = Some(SentPosition { last, commit });
-        let message = Message::Append { group, session, seq, request }.encode();
+        let mut message = Message::Append { group, session, seq, request }.encode();
+        if let Some(memory) = self.budget.take_reservation() {
+            message = Bytes::from_owner(memory.attach_to(message));
+        }
         self.next_seq += 1;
         self.in_flight.push_back(InFlightAppend { bytes, commit });
         self.in_flight_bytes += bytes;
@@ -331,16 +341,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
             {
                 return Poll::Pending;
             }
-            if let Some(capacity) = &mut self.capacity {
-                ready!(capacity.as_mut().poll(context));
-                self.capacity = None;
-            } else if !self.route.transport.has_capacity(self.route.to)
-                && !self.route.transport.has_priority(self.route.address.get())
-            {
-                self.capacity = Some(self.route.transport.wait_for_capacity(self.route.to));
-                continue;
-            }
-            match self.input.poll_next_unpin(context) {
+            match self.budget.scope(|| self.input.poll_next_unpin(context)) {
                 Poll::Ready(Some(request)) => self.send_or_delay(request),
                 Poll::Ready(None) => {
                     self.input_ended = true;

@@ -315,6 +315,21 @@ impl Cluster {
             .collect()
     }
 
+    /// Finds the metadata leader from the last role that each node logged. The highest term wins.
+    pub fn metadata_leader(&self) -> Option<usize> {
+        let leader_term = |node: usize| {
+            let log = self.nodes.get(node)?.log();
+            let last = log
+                .lines()
+                .rev()
+                .find(|line| line.contains("metadata group role changed"))?
+                .to_owned();
+            let (_, term) = last.split_once("role=leader of term ")?;
+            Some((term.trim().parse::<u64>().ok()?, node))
+        };
+        self.reachable().into_iter().filter_map(leader_term).max().map(|(_, node)| node)
+    }
+
     /// Waits until every reachable node accepts clients, can change metadata and sees the other
     /// nodes' changes.
     ///

@@ -8,8 +8,9 @@ use e2e::client::topology::{DURABLE, PASSIVE};
 use e2e::cluster::{Cluster, ClusterBuilder, SECRET, quorum_arguments};
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
+use e2e::http::Api;
 use e2e::table;
-use e2e::wait::{until, until_equal};
+use e2e::wait::{until, until_equal, until_some};
 use serde_json::Value;
 
 #[test]
@@ -106,7 +107,10 @@ fn a_direct_reply_reaches_its_requester_on_any_node() {
 #[test]
 fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
     let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
-    let (mut client, mut server) = (cluster.channel(2), cluster.channel(0));
+    // Without the metadata leader, the publisher's node would stop it for another reason.
+    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let follower = (leader + 1) % 3;
+    let (mut client, mut server) = (cluster.channel(follower), cluster.channel(leader));
     server.declare_queue(1, "requests", DURABLE, &table! {}).unwrap();
     let name = "amq.rabbitmq.reply-to";
     client.consume_with(1, name, "me", NO_ACK, &table! {}).unwrap();
@@ -115,13 +119,26 @@ fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
     client.flush().unwrap();
     let address = server.await_get(1, "requests").properties.reply_to.expect("reply-to is set");
 
-    cluster.pause(2);
+    cluster.pause(follower);
     server.stream().set_write_timeout(Some(Duration::from_secs(1))).unwrap();
     let flood = (0..100).try_for_each(|_| {
         server.publish(1, "", &address, &Properties::default(), vec![0; 1 << 20])?;
         server.flush()
     });
-    assert!(flood.is_err(), "the node has buffered 100 MiB");
+    assert!(matches!(flood, Err(ClientError::Timeout)), "{flood:?}");
+    let metrics = Api::new(cluster.nodes[leader].metrics).request("GET", "/metrics", None).unwrap();
+    let queued = metrics
+        .text()
+        .lines()
+        .filter_map(|line| {
+            line.strip_prefix("leveret_peer_send_queue_bytes{")?
+                .split_once("} ")?
+                .1
+                .parse::<u64>()
+                .ok()
+        })
+        .sum::<u64>();
+    assert!(queued >= 1 << 20, "{queued} bytes wait for the paused node");
 }
 
 #[test]

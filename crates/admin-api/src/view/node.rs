@@ -128,6 +128,8 @@ pub struct ClusterLink {
     /// The advertised `HOST:PORT` of the peer.
     pub peer_address: String,
     pub bytes: ByteCounters,
+    /// The size of the messages that wait to be written to the peer.
+    pub unwritten_bytes: u64,
 }
 
 /// An open listener.

@@ -366,10 +366,12 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
 fn cluster_links(node: &Node) -> Vec<ClusterLink> {
     let Some(links) = node.cluster.transport.links() else { return Vec::new() };
     let up = links.peers().into_iter().filter_map(|peer| {
+        let identity = peer.up?;
         Some(ClusterLink {
             name: qualified_node_name(&peer.name),
             local_address: links.local_identity().address.clone(),
-            peer_address: peer.up?.address,
+            peer_address: identity.address,
+            unwritten_bytes: links.unwritten_bytes(identity.id) as u64,
             bytes: ByteCounters {
                 received: peer.traffic.received.load(Ordering::Relaxed),
                 sent: peer.traffic.sent.load(Ordering::Relaxed),

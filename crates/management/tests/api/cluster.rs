@@ -106,6 +106,7 @@ async fn byte_and_churn_counters_have_rates() {
             local_address: "second:25672".into(),
             peer_address: "[::1]:25673".into(),
             bytes,
+            unwritten_bytes: 0,
         }];
         let mut report = NodeReport::empty(SECOND);
         report.node =

@@ -16,9 +16,9 @@ async fn full_outbox_rejects_until_frames_are_written() {
     assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
     assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
     assert_eq!(outbox.push_request(1, payload.clone()).unwrap_err(), SendError::Full);
-    // Responses and `force_push_message` ignore the limit.
+    // Responses and messages in flows ignore the limit.
     outbox.push_response(1, 7, Some(payload.clone()));
-    assert_eq!(outbox.force_push_message(1, payload.clone()), Ok(()));
+    assert_eq!(outbox.push_in_flow(1, 0, payload.clone()), Ok(()));
     let waiter = tokio::spawn({
         let outbox = Arc::clone(&outbox);
         async move { outbox.wait_for_capacity(1).await }
@@ -72,11 +72,33 @@ async fn pending_requests_resolve_on_response_or_close() {
     waiter.await.unwrap();
     outbox.complete_request(third, Ok(Bytes::new()));
     assert_eq!(send_request().unwrap_err(), SendError::NotConnected);
-    assert_eq!(outbox.force_push_message(1, Bytes::new()), Err(SendError::NotConnected));
+    assert_eq!(outbox.push_in_flow(1, 0, Bytes::new()), Err(SendError::NotConnected));
     outbox.push_response(1, 1, None);
     let mut drained = [VecDeque::new(), VecDeque::new()];
     outbox.drain_into(&mut drained);
     assert!(drained[1].is_empty());
+}
+
+#[test]
+fn congested_link_serves_requests_and_small_flows_before_large_flows() {
+    let outbox = outbox(4 * LANE_BYTES);
+    for key in 0..8 {
+        outbox.push_in_flow(1, key, vec![0; LANE_BYTES].into()).unwrap();
+    }
+    outbox.push_in_flow(2, 1, Bytes::new()).unwrap();
+    outbox.push_request(3, Bytes::new()).unwrap();
+    let overloaded =
+        [(1, 0), (1, 1), (2, 1)].map(|(channel, key)| outbox.is_overloaded(channel, key));
+    assert_eq!(overloaded, [false, true, false]);
+    let mut channels = Vec::new();
+    while outbox.unwritten_bytes() > 0 {
+        let mut lanes = [VecDeque::new(), VecDeque::new()];
+        outbox.drain_into(&mut lanes);
+        outbox.on_written([0, lanes[1].iter().map(Frame::len).sum()]);
+        let complete = lanes[1].iter().filter(|frame| frame.kind != FrameKind::Fragment);
+        channels.extend(complete.map(|frame| frame.channel));
+    }
+    assert_eq!(channels, [1, 2, 3, 1, 1, 1, 1, 1, 1, 1]);
 }
 
 #[test]

@@ -19,10 +19,8 @@ pub trait QueueTransport: ClusterStatus {
     /// Whether `node` reports that its disk is full.
     fn is_disk_full(&self, node: NodeId) -> bool;
 
-    /// Whether messages of `queue` wait for a link that is far behind.
-    fn is_overloaded(&self, _to: NodeId, _queue: QueueId) -> bool {
-        false
-    }
+    /// Whether commands of `queue` wait for a link that is far behind.
+    fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool;
 
     /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
     /// and the shards are notified that the node is lost.

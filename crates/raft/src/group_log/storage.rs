@@ -9,6 +9,7 @@ use std::time::Duration;
 use openraft::storage::{LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
+use crate::append_budget::read_within_budget;
 use crate::group_log::GroupLog;
 use crate::types::{
     AppendRequest, Entry, FlushCallback, LogId, Payload, ProposalData, Types, Vote,
@@ -61,7 +62,12 @@ impl RaftLogReader<Types> for LogStore {
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut count = end.saturating_sub(start);
         loop {
-            match self.0.read(start..start + count, MAX_APPEND_BYTES).await {
+            let (range, bytes) = self.0.state.lock().prefix(start..start + count, MAX_APPEND_BYTES);
+            match read_within_budget(bytes, self.0.read(range, MAX_APPEND_BYTES)).await {
+                // The log was replaced while this session waited, so another node leads.
+                Ok(entries) if entries.first().is_some_and(|first| first.log_id.index != start) => {
+                    return Ok(Vec::new());
+                }
                 Err(error) if error.kind() != io::ErrorKind::Interrupted => {}
                 result => return result,
             }

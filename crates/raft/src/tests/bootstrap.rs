@@ -210,14 +210,6 @@ impl Transport for InstantAckTransport {
         Ok(())
     }
 
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn request(
         &self,
         _: NodeId,

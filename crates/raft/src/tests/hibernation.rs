@@ -163,20 +163,6 @@ async fn reconnected_member_learns_commit_index() {
     assert_eq!(terms(&cluster), [1, 1, 1]);
 }
 
-/// The append carrying the commit index is waiting for send capacity when the leader hibernates.
-#[tokio::test(start_paused = true)]
-async fn leader_sends_commit_index_before_hibernating() {
-    let congest =
-        |cluster: &Cluster, leader, lagging| cluster.net.set_congested(leader, lagging, true);
-    let (cluster, leader, lagging) = cluster_with_stale_commit(congest).await;
-    cluster.wait_for_entries(&cluster.ids(), 2).await;
-    cluster.wait_for_hibernation(&cluster.ids()).await;
-    cluster.net.set_congested(leader, lagging, false);
-    cluster.propose(leader, "three");
-    cluster.wait_for_entries(&cluster.ids(), 3).await;
-    assert_eq!(terms(&cluster), [1, 1, 1]);
-}
-
 /// The removed node still considers itself a member and keeps probing.
 #[tokio::test(start_paused = true)]
 async fn removed_member_does_not_wake_group() {

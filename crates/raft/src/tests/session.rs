@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
 use crate::api::{BoxedFuture, NotConnected, RequestError, Transport};
+use crate::append_budget::read_within_budget;
 use crate::group::{GroupAddress, GroupId};
 use crate::links::Links;
 use crate::rpc::Message;
@@ -24,14 +25,6 @@ impl Transport for RecordingTransport {
     fn send(&self, _: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         self.0.lock().push(payload);
         Ok(())
-    }
-
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
     }
 
     fn request(
@@ -156,6 +149,26 @@ fn append(prev: u64, commit: u64, bytes: Option<usize>) -> AppendRequest {
         entries: bytes.map(entry).into_iter().collect(),
         leader_commit: Some(log_id(4, commit)),
     }
+}
+
+#[tokio::test]
+async fn unwritten_appends_hold_up_only_appends_of_similar_size() {
+    let transport = Arc::new(RecordingTransport::default());
+    let route = route(&transport, false);
+    let session = |bytes: usize| {
+        let read = async move { Ok::<_, ()>(append(1, 1, Some(bytes))) };
+        let request = read_within_budget(bytes as u64, read).map(Result::unwrap);
+        AppendSession::new(route.clone(), Box::pin(request.into_stream()))
+    };
+    let mut sessions = [16 << 20, 16 << 20, 16 << 20, 1 << 20, 10].map(session);
+    let mut write = || {
+        for session in &mut sessions {
+            assert!(session.next().now_or_never().is_none());
+        }
+        transport.0.lock().drain(..).map(|message| message.len() >> 20).collect::<Vec<_>>()
+    };
+    assert_eq!(write(), [16, 16, 1, 0]);
+    assert_eq!(write(), [16]);
 }
 
 #[tokio::test(start_paused = true)]

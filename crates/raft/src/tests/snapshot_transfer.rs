@@ -64,14 +64,6 @@ impl Transport for RecordingTransport {
         Ok(())
     }
 
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
-    }
-
     fn request(
         &self,
         _: NodeId,

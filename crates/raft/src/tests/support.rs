@@ -429,8 +429,6 @@ struct NetworkState {
     messages: u64,
     /// One-way latency.
     delay: Duration,
-    /// Links (from, to) without capacity for more appends.
-    congested: BTreeSet<(NodeId, NodeId)>,
     /// Nodes whose outgoing messages are silently dropped.
     muted: BTreeSet<NodeId>,
 }
@@ -459,16 +457,6 @@ impl Network {
     /// Drops all messages from a node without reporting a disconnect.
     pub(crate) fn mute(&self, id: NodeId) {
         self.state.lock().muted.insert(id);
-    }
-
-    /// Makes a link report no send capacity while set.
-    pub(crate) fn set_congested(&self, from: NodeId, to: NodeId, congested: bool) {
-        let mut state = self.state.lock();
-        if congested {
-            state.congested.insert((from, to));
-        } else {
-            state.congested.remove(&(from, to));
-        }
     }
 
     pub(crate) fn unmute(&self, id: NodeId) {
@@ -543,23 +531,7 @@ impl Transport for MemoryTransport {
         }
         let due = Instant::now() + state.delay;
         let queue = state.queues.get(&(self.local_id, to)).ok_or(NotConnected)?;
-        queue.send((due, payload)).map_err(|_| NotConnected)
-    }
-
-    fn has_capacity(&self, to: NodeId) -> bool {
-        self.net
-            .upgrade()
-            .is_none_or(|net| !net.state.lock().congested.contains(&(self.local_id, to)))
-    }
-
-    fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
-        let link = (self.local_id, to);
-        let net = self.net.clone();
-        Box::pin(async move {
-            while net.upgrade().is_some_and(|net| net.state.lock().congested.contains(&link)) {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        })
+        queue.send((due, Bytes::copy_from_slice(&payload))).map_err(|_| NotConnected)
     }
 
     fn request(
@@ -610,14 +582,6 @@ pub(crate) struct DisconnectedTransport;
 impl Transport for DisconnectedTransport {
     fn send(&self, _: NodeId, _: Bytes) -> Result<(), NotConnected> {
         Err(NotConnected)
-    }
-
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
     }
 
     fn request(

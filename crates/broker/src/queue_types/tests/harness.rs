@@ -131,16 +131,9 @@ struct SimTransport {
 impl Transport for SimTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         self.network.count(to, &payload);
-        let sent = self.network.send(self.local, to, Packet::Raft(payload));
+        let sent =
+            self.network.send(self.local, to, Packet::Raft(Bytes::copy_from_slice(&payload)));
         sent.then_some(()).ok_or(NotConnected)
-    }
-
-    fn has_capacity(&self, _: NodeId) -> bool {
-        true
-    }
-
-    fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
-        Box::pin(std::future::ready(()))
     }
 
     fn request(
@@ -201,6 +194,10 @@ impl QueueTransport for TestClusterHandle {
     fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         let is_up = self.network.hosts.lock().contains_key(&node);
         is_up.then_some(NodeBoot { node, boot: 1 })
+    }
+
+    fn is_overloaded(&self, _: NodeId, _: QueueId) -> bool {
+        false
     }
 
     fn is_disk_full(&self, _: NodeId) -> bool {

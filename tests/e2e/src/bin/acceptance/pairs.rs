@@ -141,7 +141,7 @@ fn measure_hung_disk(active: bool, rounds: usize) -> Measurement {
         let active_node = await_replicated(&cluster);
         load.await_more_confirms(300);
         let victim = if active { active_node } else { 1 - active_node };
-        let was_leader = metadata_leader(&cluster) == Some(victim);
+        let was_leader = cluster.metadata_leader() == Some(victim);
         let started = Instant::now();
         disks[victim].freeze();
         await_unreplicated(&cluster, victim, fault);
@@ -181,7 +181,7 @@ fn measure_fault(fault: Fault, rounds: usize) -> Measurement {
         if fault == Fault::KillActive && round % LEADER_TRANSFER_EVERY == 0 {
             try_transfer_leadership(&cluster, active);
         }
-        let leader_node = metadata_leader(&cluster);
+        let leader_node = cluster.metadata_leader();
         let victim = match fault {
             Fault::KillActive | Fault::StopActive => active,
             _ => 1 - active,
@@ -325,22 +325,10 @@ fn await_unreplicated(cluster: &Cluster, victim: usize, fault: Fault) {
     });
 }
 
-/// Finds the metadata leader from the last role that each node logged. The highest term wins.
-fn metadata_leader(cluster: &Cluster) -> Option<usize> {
-    let leader_term = |node: usize| {
-        let log = cluster.nodes.get(node)?.log();
-        let last =
-            log.lines().rev().find(|line| line.contains("metadata group role changed"))?.to_owned();
-        let (_, term) = last.split_once("role=leader of term ")?;
-        Some((term.trim().parse::<u64>().ok()?, node))
-    };
-    cluster.reachable().into_iter().filter_map(leader_term).max().map(|(_, node)| node)
-}
-
 /// Tries to make `target` the metadata leader by draining the current leader. Leadership moves to
 /// the first other node, which may not be `target`.
 fn try_transfer_leadership(cluster: &Cluster, target: usize) {
-    let current = until_some("the metadata group has a leader", || metadata_leader(cluster));
+    let current = until_some("the metadata group has a leader", || cluster.metadata_leader());
     if current == target {
         return;
     }
