@@ -54,7 +54,7 @@ pub(crate) const STORAGE: u8 = 20;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = SESSION_TAKEOVERS as usize + 1;
 
-/// Receives the traffic of one or more channels, in the order sent. The methods run on the link's
+/// Receives the traffic of one or more channels, each flow in order. The methods run on the link's
 /// task and must not block. By default they log and drop the traffic.
 pub trait ChannelHandler: Send + Sync + 'static {
     fn on_message(&self, from: NodeId, channel: u8, _message: Bytes) {

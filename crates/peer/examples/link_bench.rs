@@ -100,7 +100,7 @@ async fn bench_messages(a: &Links, counter: &Counter, count: u64, bytes: usize) 
     let stopwatch = Stopwatch::new();
     for _ in 0..count {
         while a.send(B, 1, payload.clone()).is_err() {
-            a.wait_for_capacity(B).await;
+            a.wait_for_capacity(B, 1).await;
         }
     }
     while counter.messages.load(Ordering::Relaxed) < count {

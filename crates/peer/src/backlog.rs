@@ -59,13 +59,16 @@ impl Backlog {
         self.flows.retain(|_, flow| flow.bytes > 0 || flow.end > self.now);
         let (mut frames, target) = (Vec::new(), self.bytes.saturating_sub(min_bytes));
         while self.bytes > target
-            && let Some(((_, flow), frame)) = self.frames.pop_first()
+            && let Some(((end, flow), frame)) = self.frames.pop_first()
         {
             let bytes = frame.len();
             self.flows.entry(flow).and_modify(|flow| flow.bytes -= bytes);
             self.bytes -= bytes;
             self.unkeyed_bytes -= if flow.1.is_none() { bytes } else { 0 };
-            self.now += bytes.div_ceil(self.flows.len()) as u64;
+            // The share is too low while brief flows come and go. If the clock stayed behind, a new
+            // flow would exclude an old one until it had caught up.
+            let share = bytes.div_ceil(self.flows.len()) as u64;
+            self.now = self.now.max(end - bytes as u64) + share;
             frames.push(frame);
         }
         if self.frames.is_empty() {
@@ -104,6 +107,22 @@ mod tests {
         push(&mut backlog, 0, 101, 20);
         let rest: Vec<u64> = std::iter::from_fn(|| pop(&mut backlog)).collect();
         assert_eq!(rest, (19..40).chain([101]).collect::<Vec<u64>>());
+    }
+
+    #[test]
+    fn new_flow_does_not_exclude_an_old_one() {
+        let mut backlog = Backlog::default();
+        for _ in 0..110 {
+            push(&mut backlog, 1, 1, 1000);
+        }
+        for key in 10..110 {
+            push(&mut backlog, key, 0, 20);
+            backlog.take(1000);
+        }
+        for _ in 0..10 {
+            push(&mut backlog, 2, 2, 1000);
+        }
+        assert!((0..3).any(|_| pop(&mut backlog) == Some(1)));
     }
 
     #[test]

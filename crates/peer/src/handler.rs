@@ -43,12 +43,12 @@ pub trait Handler: Send + Sync + 'static {
     /// been up since this node started.
     fn on_not_listening(&self, _peer: &str) {}
 
-    /// Delivers one channel's messages from a single read, in send order. The vector is cleared
+    /// Delivers one channel's messages from a single read, in arrival order. The vector is cleared
     /// afterwards. Payloads share the read buffer (about 128 KiB), so copy small payloads that are
     /// kept for long.
     fn on_messages(&self, from: NodeId, channel: u8, batch: &mut Vec<Bytes>);
 
-    /// Delivers a request, in order with the messages of its channel. The responder may be used
+    /// Delivers a request, after the earlier messages of its channel. The responder may be used
     /// later and from any thread.
     fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder);
 

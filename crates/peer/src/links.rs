@@ -145,8 +145,8 @@ impl Links {
         Ok(())
     }
 
-    /// Queues a message without blocking. Messages and requests on one channel arrive in order. If
-    /// the connection breaks, a suffix of them may be lost.
+    /// Queues a message without blocking. These messages and the requests of a channel arrive in
+    /// order. If the connection breaks, a suffix of them may be lost.
     pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
         self.shared.route(to).ok_or(SendError::NotConnected)?.push_message(channel, payload)
     }
@@ -175,20 +175,15 @@ impl Links {
         self.shared.route(to).map_or(0, |outbox| outbox.unwritten_bytes())
     }
 
-    /// Waits until the peer's send queue for channels without priority has capacity, or the peer is
-    /// not up.
-    pub async fn wait_for_capacity(&self, to: NodeId) {
-        self.wait_for_lane(to, 0).await;
-    }
-
-    async fn wait_for_lane(&self, to: NodeId, channel: u8) {
+    /// Waits until the peer's send queue has capacity for `channel`, or the peer is not up.
+    pub async fn wait_for_capacity(&self, to: NodeId, channel: u8) {
         if let Some(outbox) = self.shared.route(to) {
             outbox.wait_for_capacity(channel).await;
         }
     }
 
-    /// Queues a request without blocking, in order with its channel. Dropping the returned future
-    /// discards the response.
+    /// Queues a request without blocking, in order with [`send`](Self::send). Dropping the returned
+    /// future discards the response.
     pub fn send_request(
         &self,
         to: NodeId,
@@ -216,7 +211,7 @@ impl Links {
             loop {
                 match self.send_request(to, channel, payload.clone()) {
                     Ok(pending) => return pending.await,
-                    Err(SendError::Full) => self.wait_for_lane(to, channel).await,
+                    Err(SendError::Full) => self.wait_for_capacity(to, channel).await,
                     Err(error) => return Err(error.into()),
                 }
             }

@@ -34,7 +34,8 @@ pub struct Options {
     /// [`MIN_SILENCE_TIMEOUT`]; values below about 500 ms cause false positives on busy hosts.
     pub silence_timeout: Duration,
     /// Per-peer limit on unwritten messages and requests, at least 1. Responses and priority
-    /// channels have separate limits of the same size.
+    /// channels have separate limits of the same size. Flows have none, but a backlog of this size
+    /// is an [overload](crate::links::Links::is_overloaded).
     pub max_queue_bytes: usize,
     /// `None` for TLS without certificates. Either all nodes have certificates or none does.
     pub tls: Option<TlsFiles>,

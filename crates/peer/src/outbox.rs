@@ -77,8 +77,8 @@ impl State {
 }
 
 impl Outbox {
-    /// Creates an outbox that accepts messages and requests while fewer than `max_bytes` are
-    /// unwritten in their lane.
+    /// Creates an outbox that accepts messages and requests while fewer than `max_bytes` count
+    /// against the limit of their channel.
     pub(crate) fn new(writer_wakeup: Arc<Notify>, max_bytes: usize) -> Self {
         let state = Mutex::new(State { open: true, ..State::default() });
         let (capacity_available, pacing) = Default::default();

@@ -10,8 +10,14 @@ use runtime::memory::{Pool, Reservation};
 
 /// The largest append of each size class, and the budget of the class. With one budget for all, a
 /// small append would wait until the link has carried the large ones of all other groups.
-const SIZE_CLASSES: [(u64, u64); 4] =
-    [(32 << 10, 4 << 20), (256 << 10, 4 << 20), (2 << 20, 8 << 20), (u64::MAX, 32 << 20)];
+const SIZE_CLASSES: [(u64, u64); 6] = [
+    (16 << 10, 2 << 20),
+    (64 << 10, 2 << 20),
+    (256 << 10, 4 << 20),
+    (1 << 20, 8 << 20),
+    (4 << 20, 8 << 20),
+    (u64::MAX, 24 << 20),
+];
 
 /// The budget of all sessions to one node.
 #[derive(Debug, Clone)]

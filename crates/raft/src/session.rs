@@ -347,7 +347,11 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
                     self.input_ended = true;
                     self.send_delayed_commit();
                 }
-                Poll::Pending if self.delayed_commit.is_some() => {
+                // A full window would stop the polling of a read that holds shared memory.
+                Poll::Pending
+                    if self.delayed_commit.is_some()
+                        && self.in_flight.len() + 1 < MAX_IN_FLIGHT =>
+                {
                     ready!(self.commit_timer.as_mut().poll(context));
                     self.send_delayed_commit();
                 }

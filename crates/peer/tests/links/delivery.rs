@@ -41,7 +41,7 @@ async fn a_hundred_thousand_messages_arrive_in_order() {
                     links.send(B, channel, numbered_payload(number, bytes(number)))
                 {
                     assert_eq!(error, SendError::Full);
-                    links.wait_for_capacity(B).await;
+                    links.wait_for_capacity(B, 1).await;
                 }
             }
         }
@@ -156,7 +156,7 @@ async fn send_queue_is_bounded() {
         let links = Arc::clone(&a.links);
         async move { links.request(B, 1, Bytes::new(), TEST_TIMEOUT).await }
     });
-    a.wait_for_capacity(B).await;
+    a.wait_for_capacity(B, 1).await;
     let mut received = 0;
     loop {
         match b.handler.next().await {
@@ -201,7 +201,7 @@ async fn large_payloads_keep_order_and_oversized_are_rejected() {
     let large = Bytes::from(large);
     a.send(B, 1, Bytes::from_static(b"before")).unwrap();
     a.send(B, 1, large.clone()).unwrap();
-    a.wait_for_capacity(B).await;
+    a.wait_for_capacity(B, 1).await;
     a.send(B, 1, Bytes::from_static(b"after")).unwrap();
     let mut messages = Vec::new();
     while messages.len() < 3 {

@@ -127,7 +127,7 @@ async fn stopped_peer_is_down_immediately_and_up_after_restart() {
     late.send(Bytes::new());
     drop(responder);
     assert_eq!(a.send(NodeId(2), 1, Bytes::new()), Err(SendError::NotConnected));
-    a.wait_for_capacity(NodeId(2)).await;
+    a.wait_for_capacity(NodeId(2), 1).await;
     let refused = a.request(NodeId(2), 1, Bytes::new(), TEST_TIMEOUT).await;
     assert_eq!(refused, Err(SendError::NotConnected.into()));
     assert_eq!(a.peers()[0].up, None);

@@ -19,7 +19,7 @@ pub trait QueueTransport: ClusterStatus {
     /// Whether `node` reports that its disk is full.
     fn is_disk_full(&self, node: NodeId) -> bool;
 
-    /// Whether commands of `queue` wait for a link that is far behind.
+    /// Whether the link is far behind, and the commands of `queue` are one of the causes.
     fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool;
 
     /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
