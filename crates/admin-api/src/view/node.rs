@@ -129,6 +129,7 @@ pub struct ClusterLink {
     pub peer_address: String,
     pub bytes: ByteCounters,
     /// The size of the messages that wait to be written to the peer.
+    #[serde(default)]
     pub unwritten_bytes: u64,
 }
 
