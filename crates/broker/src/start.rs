@@ -32,6 +32,7 @@ use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
 use cluster::resource_alarms::ResourceAlarms;
 use cluster::stored_metadata::AppliedMetadata;
+use cluster::transport::PeerTransport;
 use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
 use gateway::context::{GatewayConfig, GatewayContext};
 use gateway::exchange_counts::ExchangeCounts;
@@ -369,6 +370,7 @@ impl OpenedStorage {
         &self,
         kv: Arc<dyn KvStore>,
         stored: Option<AppliedMetadata>,
+        transport: PeerTransport,
     ) -> (Arc<MetadataStore>, Arc<Router>) {
         let router = Arc::new(Router::new(State::new()));
         // The store must not keep the journal from being closed.
@@ -383,6 +385,7 @@ impl OpenedStorage {
             observer: Box::new(MetadataFanout {
                 shards: Arc::clone(&self.shards),
                 pairs: Arc::clone(&self.pairs),
+                transport,
                 totals: Arc::clone(&self.totals),
                 exchange_counts: Arc::clone(&self.exchange_counts),
                 unpublished: parking_lot::Mutex::default(),

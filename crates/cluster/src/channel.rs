@@ -51,6 +51,8 @@ pub(crate) const STOPPING: u8 = PRIORITY | 0x12;
 pub const SESSION_TAKEOVERS: u8 = 19;
 /// The size of the queues that the sender serves, for storage limits.
 pub(crate) const STORAGE: u8 = 20;
+/// The channels on which each queue has a flow.
+pub const QUEUE_FLOWS: [u8; 4] = [QUEUE_COMMANDS, QUEUE_RESPONSES, BODY_FETCH, STREAM_READS];
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = SESSION_TAKEOVERS as usize + 1;
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::NodeId;
+use model::id::{NodeId, QueueId};
 use peer::links::Links;
 use peer::outbox::SendError;
 use raft::api::{
@@ -48,6 +48,14 @@ impl PeerTransport {
     /// waiting, and no window bounds the copies.
     pub fn is_overloaded(&self, to: NodeId, channel: u8, key: u64) -> bool {
         self.links().is_some_and(|links| links.is_overloaded(to, channel, key))
+    }
+
+    /// Drops what waits to be sent for `queue` on `channels`. Call it when the windows that bounded
+    /// these messages have been released, or a client could replace them faster than they are sent.
+    pub fn discard_flows(&self, channels: &[u8], queue: QueueId) {
+        if let Some(links) = self.links() {
+            links.discard_flows(channels, queue.0);
+        }
     }
 
     /// Sends a request. Returns `None` on failure or timeout.

@@ -99,6 +99,10 @@ impl QueueTransport for PairClusterHandle {
         self.inner.is_overloaded(to, queue)
     }
 
+    fn discard_commands(&self, queue: QueueId) {
+        self.inner.discard_commands(queue);
+    }
+
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         self.inner.send_commands(to, queue, batch);
     }

@@ -177,6 +177,8 @@ impl QueueTransport for NoPeers {
 
     fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
 
+    fn discard_commands(&self, _: QueueId) {}
+
     fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
 
     fn send_response(&self, _: NodeId, _: &QueueResponse) {}

@@ -53,6 +53,15 @@ impl Backlog {
         self.frames.insert((state.end, flow), frame);
     }
 
+    /// Removes the frames of a flow that has a key.
+    pub(crate) fn discard(&mut self, channel: u8, key: u64) {
+        let flow = (channel, Some(key));
+        if let Some(state) = self.flows.remove(&flow) {
+            self.bytes -= state.bytes;
+            self.frames.retain(|(_, other), _| *other != flow);
+        }
+    }
+
     /// Removes the next frames, until they amount to at least `min_bytes`.
     pub(crate) fn take(&mut self, min_bytes: usize) -> Vec<Frame> {
         // A flow that was served early stays until its time has come, or it could jump the queue.
@@ -123,6 +132,18 @@ mod tests {
             push(&mut backlog, 2, 2, 1000);
         }
         assert!((0..3).any(|_| pop(&mut backlog) == Some(1)));
+    }
+
+    #[test]
+    fn discarding_a_flow_leaves_the_others() {
+        let mut backlog = Backlog::default();
+        for id in 0..4 {
+            push(&mut backlog, id % 2, id, 100);
+        }
+        backlog.discard(1, 0);
+        backlog.discard(2, 1);
+        assert_eq!(backlog.bytes(), 200);
+        assert_eq!([(); 3].map(|()| pop(&mut backlog)), [Some(1), Some(3), None]);
     }
 
     #[test]

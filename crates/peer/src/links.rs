@@ -170,6 +170,15 @@ impl Links {
         self.shared.route(to).is_some_and(|outbox| outbox.is_overloaded(channel, key))
     }
 
+    /// Drops the messages with `key` on `channels` that wait for any congested link.
+    pub fn discard_flows(&self, channels: &[u8], key: u64) {
+        for outbox in self.shared.all_routes() {
+            for channel in channels {
+                outbox.discard_flow(*channel, key);
+            }
+        }
+    }
+
     /// The size of the messages and requests that wait to be written to `to`.
     pub fn unwritten_bytes(&self, to: NodeId) -> usize {
         self.shared.route(to).map_or(0, |outbox| outbox.unwritten_bytes())

@@ -116,6 +116,10 @@ impl Outbox {
             && backlog.flow_bytes((channel, Some(key))) >= MIN_OVERLOAD_BYTES
     }
 
+    pub(crate) fn discard_flow(&self, channel: u8, key: u64) {
+        self.state.lock().backlog.discard(channel, key);
+    }
+
     pub(crate) fn unwritten_bytes(&self) -> usize {
         let state = self.state.lock();
         state.bytes.iter().sum::<usize>() + state.backlog.bytes()

@@ -254,6 +254,10 @@ impl Shared {
         self.routes.read().get(&to).cloned()
     }
 
+    pub(crate) fn all_routes(&self) -> Vec<Arc<Outbox>> {
+        self.routes.read().values().cloned().collect()
+    }
+
     pub(crate) fn open_route(&self, to: NodeId, outbox: Arc<Outbox>) {
         self.routes.write().insert(to, outbox);
     }

@@ -1,6 +1,7 @@
 //! Tests of queue RPC between a [`RemoteQueue`] and the [`ClassicQueues`] of another node.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use client_api::mailbox::Mailbox;
@@ -43,6 +44,7 @@ const HOME: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 #[derive(Debug, Default)]
 struct Link {
     commands: Mutex<Vec<Bytes>>,
+    is_overloaded: AtomicBool,
     responses: Mutex<Vec<QueueResponse>>,
     is_in_minority: bool,
 }
@@ -74,11 +76,15 @@ impl QueueTransport for Endpoint {
     }
 
     fn is_overloaded(&self, _: NodeId, _: QueueId) -> bool {
-        false
+        self.1.is_overloaded.load(Ordering::Relaxed) && !self.1.commands.lock().is_empty()
     }
 
     fn is_disk_full(&self, _: NodeId) -> bool {
         false
+    }
+
+    fn discard_commands(&self, _: QueueId) {
+        self.1.commands.lock().clear();
     }
 
     fn send_commands(&self, _: NodeId, _: QueueId, batch: Bytes) {
@@ -193,6 +199,26 @@ async fn a_dropped_first_batch_is_resent_before_it_is_confirmed() {
     fixture.publish(2);
     fixture.exchange();
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2], 2));
+}
+
+#[tokio::test]
+async fn an_overloaded_link_holds_neither_copies_nor_refused_publishes() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.cx.publish_timeout = Millis(30_000);
+    fixture.link.is_overloaded.store(true, Ordering::Relaxed);
+    let waiting_after = |fixture: &mut Fixture, elapsed| {
+        fixture.cx.now = fixture.cx.now + Millis(elapsed);
+        fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Tick);
+        fixture.remote.flush(&mut fixture.cx, QUEUE);
+        fixture.link.commands.lock().len()
+    };
+    fixture.publish(1);
+    assert_eq!(waiting_after(&mut fixture, 20_000), 1);
+    fixture.publish(2);
+    assert_eq!(waiting_after(&mut fixture, 11_000), 0);
+    assert_eq!(waiting_after(&mut fixture, 6_000), 1);
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
 }
 
 #[tokio::test]

@@ -102,6 +102,8 @@ impl QueueTransport for RecordingTransport {
         false
     }
 
+    fn discard_commands(&self, _: QueueId) {}
+
     fn send_commands(&self, _: NodeId, _: QueueId, _: Bytes) {}
 
     fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}

@@ -125,6 +125,10 @@ impl QueueTransport for NodeClusterHandle {
         self.cluster.transport.is_overloaded(to, channel::QUEUE_COMMANDS, queue.0)
     }
 
+    fn discard_commands(&self, queue: QueueId) {
+        self.cluster.transport.discard_flows(&[channel::QUEUE_COMMANDS], queue);
+    }
+
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if to == self.cluster.local.node {
             return self.post_commands(queue, batch);

@@ -126,19 +126,32 @@ fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
         server.flush()
     });
     assert!(matches!(flood, Err(ClientError::Timeout)), "{flood:?}");
-    let metrics = Api::new(cluster.nodes[leader].metrics).request("GET", "/metrics", None).unwrap();
-    let queued = metrics
-        .text()
-        .lines()
-        .filter_map(|line| {
-            line.strip_prefix("leveret_peer_send_queue_bytes{")?
-                .split_once("} ")?
-                .1
-                .parse::<u64>()
-                .ok()
-        })
-        .sum::<u64>();
-    assert!(queued >= 1 << 20, "{queued} bytes wait for the paused node");
+    assert!(unwritten_bytes(&cluster, leader) >= 1 << 20);
+}
+
+#[test]
+fn deleting_a_queue_discards_its_publishes_that_wait_for_a_link() {
+    let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let follower = (leader + 1) % 3;
+    cluster.channel(follower).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let mut clients: Vec<_> = (0..16).map(|_| cluster.channel(leader)).collect();
+    cluster.pause(follower);
+    for client in &mut clients {
+        client.publish(1, "", "q", &Properties::default(), vec![0; 2 << 20]).unwrap();
+        client.flush().unwrap();
+    }
+    until("the publishes wait", || unwritten_bytes(&cluster, leader) >= 16 << 20);
+    assert_eq!(cluster.api(leader).delete("vhosts/%2F").status, 204);
+    until("the publishes are gone", || unwritten_bytes(&cluster, leader) < 8 << 20);
+}
+
+fn unwritten_bytes(cluster: &Cluster, node: usize) -> u64 {
+    let metrics = Api::new(cluster.nodes[node].metrics).request("GET", "/metrics", None).unwrap();
+    let value = |line: &str| {
+        line.strip_prefix("leveret_peer_send_queue_bytes{")?.split_once("} ")?.1.parse::<u64>().ok()
+    };
+    metrics.text().lines().filter_map(value).sum()
 }
 
 #[test]

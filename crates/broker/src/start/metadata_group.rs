@@ -51,9 +51,10 @@ pub(super) async fn join(
     let config = &opened.config;
     let formed = opened.cluster_id.is_some();
     let LocalMetadata { kv, stored, log } = local;
-    let (metadata_store, router) = opened.metadata_store(Arc::clone(&kv), stored);
-    let proposer = Arc::clone(&metadata_store.local_node.proposer);
     let transport = PeerTransport::default();
+    let (metadata_store, router) =
+        opened.metadata_store(Arc::clone(&kv), stored, transport.clone());
+    let proposer = Arc::clone(&metadata_store.local_node.proposer);
     let changed = Arc::new(Notify::new());
     let replica = Arc::new(MetadataReplica {
         local_id: opened.local.node,

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cluster::identity::NodeIdentity;
 use cluster::proposal::Proposal;
+use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, identity};
 use journal::handle::JournalHandle;
 use metadata::command::{Command, MemberRef, PutNode};
@@ -229,7 +230,8 @@ impl OfflineMetadata {
         let offline_log =
             OfflineLog::new(METADATA_GROUP.keyspace(), local_metadata::recover_log(&opened)?)
                 .map_err(load_error)?;
-        let (metadata_store, router) = opened.metadata_store(Arc::new(MemoryStore::new()), None);
+        let (metadata_store, router) =
+            opened.metadata_store(Arc::new(MemoryStore::new()), None, PeerTransport::default());
         let log: &dyn JournalHandle = &*opened.journal;
         offline_log
             .replay(log, |item| match item {

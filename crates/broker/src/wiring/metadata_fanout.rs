@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use cluster::channel;
 use cluster::metadata_store::LocalNode;
 use cluster::observer::MetadataObserver;
+use cluster::transport::PeerTransport;
 use gateway::exchange_counts::ExchangeCounts;
 use journal_pair::registry::PairRegistry;
 use metadata::objects::member::initial_members;
@@ -24,6 +26,7 @@ use queue_shard::totals::{Counters, Totals};
 pub(crate) struct MetadataFanout {
     pub(crate) shards: Arc<Shards>,
     pub(crate) pairs: Arc<PairRegistry>,
+    pub(crate) transport: PeerTransport,
     pub(crate) totals: Arc<Totals>,
     pub(crate) exchange_counts: Arc<ExchangeCounts>,
     /// New settings of queues. They wait until their state is published, because a new limit may need
@@ -77,6 +80,7 @@ impl MetadataObserver for MetadataFanout {
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }
+            self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id);
             let delete =
                 || Command::cast(queue.id, QueueCommand::Delete(DeleteConditions::default()));
             if let Some(owner) = journal_owner(state, queue) {

@@ -166,12 +166,18 @@ impl QueueProxy {
     pub fn tick(&mut self, cx: &ShardContext, transport: &dyn QueueTransport) {
         self.deadline = None;
         self.used_at = cx.now;
-        if self.client.leader().is_some_and(|it| transport.is_overloaded(it.node, self.spec.id)) {
+        let is_overloaded =
+            self.client.leader().is_some_and(|it| transport.is_overloaded(it.node, self.spec.id));
+        if is_overloaded {
             self.client.postpone_resend(cx.now);
         }
         self.client.tick(cx.now);
         let cutoff = Timestamp(cx.now.0.saturating_sub(cx.publish_timeout.0));
         let refused = self.client.expire_publishes(cutoff);
+        if is_overloaded && refused > 0 {
+            // The refused publishes no longer count against any window. The rest is resent.
+            transport.discard_commands(self.spec.id);
+        }
         if let Some(refused) = self.warnings.record(cx.now, refused) {
             let reason = match self.client.leader() {
                 None => "timed out waiting for the queue to have a leader",

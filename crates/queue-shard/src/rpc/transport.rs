@@ -22,6 +22,9 @@ pub trait QueueTransport: ClusterStatus {
     /// Whether the link is far behind, and the commands of `queue` are one of the causes.
     fn is_overloaded(&self, to: NodeId, queue: QueueId) -> bool;
 
+    /// Drops the command batches of `queue` that still wait for a link.
+    fn discard_commands(&self, queue: QueueId);
+
     /// Sends a command batch to a queue's leader. If the node is unreachable, the batch is dropped
     /// and the shards are notified that the node is lost.
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes);

@@ -204,6 +204,8 @@ impl QueueTransport for TestClusterHandle {
         false
     }
 
+    fn discard_commands(&self, _: QueueId) {}
+
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         let command = Command::Queue(queue, QueueOp::RemoteCommands { batch });
         self.network.send(self.local.node, to, Packet::Command(command));
