@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use model::id::{NodeId, QueueId};
+use model::id::NodeId;
 use peer::links::Links;
 use peer::outbox::SendError;
 use raft::api::{
@@ -50,11 +50,11 @@ impl PeerTransport {
         self.links().is_some_and(|links| links.is_overloaded(to, channel, key))
     }
 
-    /// Drops what waits to be sent for `queue` on `channels`. Call it when the windows that bounded
+    /// Drops what waits to be sent with `key` on `channels`. Call it when the windows that bounded
     /// these messages have been released, or a client could replace them faster than they are sent.
-    pub fn discard_flows(&self, channels: &[u8], queue: QueueId) {
+    pub fn discard_flows(&self, channels: &[u8], key: u64) {
         if let Some(links) = self.links() {
-            links.discard_flows(channels, queue.0);
+            links.discard_flows(channels, key);
         }
     }
 

@@ -127,6 +127,8 @@ impl PairTransport for NullTransport {
         true
     }
 
+    fn discard(&self, _: JournalUid) {}
+
     fn is_up(&self, _: NodeId) -> bool {
         false
     }

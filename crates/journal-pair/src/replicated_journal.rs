@@ -223,6 +223,8 @@ impl ReplicatedJournal {
     ) {
         let mut effects = Vec::new();
         let mut state = self.state.lock();
+        // The backup has abandoned earlier sessions, whose frames no window bounds any more.
+        self.transport.discard(session.journal);
         let keyspaces = keyspaces();
         let sender = Sender::new(limits, &mut effects);
         let last = state.confirms.last_appended();

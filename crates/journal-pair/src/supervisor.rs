@@ -189,11 +189,18 @@ async fn stop_drivers(running: BTreeMap<JournalUid, DriverHandle>) {
     }
 }
 
+/// Returns half of the random journal ID with which every frame starts.
+fn flow_key(frame: &[u8]) -> u64 {
+    frame.first_chunk().copied().map_or(0, u64::from_le_bytes)
+}
+
 impl PairTransport for Cluster {
     fn send(&self, to: NodeId, frame: Bytes) -> bool {
-        // A frame starts with the random ID of its journal.
-        let journal = frame.first_chunk().copied().map_or(0, u64::from_le_bytes);
-        self.transport.send_in_flow(to, channel::PAIRS, journal, frame)
+        self.transport.send_in_flow(to, channel::PAIRS, flow_key(&frame), frame)
+    }
+
+    fn discard(&self, journal: JournalUid) {
+        self.transport.discard_flows(&[channel::PAIRS], flow_key(&journal.0.to_le_bytes()));
     }
 
     fn is_up(&self, node: NodeId) -> bool {

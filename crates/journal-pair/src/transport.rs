@@ -22,6 +22,9 @@ pub trait PairTransport: fmt::Debug + Send + Sync + 'static {
     /// disconnected or the frame is too large.
     fn send(&self, to: NodeId, frame: Bytes) -> bool;
 
+    /// Drops the frames of `journal` that still wait for a congested link.
+    fn discard(&self, journal: JournalUid);
+
     /// Whether a node is connected.
     fn is_up(&self, node: NodeId) -> bool;
 }

@@ -39,15 +39,24 @@ use crate::local_queues::ClassicQueues;
 pub(super) struct RemoteClients {
     /// The [`ConnectionId::node`] of the node's connections, recorded on a consume, get or move.
     connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
-    /// The number of the last command that was applied, or that the sender no longer waits for.
-    last_applied: BTreeMap<(QueueId, NodeBoot), u64>,
+    progress: BTreeMap<(QueueId, NodeBoot), Progress>,
+}
+
+/// Command numbers of one sender.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The last command that was applied, or that the sender no longer waits for.
+    last_applied: u64,
+    /// The command after the last refusal, or 0. A later response covers none before it, because the
+    /// refusal is discarded if it still waits for the link when the queue is deleted.
+    after_refusal: u64,
 }
 
 impl RemoteClients {
     /// Returns the number of duplicates at the start of `batch` or, after a gap, `Err` with the
     /// number to resend from.
     fn check_sequence(&mut self, queue: QueueId, batch: &CommandBatch) -> Result<u64, u64> {
-        let last = self.last_applied.entry((queue, batch.sender)).or_default();
+        let last = &mut self.progress(queue, batch.sender).last_applied;
         if batch.count == 0 {
             *last = batch.first.saturating_sub(1).max(*last);
         }
@@ -55,8 +64,8 @@ impl RemoteClients {
         expected.checked_sub(batch.first).ok_or(expected)
     }
 
-    fn mark_applied(&mut self, sender: NodeBoot, queue: QueueId, number: u64) {
-        self.last_applied.insert((queue, sender), number);
+    fn progress(&mut self, queue: QueueId, sender: NodeBoot) -> &mut Progress {
+        self.progress.entry((queue, sender)).or_default()
     }
 
     fn register(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
@@ -68,7 +77,7 @@ impl RemoteClients {
         let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
         self.connection_prefixes.extract_if(range, |_, _| true).for_each(drop);
         let bound = |value| (queue, NodeBoot { node: NodeId(value), boot: value });
-        self.last_applied.extract_if(bound(0)..=bound(u64::MAX), |_, _| true).for_each(drop);
+        self.progress.extract_if(bound(0)..=bound(u64::MAX), |_, _| true).for_each(drop);
     }
 }
 
@@ -113,7 +122,7 @@ impl RemoteEventSink for RemoteSink {
 #[derive(Debug)]
 struct PendingResponse {
     client: RemoteClient,
-    /// The first command covered; 0 if all earlier commands are known to have been applied.
+    /// The first command covered; 0 if all earlier commands are known to have been accepted.
     first: u64,
     up_to: u64,
     events: Vec<QueueEvent>,
@@ -159,7 +168,8 @@ impl ClassicQueues {
                 RemoteClient { transport: Arc::clone(&self.transport), queue, to: batch.sender };
             // No numbers are kept for a deleted queue, so the sender must check for gaps.
             let (first, sequence) = if is_known {
-                (0, self.remote_clients.check_sequence(queue, &batch))
+                let first = self.remote_clients.progress(queue, batch.sender).after_refusal;
+                (first, self.remote_clients.check_sequence(queue, &batch))
             } else {
                 (batch.first, Ok(0))
             };
@@ -180,7 +190,7 @@ impl ClassicQueues {
                     continue;
                 }
                 response.up_to = number;
-                self.remote_clients.mark_applied(batch.sender, queue, number);
+                self.remote_clients.progress(queue, batch.sender).last_applied = number;
                 match command {
                     QueueCommand::Publish(publish) => {
                         let Some((accepted, durable)) = self.enqueue_remote(cx, queue, publish)
@@ -205,6 +215,10 @@ impl ClassicQueues {
                     }
                     command => self.apply_remote_command(cx, &response.client, number, command),
                 }
+            }
+            if response.events.iter().any(|event| matches!(event, QueueEvent::Refused { .. })) {
+                self.remote_clients.progress(queue, batch.sender).after_refusal =
+                    response.up_to + 1;
             }
             if response.up_to > 0 {
                 let response: Box<dyn RemoteResponse> = Box::new(response);
@@ -325,7 +339,7 @@ impl ClassicQueues {
                 classic.state_machine.on_node_lost(cx.now);
             }
         }
-        self.remote_clients.last_applied.retain(|(_, peer), _| peer.node != node);
+        self.remote_clients.progress.retain(|(_, peer), _| peer.node != node);
     }
 }
 
@@ -376,20 +390,17 @@ mod tests {
             );
         }
         assert_eq!(
-            (
-                queues.remote_clients.connection_prefixes.len(),
-                queues.remote_clients.last_applied.len()
-            ),
+            (queues.remote_clients.connection_prefixes.len(), queues.remote_clients.progress.len()),
             (1, 1)
         );
         let delete = QueueCommand::Delete(DeleteConditions::default());
         queues.on_request(&mut cx, test_spec("").id, delete, ReplyTo::None);
         assert!(
             queues.remote_clients.connection_prefixes.is_empty()
-                && queues.remote_clients.last_applied.is_empty()
+                && queues.remote_clients.progress.is_empty()
         );
         send(&mut queues, &mut cx, 101, &[QueueCommand::Touch]);
-        assert!(queues.remote_clients.last_applied.is_empty());
+        assert!(queues.remote_clients.progress.is_empty());
     }
 
     #[tokio::test]

@@ -10,6 +10,7 @@ use journal_activation::file::JournalUid;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
+use model::settings::Overflow;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::command::MAX_CUT_OFF_TIME;
@@ -153,20 +154,24 @@ impl Fixture {
         self.remote.flush(&mut self.cx, QUEUE);
     }
 
+    fn apply_commands(&mut self) {
+        let commands = std::mem::take(&mut *self.link.commands.lock());
+        for batch in commands {
+            self.home.on_remote_commands(&mut self.cx, QUEUE, batch);
+        }
+        for (confirms, _) in self.cx.batch_confirms.drain(..) {
+            confirms.send();
+        }
+    }
+
     /// Delivers traffic until there is none. Returns the number of round trips.
     fn exchange(&mut self) -> usize {
         for round_trips in 0..10 {
             self.remote.flush(&mut self.cx, QUEUE);
-            let commands = std::mem::take(&mut *self.link.commands.lock());
-            if commands.is_empty() {
+            if self.link.commands.lock().is_empty() {
                 return round_trips;
             }
-            for batch in commands {
-                self.home.on_remote_commands(&mut self.cx, QUEUE, batch);
-            }
-            for (confirms, _) in self.cx.batch_confirms.drain(..) {
-                confirms.send();
-            }
+            self.apply_commands();
             let responses = std::mem::take(&mut *self.link.responses.lock());
             for response in responses {
                 self.remote.handle(&mut self.cx, QUEUE, QueueOp::Response(Box::new(response)));
@@ -215,10 +220,25 @@ async fn an_overloaded_link_holds_neither_copies_nor_refused_publishes() {
     fixture.publish(1);
     assert_eq!(waiting_after(&mut fixture, 20_000), 1);
     fixture.publish(2);
-    assert_eq!(waiting_after(&mut fixture, 11_000), 0);
-    assert_eq!(waiting_after(&mut fixture, 6_000), 1);
-    fixture.exchange();
+    assert_eq!(waiting_after(&mut fixture, 11_000), 1);
+    assert_eq!(fixture.exchange(), 1);
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
+}
+
+#[tokio::test]
+async fn a_later_response_does_not_confirm_a_publish_whose_refusal_was_discarded() {
+    let mut fixture = Fixture::new(QUEUE);
+    let mut settings = Settings::new(Semantics::Classic);
+    (settings.max_length, settings.overflow) = (Some(0), Overflow::RejectPublish);
+    let full = QueueSpec { settings: settings.into(), ..spec(QUEUE) };
+    fixture.home.handle(&mut fixture.cx, QUEUE, QueueOp::Configure(Box::new(full.clone())));
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Configure(Box::new(full)));
+    fixture.publish(1);
+    fixture.apply_commands();
+    fixture.link.responses.lock().clear();
+    fixture.publish(2);
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![], 0));
 }
 
 #[tokio::test]

@@ -126,7 +126,7 @@ impl QueueTransport for NodeClusterHandle {
     }
 
     fn discard_commands(&self, queue: QueueId) {
-        self.cluster.transport.discard_flows(&[channel::QUEUE_COMMANDS], queue);
+        self.cluster.transport.discard_flows(&[channel::QUEUE_COMMANDS], queue.0);
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {

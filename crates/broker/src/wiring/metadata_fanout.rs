@@ -80,7 +80,7 @@ impl MetadataObserver for MetadataFanout {
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }
-            self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id);
+            self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id.0);
             let delete =
                 || Command::cast(queue.id, QueueCommand::Delete(DeleteConditions::default()));
             if let Some(owner) = journal_owner(state, queue) {

@@ -34,6 +34,8 @@ impl PairTransport for Stub {
         true
     }
 
+    fn discard(&self, _: JournalUid) {}
+
     fn is_up(&self, _: NodeId) -> bool {
         true
     }

@@ -453,7 +453,7 @@ impl QueueClient {
     }
 
     /// Resends all pending commands. The queue deduplicates them.
-    fn resend(&mut self, now: Timestamp) {
+    pub(super) fn resend(&mut self, now: Timestamp) {
         self.last_progress = now;
         self.drop_abandoned();
         self.resend_buffer.rewind();

@@ -17,6 +17,8 @@ use crate::view::QueueView;
 /// Minimum time between two warnings about the refused publishes of a queue.
 const WARNING_INTERVAL_MS: u64 = 10_000;
 const CUT_OFF_CHECK_INTERVAL_MS: u64 = 5000;
+/// After a discard, all pending commands are encoded again.
+const MIN_DISCARD_INTERVAL: Millis = Millis(5000);
 
 /// Limits the rate of warnings about refused publishes.
 #[derive(Debug, Default)]
@@ -50,6 +52,7 @@ pub struct QueueProxy {
     pub(super) deadline: Option<Timestamp>,
     cut_off_since: Option<Timestamp>,
     watched_until: Timestamp,
+    next_discard_at: Timestamp,
     warnings: RefusalWarnings,
 }
 
@@ -66,6 +69,7 @@ impl QueueProxy {
             deadline: None,
             cut_off_since: None,
             watched_until: now,
+            next_discard_at: now,
             warnings: RefusalWarnings::default(),
         }
     }
@@ -174,9 +178,11 @@ impl QueueProxy {
         self.client.tick(cx.now);
         let cutoff = Timestamp(cx.now.0.saturating_sub(cx.publish_timeout.0));
         let refused = self.client.expire_publishes(cutoff);
-        if is_overloaded && refused > 0 {
-            // The refused publishes no longer count against any window. The rest is resent.
+        if is_overloaded && refused > 0 && self.next_discard_at <= cx.now {
+            // The refused publishes no longer count against any window.
             transport.discard_commands(self.spec.id);
+            self.client.resend(cx.now);
+            self.next_discard_at = cx.now + MIN_DISCARD_INTERVAL;
         }
         if let Some(refused) = self.warnings.record(cx.now, refused) {
             let reason = match self.client.leader() {
