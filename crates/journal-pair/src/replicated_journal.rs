@@ -223,8 +223,6 @@ impl ReplicatedJournal {
     ) {
         let mut effects = Vec::new();
         let mut state = self.state.lock();
-        // The backup has abandoned earlier sessions, whose frames no window bounds any more.
-        self.transport.discard(session.journal);
         let keyspaces = keyspaces();
         let sender = Sender::new(limits, &mut effects);
         let last = state.confirms.last_appended();
@@ -348,6 +346,8 @@ impl ReplicatedJournal {
                     self.release_confirms(state);
                 }
                 Effect::Lost(reason) => {
+                    // No batch follows, so the backup sees a prefix, as after a disconnect.
+                    self.transport.discard(backup.session.journal);
                     self.notify_driver(ReplicationEvent::BackupLost(reason), backup.session);
                 }
             }

@@ -146,7 +146,7 @@ fn deleting_a_queue_discards_its_publishes_that_wait_for_a_link() {
     until("the publishes are gone", || unwritten_bytes(&cluster, leader) < 8 << 20);
 }
 
-fn unwritten_bytes(cluster: &Cluster, node: usize) -> u64 {
+pub(crate) fn unwritten_bytes(cluster: &Cluster, node: usize) -> u64 {
     let metrics = Api::new(cluster.nodes[node].metrics).request("GET", "/metrics", None).unwrap();
     let value = |line: &str| {
         line.strip_prefix("leveret_peer_send_queue_bytes{")?.split_once("} ")?.1.parse::<u64>().ok()

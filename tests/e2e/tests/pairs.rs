@@ -13,6 +13,7 @@ use e2e::wait::{scaled_count, until};
 use e2e::workload::{WorkloadReport, WorkloadSpec};
 use serde_json::json;
 
+use crate::formation::unwritten_bytes;
 use crate::statistics::metric;
 
 /// Time allowed for consuming the remaining messages once publishing stops.
@@ -375,6 +376,19 @@ fn operator_can_force_activation_of_stale_copy() {
         let refused = leveretctl(&cluster.api(0), &args);
         assert_eq!(refused.code, code, "{refused:?}");
     }
+}
+
+#[test]
+fn batches_for_a_lost_backup_are_discarded() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("cluster.silence_timeout", "60s"));
+    let mut clients: Vec<_> = (0..8).map(|_| cluster.channel(0)).collect();
+    cluster.pause(1);
+    for client in &mut clients {
+        client.publish_to_queue(1, "q", vec![0; 2 << 20]).unwrap();
+        client.flush().unwrap();
+    }
+    until("the backup is lost", || cluster.node(0).log().contains("lost the backup"));
+    assert!(unwritten_bytes(&cluster, 0) < 6 << 20);
 }
 
 /// The witness is the first node, so it bootstraps and leads the metadata group. Its failure is
