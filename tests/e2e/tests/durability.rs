@@ -581,17 +581,8 @@ fn idle_node_does_not_write_to_disk() {
     broker.set_policy("p", "^q$", &json!({ "delivery-limit": -1 }));
     client.round_trip(1).unwrap();
     let written = || broker.node.as_ref().unwrap().written_bytes();
-    // Use the expiry of an exclusive queue as a timer: it needs no sleep and writes nothing.
-    let mut idle_for = |milliseconds: usize| {
-        let milliseconds = i32::try_from(milliseconds).unwrap();
-        client
-            .declare_queue(1, "clock", EXCLUSIVE, &table! { "x-expires" => milliseconds })
-            .unwrap();
-        let clock = broker.queue_path("clock");
-        e2e::wait::until_some_within(Duration::from_secs(700), "the timer queue expires", || {
-            (broker.api.get(&clock).status == 404).then_some(())
-        });
-    };
+    // The node must not be polled meanwhile, because its responses also count as written bytes.
+    let idle_for = |millis: usize| std::thread::sleep(Duration::from_millis(millis as u64));
     // The node may still be preallocating files after startup.
     idle_for(2000);
     let (disk, before) = (directory_size(&directory), written());
