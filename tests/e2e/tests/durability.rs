@@ -583,8 +583,11 @@ fn idle_node_does_not_write_to_disk() {
     let written = || broker.node.as_ref().unwrap().written_bytes();
     // The node must not be polled meanwhile, because its responses also count as written bytes.
     let idle_for = |millis: usize| std::thread::sleep(Duration::from_millis(millis as u64));
-    // The node may still be preallocating files after startup.
-    idle_for(2000);
+    until("the node has preallocated its files", || {
+        let before = written();
+        idle_for(1000);
+        written() - before < 64 << 10
+    });
     let (disk, before) = (directory_size(&directory), written());
     idle_for(scaled_count(3000, 600_000));
     let idle_bytes = written() - before;

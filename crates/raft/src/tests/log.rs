@@ -9,6 +9,7 @@ use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
+use crate::append_budget::{AppendBudget, SessionBudget};
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::GroupId;
 use crate::group_log::storage::{LogStore, strip_placeholder};
@@ -70,6 +71,16 @@ async fn ids(store: &mut LogStore) -> Vec<(u64, u64)> {
         assert_eq!(*actual, entry(actual.log_id.leader_id.term, actual.log_id.index));
     }
     entries.iter().map(|entry| (entry.log_id.leader_id.term, entry.log_id.index)).collect()
+}
+
+#[tokio::test]
+async fn entries_for_a_follower_are_reserved() {
+    let mut store = open(&MemoryJournal::new(), 1 << 20);
+    append(&mut store, 1, 0..3).await;
+    let session = SessionBudget::new(AppendBudget::default());
+    let entries = session.scope(|| store.limited_get_log_entries(0, 3).now_or_never());
+    assert_eq!(entries.unwrap().unwrap().len(), 3);
+    assert!(session.take_reservation().unwrap().bytes() > 0);
 }
 
 #[tokio::test]
