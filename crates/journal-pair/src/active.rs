@@ -212,7 +212,7 @@ impl ActiveJournal {
         limits: Limits,
     ) {
         // Every queue that can already submit operations is in this metadata state.
-        self.replicated.attach(session, limits, || {
+        self.replicated.attach(session, limits, &cx.memory.pair_backlogs, || {
             cx.metadata.with_locked_state(|state| {
                 let queues = state.queues_in_journal(name);
                 queues.map(|queue| KeyspaceId::from(queue.id)).collect::<Vec<_>>()

@@ -15,8 +15,8 @@ pub(crate) mod reader;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
@@ -35,6 +35,7 @@ use queue_classic::persistence::MessageScan;
 use queue_shard::command::{Batch, Command};
 use queue_shard::inbox::Inbox;
 use queue_shard::storage::ShardStorage;
+use runtime::memory::{Pool, Reservation};
 use runtime::{lease_clock, task};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
@@ -95,7 +96,11 @@ impl ReplicationState {
 #[derive(Debug)]
 struct AttachedBackup {
     session: PairSession,
+    /// For the callbacks of scans, which are requested where only a reference is available.
+    journal: Weak<ReplicatedJournal>,
     sender: Sender,
+    /// The memory of the unacknowledged requests.
+    backlog: Reservation,
     initial_sync: InitialSync,
     is_live: bool,
     /// Whether confirms are withheld until the backup's backlog shrinks. This is the only
@@ -219,6 +224,7 @@ impl ReplicatedJournal {
         self: &Arc<Self>,
         session: PairSession,
         limits: Limits,
+        backlogs: &Pool,
         keyspaces: impl FnOnce() -> Vec<KeyspaceId>,
     ) {
         let mut effects = Vec::new();
@@ -230,7 +236,9 @@ impl ReplicatedJournal {
         let initial_sync = InitialSync::new(keyspaces);
         state.backup = Some(AttachedBackup {
             session,
+            journal: Arc::downgrade(self),
             sender,
+            backlog: backlogs.charge(0),
             initial_sync,
             is_live: false,
             is_throttled: false,
@@ -246,19 +254,19 @@ impl ReplicatedJournal {
     }
 
     /// Notifies the backup that initial sync is complete.
-    pub(crate) fn send_sync_done(self: &Arc<Self>, sequence: ActivationSequence) {
+    pub(crate) fn send_sync_done(&self, sequence: ActivationSequence) {
         self.with_sender(|sender, effects| {
             sender.send_sync_done(lease_clock::now(), sequence, effects);
         });
     }
 
     /// Notifies the backup that this node is stopping.
-    pub(crate) fn send_stopping(self: &Arc<Self>) {
+    pub(crate) fn send_stopping(&self) {
         self.with_sender(Sender::send_stopping);
     }
 
     /// Handles a message from the backup.
-    pub(crate) fn on_message(self: &Arc<Self>, message: &BackupMessage) {
+    pub(crate) fn on_message(&self, message: &BackupMessage) {
         if let BackupMessage::LookupResult(id, result) = message
             && let Some(backup) = &mut self.state.lock().backup
             && let Some(reply_tx) = backup.lookups.remove(id)
@@ -269,18 +277,25 @@ impl ReplicatedJournal {
     }
 
     /// Handles the end of the session.
-    pub(crate) fn on_closed(self: &Arc<Self>) {
+    pub(crate) fn on_closed(&self) {
         self.with_sender(Sender::on_closed);
     }
 
     /// Sets how long a request may remain unacknowledged.
-    pub(crate) fn set_backup_timeout(self: &Arc<Self>, timeout: Millis) {
+    pub(crate) fn set_backup_timeout(&self, timeout: Millis) {
         self.with_sender(|sender, _| sender.set_backup_timeout(timeout));
     }
 
     /// Checks the replication timeouts.
-    pub(crate) fn tick(self: &Arc<Self>) {
-        self.with_sender(|sender, effects| sender.tick(lease_clock::now(), effects));
+    pub(crate) fn tick(&self) {
+        let is_full = |backup: &AttachedBackup| backup.backlog.pool().available() == 0;
+        let lacks_memory = self.state.lock().backup.as_ref().is_some_and(is_full);
+        self.with_sender(|sender, effects| {
+            sender.tick(lease_clock::now(), effects);
+            if lacks_memory {
+                sender.on_memory_exhausted(lease_clock::now(), effects);
+            }
+        });
     }
 
     /// Returns the submission time of the oldest batch that is durable on the backup but not
@@ -311,7 +326,7 @@ impl ReplicatedJournal {
         }
     }
 
-    fn with_sender(self: &Arc<Self>, f: impl FnOnce(&mut Sender, &mut Vec<Effect>)) {
+    fn with_sender(&self, f: impl FnOnce(&mut Sender, &mut Vec<Effect>)) {
         let mut state = self.state.lock();
         let mut effects = Vec::new();
         if let Some(backup) = &mut state.backup {
@@ -320,7 +335,7 @@ impl ReplicatedJournal {
         self.execute(&mut state, effects);
     }
 
-    fn execute(self: &Arc<Self>, state: &mut ReplicationState, effects: Vec<Effect>) {
+    fn execute(&self, state: &mut ReplicationState, effects: Vec<Effect>) {
         let mut effects = VecDeque::from(effects);
         while let Some(effect) = effects.pop_front() {
             let Some(backup) = &mut state.backup else { return };
@@ -352,6 +367,9 @@ impl ReplicatedJournal {
                 }
             }
         }
+        if let Some(backup) = &mut state.backup {
+            backup.backlog.resize(backup.sender.unacked_bytes() as u64);
+        }
     }
 
     fn notify_driver(&self, event: ReplicationEvent, session: PairSession) {
@@ -360,11 +378,7 @@ impl ReplicatedJournal {
     }
 
     /// Asks the shard to scan the next chunk, or finishes the sync if no keyspaces remain.
-    fn request_chunk(
-        self: &Arc<Self>,
-        backup: &mut AttachedBackup,
-        effects: &mut VecDeque<Effect>,
-    ) {
+    fn request_chunk(&self, backup: &mut AttachedBackup, effects: &mut VecDeque<Effect>) {
         let Some((keyspace_id, from)) = backup.initial_sync.next_scan() else {
             backup.is_live = true;
             let mut follow_ups = Vec::new();
@@ -372,7 +386,9 @@ impl ReplicatedJournal {
             effects.extend(follow_ups);
             return;
         };
-        let (replicated, session) = (Arc::clone(self), backup.session);
+        let (Some(replicated), session) = (backup.journal.upgrade(), backup.session) else {
+            return;
+        };
         let callback =
             ScanCallback(Box::new(move |scan| replicated.on_scanned(session, keyspace_id, scan)));
         let scan = ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback };
@@ -447,35 +463,7 @@ impl ReplicatedJournal {
         if let (Some(bytes), Some(backup)) = (bytes, &mut state.backup) {
             let mut effects = Vec::new();
             backup.sender.send_batch(lease_clock::now(), position, bytes, &mut effects);
-            let mut is_sent = true;
-            for effect in effects {
-                // Sending a batch produces only these two effects.
-                match effect {
-                    Effect::Send(message) => {
-                        let session = backup.session;
-                        is_sent &=
-                            self.transport.send(session.peer, session.encode_to_backup(&message));
-                    }
-                    Effect::Throttle(throttled) => backup.is_throttled = throttled,
-                    _ => {}
-                }
-            }
-            if !is_sent {
-                let mut follow_ups = Vec::new();
-                backup.sender.on_closed(&mut follow_ups);
-                for effect in follow_ups {
-                    match effect {
-                        Effect::Lost(reason) => {
-                            self.notify_driver(
-                                ReplicationEvent::BackupLost(reason),
-                                backup.session,
-                            );
-                        }
-                        Effect::Throttle(throttled) => backup.is_throttled = throttled,
-                        _ => {}
-                    }
-                }
-            }
+            self.execute(state, effects);
         }
         position
     }
@@ -653,7 +641,7 @@ mod tests {
             replicated.set_gate(ConfirmGate::LocalOnly);
             replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(9) }]);
             let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 1 };
-            replicated.attach(session, limits, || vec![KeyspaceId(1)]);
+            replicated.attach(session, limits, &Pool::new(1000), || vec![KeyspaceId(1)]);
             Self { replicated, inbox, inputs, durable }
         }
 
@@ -782,6 +770,25 @@ mod tests {
         replicated.on_closed();
         replicated.detach();
         assert!(submit().1);
+    }
+
+    /// Withholding confirms does not stop publishers whose queue is deleted or who time out.
+    #[tokio::test]
+    async fn backup_is_lost_when_its_backlog_fills_the_pool() {
+        let limits = Limits { max_backlog: 300, backlog_timeout: Millis(0), ..Limits::DEFAULT };
+        let mut fixture = Fixture::new(StubStore::default(), limits);
+        let pool = fixture.replicated.state.lock().backup.as_ref().unwrap().backlog.pool().clone();
+        for _ in 0..1000 {
+            fixture.replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(2) }]);
+            let is_full = pool.available() == 0;
+            fixture.replicated.tick();
+            assert_eq!(pool.used() == 0, is_full);
+            if is_full {
+                break;
+            }
+        }
+        let Ok(Input::Replication(_, event)) = fixture.inputs.try_recv() else { panic!() };
+        assert_eq!(event, ReplicationEvent::BackupLost(LossReason::Backlog));
     }
 
     /// A batch that writes nothing triggers no sync, so no callback reports it as durable.

@@ -51,6 +51,8 @@ pub struct MemoryBudget {
     /// Wills of MQTT clients that have disconnected: 1/16. Each virtual host has
     /// a [share](Pool::share).
     pub mqtt_sessions: Pool,
+    /// Requests that the backups of journal pairs have not acknowledged: 1/4.
+    pub pair_backlogs: Pool,
     /// The deduplication windows of the node's members, by queue ID: 1/4.
     pub deduplication: Quota,
 }
@@ -76,6 +78,7 @@ impl MemoryBudget {
             moves: share(16),
             shovels: at_least(MIN_SHOVEL_BYTES),
             mqtt_sessions: share(16),
+            pair_backlogs: share(4),
             deduplication: Quota::new(share(4).capacity()),
         }
     }
@@ -90,7 +93,7 @@ impl MemoryBudget {
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 14] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 15] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
@@ -106,6 +109,7 @@ impl MemoryBudget {
             ("moves", &self.moves),
             ("shovels", &self.shovels),
             ("mqtt_sessions", &self.mqtt_sessions),
+            ("pair_backlogs", &self.pair_backlogs),
         ]
     }
 }

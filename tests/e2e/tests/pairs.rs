@@ -380,13 +380,15 @@ fn operator_can_force_activation_of_stale_copy() {
 
 #[test]
 fn batches_for_a_lost_backup_are_discarded() {
-    let mut cluster = start_pair(ClusterBuilder::new().set("cluster.silence_timeout", "60s"));
-    let mut clients: Vec<_> = (0..8).map(|_| cluster.channel(0)).collect();
+    let setup = ClusterBuilder::new().set("cluster.silence_timeout", "60s");
+    let mut cluster = start_pair(setup.set("journal.backup_timeout", "6s"));
+    let mut clients: Vec<_> = (0..12).map(|_| cluster.channel(0)).collect();
     cluster.pause(1);
     for client in &mut clients {
         client.publish_to_queue(1, "q", vec![0; 2 << 20]).unwrap();
         client.flush().unwrap();
     }
+    until("the link has a backlog", || unwritten_bytes(&cluster, 0) > 8 << 20);
     until("the backup is lost", || cluster.node(0).log().contains("lost the backup"));
     assert!(unwritten_bytes(&cluster, 0) < 6 << 20);
 }

@@ -6,7 +6,7 @@
 //!                                                              ▼
 //!   InSync ◄── InSync received ── Persisting ◄── acked ── AwaitingSyncAck
 //!
-//!   any phase ── timeout, closed, protocol violation, read error ──► Lost
+//!   any phase ── timeout, no memory, closed, protocol violation, read error ──► Lost
 //! ```
 //!
 //! Requests are numbered and acknowledged in order. The backup times out based on the oldest
@@ -42,6 +42,9 @@ pub struct Limits {
     /// Unacknowledged bytes of live batches above which publishers are throttled, until the backlog
     /// drops to half (default 8 MiB). Chunks are bounded by `sync_window` instead.
     pub max_backlog: usize,
+    /// Replaces `backup_timeout` while publishers are throttled and memory is exhausted (default
+    /// 1 s). A healthy backup absorbs a burst within this time.
+    pub backlog_timeout: Millis,
 }
 
 impl Limits {
@@ -51,6 +54,7 @@ impl Limits {
         sync_done_threshold: 256 << 10,
         sync_done_timeout: Millis(500),
         max_backlog: 8 << 20,
+        backlog_timeout: Millis(1000),
     };
 }
 
@@ -80,6 +84,8 @@ pub enum LossReason {
     Closed,
     /// A request was not acknowledged within `backup_timeout`.
     Timeout,
+    /// The unacknowledged requests took too much memory.
+    Backlog,
     /// The backup sent an unexpected or out-of-order message.
     ProtocolViolation,
     /// The initial sync failed to read local data.
@@ -91,6 +97,7 @@ impl fmt::Display for LossReason {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
             Self::Timeout => f.write_str("no acknowledgement within journal.backup_timeout"),
+            Self::Backlog => f.write_str("its backlog exceeds a quarter of memory.limit"),
             Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
             Self::Unreadable => f.write_str("the initial sync failed to read local data"),
         }
@@ -246,6 +253,16 @@ impl Sender {
         self.mark_lost(LossReason::Closed, out);
     }
 
+    /// Handles a lack of memory for the backlogs of all sessions. Throttling cannot prevent it,
+    /// because a publisher stops waiting when it times out or its queue is deleted. The session
+    /// ends unless its own backlog is small or recent.
+    pub fn on_memory_exhausted(&mut self, now: Millis, out: &mut Vec<Effect>) {
+        let is_old = |since: Millis| since.0 + self.limits.backlog_timeout.0 <= now.0;
+        if self.throttled && self.unacked_since().is_some_and(is_old) {
+            self.mark_lost(LossReason::Backlog, out);
+        }
+    }
+
     /// Ends the session because the requested chunk could not be read.
     pub fn on_read_failed(&mut self, out: &mut Vec<Effect>) {
         self.mark_lost(LossReason::Unreadable, out);
@@ -274,7 +291,7 @@ impl Sender {
 
     /// Returns when the backup times out unless it acknowledges a request.
     pub fn deadline(&self) -> Option<Millis> {
-        let oldest = self.unacked.front().filter(|_| self.phase != Phase::Lost)?;
+        let oldest = self.unacked.front()?;
         Some(Millis(oldest.sent_at.0.saturating_add(self.limits.backup_timeout.0)))
     }
 
@@ -359,6 +376,8 @@ impl Sender {
             return;
         }
         self.phase = Phase::Lost;
+        self.unacked.clear();
+        (self.unacked_bytes, self.unacked_chunk_bytes) = (0, 0);
         if std::mem::take(&mut self.throttled) {
             out.push(Effect::Throttle(false));
         }

@@ -92,7 +92,7 @@ impl Driver {
         }
     }
 
-    pub(super) fn with_replicated(&self, f: impl FnOnce(&Arc<ReplicatedJournal>)) {
+    pub(super) fn with_replicated(&self, f: impl FnOnce(&ReplicatedJournal)) {
         if let Some(active) = &self.active {
             f(&active.replicated);
         }

@@ -16,6 +16,7 @@ const SMALL_LIMITS: Limits = Limits {
     sync_done_threshold: 12,
     sync_done_timeout: Millis(500),
     max_backlog: 60,
+    backlog_timeout: Millis(1000),
 };
 
 fn sequence() -> ActivationSequence {
@@ -146,6 +147,18 @@ fn read_failure_ends_session() {
     out.clear();
     sender.send_chunk(Millis(0), None, &mut out);
     assert_eq!(out, []);
+}
+
+/// The backlog of another pair may be what has taken the memory.
+#[test]
+fn lack_of_memory_ends_only_a_lagging_session() {
+    let is_lost = |bytes: usize, age: u64| {
+        let (mut sender, mut out) = (sender_after_sync(), Vec::new());
+        sender.send_batch(Millis(0), 1, vec![0; bytes].into(), &mut out);
+        sender.on_memory_exhausted(Millis(age), &mut out);
+        out.contains(&Effect::Lost(LossReason::Backlog))
+    };
+    assert_eq!([is_lost(1, 1000), is_lost(100, 999), is_lost(100, 1000)], [false, false, true]);
 }
 
 /// `journal.backup_timeout` applies to the oldest request, and the loss is reported once.
