@@ -27,8 +27,8 @@ fn reserve_for_read(input: &mut BytesMut, missing: usize) {
     if input.capacity() - input.len() < missing.max(MIN_READ_BYTES) {
         input.reserve(missing.max(READ_BUFFER_BYTES));
     }
-    // `reserve` reuses the buffer of an earlier large frame. Frames are slices of the buffer, and a
-    // small one that stays in a Raft log would keep all of it alive.
+    // `reserve` reuses the buffer of an earlier large frame. A frame can be a slice of the buffer,
+    // and one that stays in a Raft log would keep all of it alive.
     let needed = input.len() + missing.max(READ_BUFFER_BYTES);
     if input.capacity() > 8 * needed {
         let large = std::mem::replace(input, BytesMut::with_capacity(needed));

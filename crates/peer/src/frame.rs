@@ -25,7 +25,7 @@ mod tests;
 pub const MAX_PAYLOAD_BYTES: usize = (1 << 30) - (1 << 20);
 
 /// The largest payload of a single frame. It bounds the delay of pings and priority frames.
-/// Payloads up to this size are received without copying.
+/// Payloads up to this size need no reassembly.
 pub(crate) const MAX_FRAGMENT_BYTES: usize = 128 << 10;
 
 /// Set in the number of a channel whose traffic overtakes that of other channels and has a separate
@@ -151,13 +151,16 @@ pub(crate) fn peek_channel(input: &[u8]) -> u8 {
     input[5]
 }
 
-/// Splits the first frame off `input` without copying its payload.
+/// Splits the first frame off `input`. A small frame is copied, because it would keep the whole read
+/// buffer alive for as long as a part of it is cached.
 ///
 /// # Panics
 /// Panics unless [`peek_frame`] reported a complete frame.
 pub(crate) fn split_frame(input: &mut BytesMut, kind: FrameKind) -> Frame {
     let length = input.get_u32() as usize;
-    let mut frame = input.split_to(length).freeze();
+    let frame = input.split_to(length);
+    let is_small = length < MAX_FRAGMENT_BYTES / 2;
+    let mut frame = if is_small { Bytes::copy_from_slice(&frame) } else { frame.freeze() };
     debug_assert_eq!(frame[0], kind as u8);
     let channel = frame[1];
     let correlation_id = u64::from_be_bytes(*frame[2..].first_chunk().expect("frame is complete"));

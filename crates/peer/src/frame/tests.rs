@@ -16,6 +16,16 @@ fn encode(frames: &[Frame]) -> BytesMut {
     out
 }
 
+#[test]
+fn small_frame_does_not_keep_the_read_buffer_alive() {
+    let mut input =
+        encode(&[10, 1 << 17].map(|len| frame(FrameKind::Message, 1, 0, &vec![0; len])));
+    let buffer = input.as_ptr_range();
+    let mut is_shared =
+        || buffer.contains(&split_frame(&mut input, FrameKind::Message).payload.as_ptr());
+    assert_eq!([is_shared(), is_shared()], [false, true]);
+}
+
 /// Decodes `bytes`, fed in chunks of the given sizes.
 fn decode(bytes: &[u8], chunk_sizes: &[usize]) -> (Vec<Frame>, Result<usize, FrameError>) {
     let mut input = BytesMut::new();
@@ -119,16 +129,6 @@ fn fragments_are_reassembled_up_to_payload_limit() {
         reassembler.finish(unfragmented),
         Err(FrameError::PayloadTooLarge(MAX_PAYLOAD_BYTES + 5))
     );
-}
-
-#[test]
-fn payloads_are_slices_of_the_buffer() {
-    let mut input =
-        encode(&[frame(FrameKind::Message, 1, 0, b"abc"), frame(FrameKind::Ping, 0, 0, b"")]);
-    let base = input.as_ptr() as usize;
-    let read = split_frame(&mut input, FrameKind::Message);
-    assert_eq!(read.payload.as_ptr() as usize, base + HEADER_LEN);
-    assert_eq!(peek_frame(&input), Ok(FrameStatus::Complete(FrameKind::Ping)));
 }
 
 #[test]
