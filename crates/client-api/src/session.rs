@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use model::cancel::CancelReason;
+use model::id::QueueId;
 
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
@@ -94,6 +95,10 @@ pub trait ClientSession: Send {
     /// Reports that memory is reserved for the requested deliveries. May be buffered until
     /// [`ClientSession::end_of_batch`].
     fn grant_credit(&mut self, request: CreditRequest);
+
+    /// Waits until the deliveries that `queue` has already sent have reached this node, or are lost.
+    /// It does not complete while the queue has no leader.
+    fn wait_for_deliveries(&self, queue: QueueId) -> BoxFuture<'static, ()>;
 
     /// Whether the broker accepts more work, counting buffered work. Checked before each client
     /// request.

@@ -193,7 +193,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 return self.final_flush().await;
             }
-            let deadline = self.memory.on_tick(&mut *self.session).min(self.session.deadline());
+            let deadline = self.memory.on_tick(&mut *self.session, &*self.broker);
+            let deadline = deadline.min(self.session.deadline());
             let now = self.session.core().timers.now();
             let deadline = deadline.min((now + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
@@ -576,7 +577,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             self.process_events().await;
         }
         self.mailbox.close();
-        drop(self.memory);
+        self.memory.close(&*self.broker);
         self.session.on_unread_input(&mut self.input);
         self.session.on_disconnected();
         while let Some(request) = self.session.queued_request() {

@@ -13,8 +13,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use client_api::request::{CreditRequest, Delivery};
+use client_api::session::ClientSession;
 use model::id::{ConsumerId, Seq};
 use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
 
@@ -32,6 +34,8 @@ const OVERRUN_STALL_TIMEOUT_MS: u64 = 200;
 const OVERFLOW_WINDOW_MS: u64 = STALL_TIMEOUT_MS + 2_000;
 /// Credit is reclaimed if its deliveries do not arrive, for example because the queue has failed.
 const CREDIT_TIMEOUT_MS: u64 = 10_000;
+/// How long reclaimed credit stays reserved if its queue does not respond.
+const TRANSIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval of checks while a connection holds or awaits memory.
 const CHECK_INTERVAL_MS: u64 = 200;
 
@@ -106,6 +110,8 @@ impl ConnectionMemory {
             // Forwarding and replication copy a message several times, so a whole pool of large
             // messages could raise the memory alarm that the limit is meant to prevent.
             self.input.pool = self.input.pool.share(vhost);
+            // The node of a queue buffers what the consumers of all other nodes have reserved.
+            self.output.pool = self.output.pool.share(vhost);
         }
         let pool = &self.unsettled.pool;
         self.unsettled = UnsettledAccount::new(pool, &pool.share(vhost));
@@ -118,7 +124,7 @@ impl ConnectionMemory {
     }
 
     /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
-    pub(crate) fn on_tick(&mut self, session: &mut dyn Session) -> u64 {
+    pub(crate) fn on_tick(&mut self, session: &mut dyn Session, broker: &dyn ClientSession) -> u64 {
         let now = session.core().timers.now();
         session.core_mut().incoming_capacity = self.input.pool.capacity();
         if now - self.now > STALL_TIMEOUT_MS / 2 {
@@ -136,9 +142,9 @@ impl ConnectionMemory {
                 session.describe_consumer(request.channel, request.consumer).is_some()
             };
             self.waiting.retain(|_, request| has_consumer(request));
-            self.granted
-                .retain(|_, (request, expires_at)| *expires_at > now && has_consumer(request));
-            self.granted_bytes = self.granted.values().map(|(request, _)| request.bytes).sum();
+            self.reclaim_grants(broker, |request, expires_at| {
+                expires_at <= now || !has_consumer(request)
+            });
         }
         let is_active = session.core().outbox.retained_bytes() + session.withheld_bytes()
             > amqp_codec::output::MAX_COPY_LEN as u64
@@ -150,6 +156,33 @@ impl ConnectionMemory {
             self.check_at.get_or_insert(now + CHECK_INTERVAL_MS);
         }
         self.check_at.unwrap_or(u64::MAX)
+    }
+
+    /// Releases the reservations of a connection that has ended.
+    pub(crate) fn close(mut self, broker: &dyn ClientSession) {
+        self.reclaim_grants(broker, |_, _| true);
+    }
+
+    /// Ends the selected grants. Their deliveries may be waiting for a congested link, so the memory
+    /// stays reserved until they have arrived. New grants would otherwise add to that backlog.
+    fn reclaim_grants(
+        &mut self,
+        broker: &dyn ClientSession,
+        mut is_selected: impl FnMut(&CreditRequest, u64) -> bool,
+    ) {
+        let selected = self.granted.extract_if(.., |_, (request, at)| is_selected(request, *at));
+        for (_, (CreditRequest { queue, bytes, .. }, _)) in selected {
+            self.granted_bytes -= bytes;
+            let overflow = self.output.overflow.split_off(bytes);
+            let main = self.output.main.split_off(bytes - overflow.bytes());
+            if overflow.bytes() + main.bytes() > 0 {
+                let arrived = broker.wait_for_deliveries(queue);
+                runtime::task::spawn(async move {
+                    drop(tokio::time::timeout(TRANSIT_TIMEOUT, arrived).await);
+                    drop((overflow, main));
+                });
+            }
+        }
     }
 
     pub(crate) fn on_credit_request(&mut self, request: CreditRequest) {
@@ -250,7 +283,7 @@ impl ConnectionMemory {
             input.progress = None;
             return Ok(());
         }
-        if is_stalled && reserved > 0 && input.pool.available() == 0 {
+        if is_stalled && reserved > 0 && input.pool.is_full() {
             return Err(format!(
                 "the node's memory for incoming messages is exhausted and this connection holds \
                  {held} bytes of incomplete messages or uncommitted transactions; commit more \
@@ -271,7 +304,7 @@ impl ConnectionMemory {
         let capacity = self.output.pool.capacity();
         let stalled_ms = self.output.stalled_ms(self.now, unread, io.written_total);
         let should_evict = unread > capacity.saturating_add(self.max_message_size)
-            || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.available() == 0)
+            || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.is_full())
             || (stalled_ms >= OVERRUN_STALL_TIMEOUT_MS
                 && self.output.pool.used().saturating_sub(self.max_message_size)
                     > capacity / 2 * 3);

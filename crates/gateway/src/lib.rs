@@ -767,6 +767,16 @@ impl ClientSession for Gateway {
         self.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
+    fn wait_for_deliveries(&self, queue: QueueId) -> BoxFuture<'static, ()> {
+        let cx = Arc::clone(&self.cx);
+        Box::pin(async move {
+            // A reply can overtake the deliveries of its own batch, but not those of earlier ones.
+            for _ in 0..2 {
+                drop(cx.shards.request(queue, QueueCommand::Count).await);
+            }
+        })
+    }
+
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
         self.handle.in_flight.bytes() + self.staged_bytes < self.publish_window()

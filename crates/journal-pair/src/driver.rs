@@ -491,7 +491,7 @@ impl Driver {
             Some(true) => {
                 lease.on_renewed(sent_at);
                 self.deadline.extend(lease.expires_at());
-                self.with_replicated(|replicated| replicated.recheck_lease());
+                self.with_replicated(ReplicatedJournal::recheck_lease);
             }
             Some(false) => {
                 self.deadline.expire();

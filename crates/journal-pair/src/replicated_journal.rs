@@ -288,7 +288,7 @@ impl ReplicatedJournal {
 
     /// Checks the replication timeouts.
     pub(crate) fn tick(&self) {
-        let is_full = |backup: &AttachedBackup| backup.backlog.pool().available() == 0;
+        let is_full = |backup: &AttachedBackup| backup.backlog.pool().is_full();
         let lacks_memory = self.state.lock().backup.as_ref().is_some_and(is_full);
         self.with_sender(|sender, effects| {
             sender.tick(lease_clock::now(), effects);
@@ -780,7 +780,7 @@ mod tests {
         let pool = fixture.replicated.state.lock().backup.as_ref().unwrap().backlog.pool().clone();
         for _ in 0..1000 {
             fixture.replicated.submit(vec![Op::Drop { keyspace: KeyspaceId(2) }]);
-            let is_full = pool.available() == 0;
+            let is_full = pool.is_full();
             fixture.replicated.tick();
             assert_eq!(pool.used() == 0, is_full);
             if is_full {

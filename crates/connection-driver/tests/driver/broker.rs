@@ -32,6 +32,8 @@ pub(crate) struct BrokerState {
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
     pub(crate) has_storage_limit: AtomicBool,
+    /// Whether granted deliveries never arrive. Waiting for them then takes 30 s.
+    pub(crate) is_congested: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -201,6 +203,9 @@ impl ClientSession for EchoBroker {
 
     fn grant_credit(&mut self, request: CreditRequest) {
         self.shared.record("credit");
+        if self.shared.is_congested.load(Ordering::SeqCst) {
+            return;
+        }
         let CreditRequest { channel, consumer, queue, last: seq, bytes } = request;
         let message = Message::from_parts("", "q", &[0, 0], &vec![7; bytes as usize]);
         let consumer = Some(consumer);
@@ -212,6 +217,11 @@ impl ClientSession for EchoBroker {
             redelivered: false,
             message,
         }));
+    }
+
+    fn wait_for_deliveries(&self, _: QueueId) -> BoxFuture<'static, ()> {
+        let is_congested = self.shared.is_congested.load(Ordering::SeqCst);
+        Box::pin(tokio::time::sleep(Duration::from_secs(if is_congested { 30 } else { 0 })))
     }
 
     fn has_capacity(&self) -> bool {

@@ -140,15 +140,37 @@ async fn an_oversized_transaction_closes_its_channel() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_virtual_host_with_a_storage_limit_gets_a_share_of_the_incoming_pool() {
-    let memory = MemoryBudget { incoming: Pool::new(16 << 20), ..budget() };
+async fn a_virtual_host_with_a_storage_limit_gets_a_share_of_the_pools() {
+    let memory = MemoryBudget::new(64 << 20);
     let (stream, server) = start_with(4096, SessionConfig::default(), memory.clone());
     server.shared.has_storage_limit.store(true, std::sync::atomic::Ordering::SeqCst);
     let mut client = Client::open_vhost(stream, "PLAIN", "/").await;
+    client.consume().await;
     client.call(AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await;
     client.publish(MIB).await;
-    let share = memory.incoming.share("/").used();
-    assert!(share >= MIB as u64 && share == memory.incoming.used(), "{share}");
+    request_credit(&server, 1).await;
+    client.next_frame().await.unwrap();
+    for pool in [&memory.incoming, &memory.deliveries] {
+        let share = pool.share("/").used();
+        assert!(share >= MIB as u64 && share == pool.used(), "{share}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn credit_stays_reserved_while_its_delivery_is_in_transit() {
+    for stays_connected in [false, true] {
+        let memory = budget();
+        let (mut client, server) = connect(&memory).await;
+        server.shared.is_congested.store(true, std::sync::atomic::Ordering::SeqCst);
+        client.consume().await;
+        request_credit(&server, 1).await;
+        server.shared.wait_until(|log| log.iter().any(|line| line == "credit")).await;
+        let _client = stays_connected.then_some(client);
+        for expected in [1 << 20, 0] {
+            tokio::time::sleep(Duration::from_secs(25)).await;
+            assert_eq!(memory.deliveries.used(), expected);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

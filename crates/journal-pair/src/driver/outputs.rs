@@ -67,7 +67,7 @@ impl Driver {
             Output::SendSyncDone(sequence) => {
                 self.with_replicated(|replicated| replicated.send_sync_done(sequence));
             }
-            Output::DropBackup => self.with_replicated(|replicated| replicated.detach()),
+            Output::DropBackup => self.with_replicated(ReplicatedJournal::detach),
             Output::SendStopping => self.with_replicated(ReplicatedJournal::send_stopping),
             Output::SendSwitchover => {
                 // The successor is notified when the lock is released.
@@ -334,7 +334,7 @@ impl Driver {
             }
         }
         self.check_watchdog(lease_clock::now());
-        self.with_replicated(|replicated| replicated.recheck_lease());
+        self.with_replicated(ReplicatedJournal::recheck_lease);
         self.check_switchover();
         self.publish_report();
     }

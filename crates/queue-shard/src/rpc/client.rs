@@ -19,6 +19,7 @@
 //! | In a journal pair | the messages | [`QueueClient::fail_requests`] | failed if sent | resubscribed |
 //! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
 
+mod ended_credit;
 pub mod waiter;
 mod window;
 
@@ -39,6 +40,7 @@ use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
+use crate::rpc::client::ended_credit::EndedCredit;
 pub use crate::rpc::client::waiter::Waiter;
 use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
 use crate::rpc::client::window::SendWindow;
@@ -152,6 +154,7 @@ pub struct QueueClient {
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
+    ended_credit: EndedCredit,
     /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
     auto_acks: Vec<SeqRange>,
     /// The attach in progress, if any.
@@ -186,6 +189,7 @@ impl QueueClient {
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
             consumers: BTreeMap::new(),
+            ended_credit: EndedCredit::default(),
             auto_acks: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
@@ -333,7 +337,7 @@ impl QueueClient {
         }
     }
 
-    pub fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+    fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
         if let Some(mut state) = self.consumers.remove(&consumer) {
             state.deactivate(outboxes);
         }
@@ -349,11 +353,18 @@ impl QueueClient {
         }
     }
 
-    /// Removes the consumers of a closed connection.
-    pub(crate) fn remove_connection(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) {
-        let removed = self.consumers.extract_if(.., |_, state| state.spec.connection == connection);
-        for (_, mut state) in removed {
-            state.deactivate(outboxes);
+    /// The consumers of a connection.
+    pub(super) fn consumers_of(&self, connection: ConnectionId) -> Vec<ConsumerId> {
+        let own = self.consumers.iter().filter(|(_, state)| state.spec.connection == connection);
+        own.map(|(consumer, _)| *consumer).collect()
+    }
+
+    /// Removes a consumer whose channel has closed. The next command must tell the leader.
+    pub(super) fn detach(&mut self, now: Timestamp, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        let Some(mut state) = self.consumers.remove(&consumer) else { return };
+        state.deactivate(outboxes);
+        if self.leader.is_some_and(|leader| leader.node != self.local_boot.node) {
+            self.ended_credit.push(now, self.resend_buffer.next_number(), state.credit);
         }
     }
 
@@ -370,6 +381,7 @@ impl QueueClient {
         self.last_progress = now;
         let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
         self.leader = leader;
+        self.ended_credit = EndedCredit::default();
         self.resend_buffer.rewind();
         if leader.is_some() {
             self.drop_abandoned();
@@ -532,6 +544,10 @@ impl QueueClient {
             self.on_event(now, outboxes, event);
         }
         self.send_auto_acks(now);
+        let (first, next) = (self.resend_buffer.first_number(), self.resend_buffer.next_number());
+        if self.ended_credit.on_applied(now, first, next) {
+            self.push(now, QueueCommand::Noop, Waiter::None);
+        }
     }
 
     /// Acknowledges the deliveries received for `no_ack` consumers.
@@ -818,6 +834,7 @@ impl QueueClient {
     /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
     /// cancels consumers.
     pub fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
+        self.ended_credit = EndedCredit::default();
         for pending in self.resend_buffer.take_all() {
             self.fail(outboxes, pending.command, pending.waiter);
         }

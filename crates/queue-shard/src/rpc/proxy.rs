@@ -102,11 +102,13 @@ impl QueueProxy {
         match &command {
             QueueCommand::Detach { detach, .. } => {
                 for &consumer in &detach.consumers {
-                    self.client.remove_consumer(&mut cx.outboxes, consumer);
+                    self.client.detach(cx.now, &mut cx.outboxes, consumer);
                 }
             }
             QueueCommand::ConnectionLost { connection } => {
-                self.client.remove_connection(&mut cx.outboxes, *connection);
+                for consumer in self.client.consumers_of(*connection) {
+                    self.client.detach(cx.now, &mut cx.outboxes, consumer);
+                }
             }
             QueueCommand::Touch if !self.spec.settings.can_expire() => {
                 self.used_at = cx.now;

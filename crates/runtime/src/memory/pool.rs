@@ -95,6 +95,11 @@ impl Pool {
         self.capacity().saturating_sub(self.used())
     }
 
+    /// Whether this pool, or the pool of which it is a share, has no bytes left.
+    pub fn is_full(&self) -> bool {
+        self.with_ancestors().any(|pool| pool.available() == 0)
+    }
+
     /// Whether any [`Self::reserve`] is waiting.
     pub fn has_waiters(&self) -> bool {
         !self.waiters().queue.is_empty()
@@ -290,6 +295,13 @@ impl Reservation {
     /// Leaves the bytes reserved, for a reservation of a share to return.
     fn forget(mut self) {
         self.bytes = 0;
+    }
+
+    /// Moves up to `bytes` into a new reservation.
+    pub fn split_off(&mut self, bytes: u64) -> Self {
+        let bytes = bytes.min(self.bytes);
+        self.bytes -= bytes;
+        Self { pool: self.pool.clone(), bytes }
     }
 
     /// Takes over another reservation from the same pool.

@@ -696,3 +696,30 @@ fn abandoned_deletion_is_not_held_with_the_publishes() {
     let mut pending = fixture.client.resend_buffer.pending();
     assert!(!pending.any(|pending| matches!(pending.command, QueueCommand::Delete(_))));
 }
+
+#[test]
+fn credit_of_a_closed_channel_is_held_until_its_deliveries_have_arrived() {
+    let releases: [fn(&mut Fixture); 3] = [
+        |fixture| fixture.receive(response(4, Vec::new())),
+        |fixture| fixture.client.set_leader(NOW, None),
+        |Fixture { client, outboxes, .. }| {
+            client.on_response(NOW + Millis(60_000), outboxes, response(0, Vec::new()));
+        },
+    ];
+    for release in releases {
+        let pool = Pool::new(1 << 20);
+        let credit = BaseCredit::reserve(&pool, &Pool::new(1 << 20), 4096, false);
+        let mut fixture = Fixture::with_consumer_and_credit(AckMode::Node, credit);
+        fixture.client.detach(NOW, &mut fixture.outboxes, CONSUMER);
+        let lost = QueueCommand::ConnectionLost { connection: fixture.connection.id };
+        fixture.client.submit(NOW, lost, Waiter::None);
+        assert!(fixture.client.next_batch(0).is_some());
+        for up_to in [2, 3] {
+            fixture.receive(response(up_to, Vec::new()));
+            assert!(pool.used() > 0);
+        }
+        assert!(fixture.client.next_batch(0).is_some(), "a further command must be reported");
+        release(&mut fixture);
+        assert_eq!(pool.used(), 0);
+    }
+}
