@@ -97,7 +97,9 @@ impl fmt::Display for LossReason {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
             Self::Timeout => f.write_str("no acknowledgement within journal.backup_timeout"),
-            Self::Backlog => f.write_str("its backlog exceeds a quarter of memory.limit"),
+            Self::Backlog => {
+                f.write_str("it lags, and the backlogs of all pairs fill a quarter of memory.limit")
+            }
             Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
             Self::Unreadable => f.write_str("the initial sync failed to read local data"),
         }
