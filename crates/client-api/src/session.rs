@@ -1,5 +1,6 @@
 //! The interface between a client connection and the broker.
 
+use std::any::Any;
 use std::pin::Pin;
 
 use model::cancel::CancelReason;
@@ -96,9 +97,14 @@ pub trait ClientSession: Send {
     /// [`ClientSession::end_of_batch`].
     fn grant_credit(&mut self, request: CreditRequest);
 
-    /// Waits until the deliveries that `queue` has already sent have reached this node, or are lost.
-    /// It does not complete while the queue has no leader.
-    fn wait_for_deliveries(&self, queue: QueueId) -> BoxFuture<'static, ()>;
+    /// Drops `memory` once the messages that `queue` has already sent have reached this node, or are
+    /// lost. They may be waiting for a congested link, and new requests must not add to its backlog.
+    fn hold_until_delivered(&self, queue: QueueId, memory: Box<dyn Any + Send>);
+
+    /// The queue of the last get, if that has timed out or was cancelled.
+    fn unanswered_get(&self) -> Option<QueueId> {
+        None
+    }
 
     /// Whether the broker accepts more work, counting buffered work. Checked before each client
     /// request.

@@ -304,13 +304,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Performs a request that has a reply. Returns `None` if it must wait for memory.
     async fn call(&mut self, request: Request) -> Option<Reply> {
+        let max_bytes;
         let (channel, limited) = match request {
             Request::Get { channel, ref queue, no_ack, .. } => {
-                let max_bytes = self.memory.take_get_limit(&*self.session);
+                max_bytes = self.memory.take_get_limit(&*self.session);
                 (channel, Request::Get { channel, queue: queue.clone(), no_ack, max_bytes })
             }
             Request::ReadRetained { channel, ref cursor, .. } => {
-                let max_bytes = self.memory.take_get_limit(&*self.session);
+                max_bytes = self.memory.take_get_limit(&*self.session);
                 (channel, Request::ReadRetained { channel, cursor: cursor.clone(), max_bytes })
             }
             _ => return Some(self.broker.call(request).await),
@@ -325,7 +326,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 self.parked_get = Some(request);
                 None
             }
-            reply => Some(reply),
+            reply => {
+                self.memory.on_get_ended(&*self.broker, max_bytes);
+                Some(reply)
+            }
         }
     }
 

@@ -13,11 +13,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use client_api::request::{CreditRequest, Delivery};
 use client_api::session::ClientSession;
-use model::id::{ConsumerId, Seq};
+use model::id::{ConsumerId, QueueId, Seq};
 use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
 
 use crate::session::Session;
@@ -34,8 +33,6 @@ const OVERRUN_STALL_TIMEOUT_MS: u64 = 200;
 const OVERFLOW_WINDOW_MS: u64 = STALL_TIMEOUT_MS + 2_000;
 /// Credit is reclaimed if its deliveries do not arrive, for example because the queue has failed.
 const CREDIT_TIMEOUT_MS: u64 = 10_000;
-/// How long reclaimed credit stays reserved if its queue does not respond.
-const TRANSIT_TIMEOUT: Duration = Duration::from_mins(1);
 /// Interval of checks while a connection holds or awaits memory.
 const CHECK_INTERVAL_MS: u64 = 200;
 
@@ -163,8 +160,7 @@ impl ConnectionMemory {
         self.reclaim_grants(broker, |_, _| true);
     }
 
-    /// Ends the selected grants. Their deliveries may be waiting for a congested link, so the memory
-    /// stays reserved until they have arrived. New grants would otherwise add to that backlog.
+    /// Ends the selected grants.
     fn reclaim_grants(
         &mut self,
         broker: &dyn ClientSession,
@@ -173,15 +169,14 @@ impl ConnectionMemory {
         let selected = self.granted.extract_if(.., |_, (request, at)| is_selected(request, *at));
         for (_, (CreditRequest { queue, bytes, .. }, _)) in selected {
             self.granted_bytes -= bytes;
-            let overflow = self.output.overflow.split_off(bytes);
-            let main = self.output.main.split_off(bytes - overflow.bytes());
-            if overflow.bytes() + main.bytes() > 0 {
-                let arrived = broker.wait_for_deliveries(queue);
-                runtime::task::spawn(async move {
-                    drop(tokio::time::timeout(TRANSIT_TIMEOUT, arrived).await);
-                    drop((overflow, main));
-                });
-            }
+            self.output.hand_over(broker, queue, bytes);
+        }
+    }
+
+    /// Keeps the memory for a get of at most `bytes` reserved if its reply may be in transit.
+    pub(crate) fn on_get_ended(&mut self, broker: &dyn ClientSession, bytes: u64) {
+        if let Some(queue) = broker.unanswered_get() {
+            self.output.hand_over(broker, queue, bytes);
         }
     }
 
@@ -439,6 +434,15 @@ impl MemoryAccount {
     fn resize(&mut self, bytes: u64) {
         self.overflow.resize(self.overflow.bytes().min(bytes.saturating_sub(self.main.bytes())));
         self.main.resize(bytes - self.overflow.bytes());
+    }
+
+    /// Leaves up to `bytes` to the broker until the messages from `queue` have arrived.
+    fn hand_over(&mut self, broker: &dyn ClientSession, queue: QueueId, bytes: u64) {
+        let overflow = self.overflow.split_off(bytes);
+        let main = self.main.split_off(bytes - overflow.bytes());
+        if overflow.bytes() + main.bytes() > 0 {
+            broker.hold_until_delivered(queue, Box::new((overflow, main)));
+        }
     }
 
     /// Reserves `bytes` more; after `false` the task is woken when they are available.

@@ -181,11 +181,15 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
+        self.unanswered_get = None;
         let record = self.check_removable(queue, "basic.get").await?;
         let id = record.id;
         self.track_use(id);
         let get = QueueCommand::get(self.id(), ack_mode(&record, no_ack), max_bytes);
-        match self.call_shard(id, get).await? {
+        self.unanswered_get = Some(id);
+        let reply = self.call_shard(id, get).await?;
+        self.unanswered_get = None;
+        match reply {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };

@@ -40,6 +40,7 @@ pub mod revocation;
 pub mod routing_time;
 mod stream;
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -75,6 +76,7 @@ use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
+use runtime::task::AbortOnDrop;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -153,9 +155,9 @@ pub struct Gateway {
     record: Arc<ConnectionRecord>,
     user: Option<Name>,
     /// Present if the user logged in with a token.
-    expiry_timer: Option<runtime::task::AbortOnDrop>,
+    expiry_timer: Option<AbortOnDrop>,
     /// Present if the HTTP backend authorises the user.
-    recheck_timer: Option<runtime::task::AbortOnDrop>,
+    recheck_timer: Option<AbortOnDrop>,
     session: Option<VhostSession>,
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
@@ -214,6 +216,7 @@ pub struct Gateway {
     disconnected: bool,
     /// Number of shard requests that have not received a reply.
     pending_requests: u32,
+    unanswered_get: Option<QueueId>,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
     /// Counts this connection against the connection limits.
@@ -282,6 +285,7 @@ impl Gateway {
             may_own_queues: false,
             disconnected: false,
             pending_requests: 0,
+            unanswered_get: None,
             client_name: None,
             connection_permits: Vec::new(),
             channel_permits: Vec::new(),
@@ -558,6 +562,21 @@ impl Gateway {
         reply.map(ShardReply::Received).map_err(stopping)
     }
 
+    /// Grants credit as soon as the virtual host's share of the memory for deliveries has room. For
+    /// a caller that will return the deliveries, and so has reserved no memory of its own.
+    pub fn grant_credit_when_reserved(&self, request: CreditRequest) -> Option<AbortOnDrop> {
+        let session = self.session.as_ref()?;
+        let CreditRequest { queue, consumer, last, bytes, .. } = request;
+        let memory = self.cx.memory.deliveries.share(&session.vhost).reserve(bytes);
+        let shards = Arc::clone(&self.cx.shards);
+        let task = runtime::task::spawn(async move {
+            let hold = Command::Queue(queue, QueueOp::Hold(Box::new(memory.await)));
+            let credit = Command::cast(queue, QueueCommand::Credit { consumer, last });
+            shards.post(queue, Batch { connection: None, bytes: 0, commands: vec![credit, hold] });
+        });
+        Some(AbortOnDrop(task.abort_handle()))
+    }
+
     /// Call before requesting a consumer or a message.
     fn track_use(&mut self, queue: QueueId) {
         if self.used_queues.insert(queue) && self.used_queues.len().is_power_of_two() {
@@ -767,14 +786,12 @@ impl ClientSession for Gateway {
         self.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
-    fn wait_for_deliveries(&self, queue: QueueId) -> BoxFuture<'static, ()> {
-        let cx = Arc::clone(&self.cx);
-        Box::pin(async move {
-            // A reply can overtake the deliveries of its own batch, but not those of earlier ones.
-            for _ in 0..2 {
-                drop(cx.shards.request(queue, QueueCommand::Count).await);
-            }
-        })
+    fn hold_until_delivered(&self, queue: QueueId, memory: Box<dyn Any + Send>) {
+        self.cx.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Hold(memory))));
+    }
+
+    fn unanswered_get(&self) -> Option<QueueId> {
+        self.unanswered_get
     }
 
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.

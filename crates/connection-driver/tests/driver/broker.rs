@@ -1,5 +1,6 @@
 //! A fake broker that accepts and records all requests.
 
+use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,8 +33,10 @@ pub(crate) struct BrokerState {
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
     pub(crate) has_storage_limit: AtomicBool,
-    /// Whether granted deliveries never arrive. Waiting for them then takes 30 s.
+    /// Whether granted deliveries and the replies to gets never arrive.
     pub(crate) is_congested: AtomicBool,
+    /// The memory for those messages.
+    pub(crate) held: Mutex<Vec<Box<dyn Any + Send>>>,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -147,6 +150,9 @@ impl ClientSession for EchoBroker {
                 {
                     Reply::TooLarge(1 << 20)
                 }
+                Request::Get { .. } if self.unanswered_get().is_some() => {
+                    Reply::Refused(Error::new(541, "timed out"))
+                }
                 Request::Get { channel, .. } => {
                     self.shared.record("get");
                     self.seq += 1;
@@ -219,9 +225,15 @@ impl ClientSession for EchoBroker {
         }));
     }
 
-    fn wait_for_deliveries(&self, _: QueueId) -> BoxFuture<'static, ()> {
-        let is_congested = self.shared.is_congested.load(Ordering::SeqCst);
-        Box::pin(tokio::time::sleep(Duration::from_secs(if is_congested { 30 } else { 0 })))
+    fn hold_until_delivered(&self, _: QueueId, memory: Box<dyn Any + Send>) {
+        if self.shared.is_congested.load(Ordering::SeqCst) {
+            self.shared.held.lock().unwrap().push(memory);
+            self.shared.record("hold");
+        }
+    }
+
+    fn unanswered_get(&self) -> Option<QueueId> {
+        self.shared.is_congested.load(Ordering::SeqCst).then_some(QueueId(1))
     }
 
     fn has_capacity(&self) -> bool {

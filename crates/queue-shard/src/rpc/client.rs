@@ -23,6 +23,7 @@ mod ended_credit;
 pub mod waiter;
 mod window;
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -363,9 +364,21 @@ impl QueueClient {
     pub(super) fn detach(&mut self, now: Timestamp, outboxes: &mut Outboxes, consumer: ConsumerId) {
         let Some(mut state) = self.consumers.remove(&consumer) else { return };
         state.deactivate(outboxes);
-        if self.leader.is_some_and(|leader| leader.node != self.local_boot.node) {
-            self.ended_credit.push(now, self.resend_buffer.next_number(), state.credit);
+        if self.has_remote_leader() {
+            self.ended_credit.push(now, self.resend_buffer.next_number(), Box::new(state.credit));
         }
+    }
+
+    /// See [`QueueOp::Hold`](crate::command::QueueOp::Hold).
+    pub(super) fn hold(&mut self, now: Timestamp, memory: Box<dyn Any + Send>) {
+        if self.has_remote_leader() {
+            self.submit(now, QueueCommand::Noop, Waiter::None);
+            self.ended_credit.push(now, self.resend_buffer.next_number() - 1, memory);
+        }
+    }
+
+    fn has_remote_leader(&self) -> bool {
+        self.leader.is_some_and(|leader| leader.node != self.local_boot.node)
     }
 
     /// Records a leader change. All pending commands are resent to the new leader in order,
@@ -415,7 +428,8 @@ impl QueueClient {
 
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
-        self.resend_deadline().into_iter().chain(self.deferral_deadline()).min()
+        let all = [self.resend_deadline(), self.deferral_deadline(), self.ended_credit.deadline()];
+        all.into_iter().flatten().min()
     }
 
     fn deferral_deadline(&self) -> Option<Timestamp> {
@@ -438,6 +452,7 @@ impl QueueClient {
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
+        self.ended_credit.expire(now, self.disk_full_at == now);
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
             for Request { command, reply_to } in std::mem::take(&mut self.deferred) {
                 // The connection may have closed in the meantime.
@@ -545,7 +560,7 @@ impl QueueClient {
         }
         self.send_auto_acks(now);
         let (first, next) = (self.resend_buffer.first_number(), self.resend_buffer.next_number());
-        if self.ended_credit.on_applied(now, first, next) {
+        if self.ended_credit.on_applied(first, next) {
             self.push(now, QueueCommand::Noop, Waiter::None);
         }
     }

@@ -91,6 +91,7 @@ impl QueueProxy {
                 self.client.add_consumer(&mut cx.outboxes, &connection, spec.clone(), credit);
                 self.submit(cx, QueueCommand::Consume(spec), reply_to);
             }
+            QueueOp::Hold(memory) => self.client.hold(cx.now, memory),
             QueueOp::Response(response) => {
                 self.client.on_response(cx.now, &mut cx.outboxes, *response);
             }

@@ -380,7 +380,7 @@ mod tests {
         let poll =
             |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(Waker::noop()));
         let (held, share) = (pool.share("first").charge(40), pool.share("second"));
-        assert!(share.try_reserve(1).is_none());
+        assert!(share.is_full() && share.try_reserve(1).is_none());
         let mut all = [share.reserve(1), share.reserve(2), share.reserve(4)];
         assert!(all.iter_mut().all(|reserve| poll(reserve).is_pending()));
         let [before_grant, after_grant, mut served] = all;

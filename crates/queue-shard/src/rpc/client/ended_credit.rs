@@ -1,43 +1,62 @@
-//! The base credit of consumers that have ended while their deliveries may still wait for a
-//! congested link. If it were released at once, new consumers could add to that backlog without
+//! Memory for messages that nobody waits for any longer, but that may still wait for a congested
+//! link. If it were released at once, new consumers and gets could add to that backlog without
 //! limit.
+
+use std::any::Any;
 
 use model::time::{Millis, Timestamp};
 
-use crate::credit::BaseCredit;
-
+/// A congested link cannot be told from a leader that has lost its majority and stays silent.
+const TIMEOUT: Millis = Millis(600_000);
 /// The leader reports no applied commands while its disk is full, but consumers come and go.
-const TIMEOUT: Millis = Millis(60_000);
+const DISK_FULL_TIMEOUT: Millis = Millis(60_000);
+const CHECK_INTERVAL: Millis = Millis(10_000);
 
-/// Holds credit for two round trips. The report that a consumer is detached can precede the last
-/// deliveries, but the report of a command that is sent after it cannot.
+/// Holds credit for two round trips. The report of a command can precede the deliveries of its
+/// batch, but the report of a command that is sent after it cannot.
 #[derive(Debug, Default)]
-pub(super) struct EndedCredit(Vec<Entry>);
+pub(super) struct EndedCredit {
+    /// Oldest first.
+    entries: Vec<Entry>,
+    checked_at: Timestamp,
+}
 
 #[derive(Debug)]
 struct Entry {
-    _credit: BaseCredit,
+    _memory: Box<dyn Any + Send>,
     ended_at: Timestamp,
     /// The command whose report is awaited.
     number: u64,
-    is_detached: bool,
+    is_second: bool,
 }
 
 impl EndedCredit {
-    /// Adds the credit of a consumer that the command `number` detaches.
-    pub(super) fn push(&mut self, now: Timestamp, number: u64, credit: BaseCredit) {
-        self.0.push(Entry { _credit: credit, ended_at: now, number, is_detached: false });
+    /// Adds the memory for the messages that commands up to `number` may cause.
+    pub(super) fn push(&mut self, now: Timestamp, number: u64, memory: Box<dyn Any + Send>) {
+        self.entries.push(Entry { _memory: memory, ended_at: now, number, is_second: false });
+    }
+
+    /// When [`Self::expire`] must be called next.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        let oldest = self.entries.first()?;
+        Some((oldest.ended_at + DISK_FULL_TIMEOUT).max(self.checked_at + CHECK_INTERVAL))
+    }
+
+    pub(super) fn expire(&mut self, now: Timestamp, is_disk_full: bool) {
+        let timeout = if is_disk_full { DISK_FULL_TIMEOUT } else { TIMEOUT };
+        self.entries.retain(|entry| now < entry.ended_at + timeout);
+        self.checked_at = now;
     }
 
     /// Handles the report of all commands before `first_pending`. Returns whether a command must be
     /// sent with the number `next`.
-    pub(super) fn on_applied(&mut self, now: Timestamp, first_pending: u64, next: u64) -> bool {
+    pub(super) fn on_applied(&mut self, first_pending: u64, next: u64) -> bool {
         let mut needs_command = false;
-        self.0.retain_mut(|entry| {
-            if entry.number < first_pending && !entry.is_detached {
-                (entry.number, entry.is_detached, needs_command) = (next, true, true);
+        self.entries.retain_mut(|entry| {
+            if entry.number < first_pending && !entry.is_second {
+                (entry.number, entry.is_second, needs_command) = (next, true, true);
             }
-            entry.number >= first_pending && now < entry.ended_at + TIMEOUT
+            entry.number >= first_pending
         });
         needs_command
     }

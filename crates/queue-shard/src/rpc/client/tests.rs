@@ -698,13 +698,31 @@ fn abandoned_deletion_is_not_held_with_the_publishes() {
 }
 
 #[test]
+fn held_memory_is_released_if_the_leader_stays_silent() {
+    for (is_disk_full, timeout) in [(false, 600_000), (true, 60_000)] {
+        let (pool, Fixture { mut client, .. }) = (Pool::new(1), Fixture::new());
+        client.hold(NOW, Box::new(pool.charge(1)));
+        let mut now = NOW;
+        while pool.used() > 0 {
+            now = client.deadline().unwrap();
+            if is_disk_full {
+                client.on_disk_full(now);
+            }
+            client.tick(now);
+        }
+        assert!((timeout..timeout + 10_000).contains(&(now.0 - NOW.0)), "{now:?}");
+        client.set_leader(now, None);
+        client.hold(now, Box::new(pool.charge(1)));
+        assert_eq!(pool.used(), 0, "nothing is in transit without a leader");
+    }
+}
+
+#[test]
 fn credit_of_a_closed_channel_is_held_until_its_deliveries_have_arrived() {
     let releases: [fn(&mut Fixture); 3] = [
         |fixture| fixture.receive(response(4, Vec::new())),
         |fixture| fixture.client.set_leader(NOW, None),
-        |Fixture { client, outboxes, .. }| {
-            client.on_response(NOW + Millis(60_000), outboxes, response(0, Vec::new()));
-        },
+        |fixture| fixture.client.tick(NOW + Millis(600_000)),
     ];
     for release in releases {
         let pool = Pool::new(1 << 20);
