@@ -31,8 +31,7 @@ use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use raft::api::{Role, StateMachine};
 use raft::group::GroupId;
-use runtime::memory::Pool;
-use serde::Serialize;
+use runtime::memory::{LinkBudget, Pool, Reservation};
 use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::{BodyFetch, FetchedBody};
@@ -66,6 +65,7 @@ pub struct NodeClusterHandle {
     observer: Arc<dyn LeadershipObserver>,
     post_to_pair: PostToPair,
     send_budget: Pool,
+    chunk_budgets: Mutex<BTreeMap<NodeId, LinkBudget>>,
     /// Queues that this node leads.
     led_queues: Mutex<BTreeMap<QueueId, Leader>>,
     /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
@@ -196,15 +196,26 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.respond_to_read(to, queue, channel::BODY_FETCH, &BodyFetch::Response(queue, bodies));
+        // The leader asks again after a timeout, even if the first response is still waiting here.
+        if !self.cluster.transport.is_overloaded(to, channel::BODY_FETCH, queue.0) {
+            let response = codec::encode(&BodyFetch::Response(queue, bodies));
+            self.send(to, queue, channel::BODY_FETCH, response);
+        }
     }
 
-    fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage) {
-        if matches!(message, ReadMessage::Chunk(_)) {
-            self.respond_to_read(to, queue, channel::STREAM_READS, &(queue, message));
-        } else {
-            self.send(to, queue, channel::STREAM_READS, codec::encode(&(queue, message)));
-        }
+    fn chunk_budget(&self, to: NodeId) -> LinkBudget {
+        self.chunk_budgets.lock().entry(to).or_default().clone()
+    }
+
+    fn send_stream_read(
+        &self,
+        to: NodeId,
+        queue: QueueId,
+        message: &ReadMessage,
+        memory: Option<Arc<Reservation>>,
+    ) {
+        let encoded = runtime::memory::attach(codec::encode(&(queue, message)), memory);
+        self.send(to, queue, channel::STREAM_READS, Bytes::from_owner(encoded));
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
@@ -302,7 +313,7 @@ impl NodeClusterHandle {
         observer: Arc<dyn LeadershipObserver>,
         post_to_pair: PostToPair,
     ) -> Self {
-        let (led_queues, remote_leaders) = Default::default();
+        let (chunk_budgets, led_queues, remote_leaders) = Default::default();
         // What three nodes have in flight fits into the segment that a full journal has left.
         let send_budget = Pool::new(cluster.host.segment_bytes() / 3);
         Self {
@@ -312,6 +323,7 @@ impl NodeClusterHandle {
             observer,
             post_to_pair,
             send_budget,
+            chunk_budgets,
             led_queues,
             remote_leaders,
         }
@@ -329,13 +341,6 @@ impl NodeClusterHandle {
 
     fn send(&self, to: NodeId, queue: QueueId, channel: u8, message: Bytes) {
         self.cluster.transport.send_in_flow(to, channel, queue.0, message);
-    }
-
-    /// A reader asks again after a timeout, even if the first response is still waiting here.
-    fn respond_to_read(&self, to: NodeId, queue: QueueId, channel: u8, response: &impl Serialize) {
-        if !self.cluster.transport.is_overloaded(to, channel, queue.0) {
-            self.send(to, queue, channel, codec::encode(response));
-        }
     }
 
     fn announce(&self, to: NodeId, announcements: Bytes) {

@@ -36,7 +36,7 @@ use crate::raft_adapter::RaftAdapter;
 use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
 use crate::replica::read::ReadResult;
-use crate::replica::stream::StreamRead;
+use crate::replica::stream::{StreamRead, StreamSelection};
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::stream::StreamEvent;
 
@@ -131,17 +131,22 @@ impl QuorumQueue {
         self.replica.as_ref()?.machine().stream()
     }
 
-    /// Reads a few hundred kilobytes of a stream from `offset` on, and calls `on_read` on another
+    /// Selects a few hundred kilobytes of a stream from `offset` on.
+    pub fn select_from(&self, offset: u64) -> StreamSelection {
+        self.replica.as_ref().map(|replica| replica.select_from(offset)).unwrap_or_default()
+    }
+
+    /// Reads the messages that have just been selected, and calls `on_read` on another
     /// thread. Returns `false` without reading if this node is not a member, or if memory is short;
     /// [`QueueOp::Resume`] then follows when it is available.
     pub fn read_stream(
         &mut self,
         cx: &mut ShardContext,
-        offset: u64,
+        selection: StreamSelection,
         on_read: impl FnOnce(StreamRead) + Send + 'static,
     ) -> bool {
         let id = self.proxy.spec.id;
-        self.replica.as_mut().is_some_and(|replica| replica.read_stream(cx, id, offset, on_read))
+        self.replica.as_mut().is_some_and(|replica| replica.read_stream(cx, id, selection, on_read))
     }
 
     /// Describes the local replica, if this node is a member.

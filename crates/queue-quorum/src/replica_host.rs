@@ -15,7 +15,7 @@ use queue_shard::settings::TypeSettings;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
-use runtime::memory::Pool;
+use runtime::memory::{LinkBudget, Pool, Reservation};
 use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::FetchedBody;
@@ -48,8 +48,18 @@ pub trait ReplicaHost: QueueTransport {
     /// Responds to [`Self::fetch_bodies`].
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>);
 
-    /// Sends a stream read message to another node. Delivery is not guaranteed.
-    fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage);
+    /// Bounds the chunks of all streams that wait to be written to a node.
+    fn chunk_budget(&self, to: NodeId) -> LinkBudget;
+
+    /// Sends a stream read message to another node, and keeps `memory` until it has been written.
+    /// Delivery is not guaranteed.
+    fn send_stream_read(
+        &self,
+        to: NodeId,
+        queue: QueueId,
+        message: &ReadMessage,
+        memory: Option<Arc<Reservation>>,
+    );
 
     /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
     /// is not the leader.

@@ -31,6 +31,7 @@ use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
+use runtime::memory::Reservation;
 use stream_core::log::{SKIP_UNIT, StreamLog};
 use stream_core::protocol::{Chunk, ReadMessage};
 use stream_core::reads::{ReadScheduler, Sources};
@@ -77,7 +78,7 @@ impl StreamQueue {
                 return self.server.on_request(cx.now, from, offset);
             }
             ReadMessage::Request { offset } => {
-                return self.send(cx, from, ReadMessage::Unavailable { offset });
+                return self.send(cx, from, ReadMessage::Unavailable { offset }, None);
             }
             ReadMessage::Unavailable { offset } => return self.reads.on_failure(from, offset),
             ReadMessage::Unreadable { offset, next } => {
@@ -100,11 +101,17 @@ impl StreamQueue {
         self.chunks.insert(cx, chunk);
     }
 
-    fn send(&mut self, cx: &mut ShardContext, to: NodeId, message: ReadMessage) {
+    fn send(
+        &mut self,
+        cx: &mut ShardContext,
+        to: NodeId,
+        message: ReadMessage,
+        memory: Option<Arc<Reservation>>,
+    ) {
         if to == self.host.local_boot().node {
             self.on_read_message(cx, to, message);
         } else {
-            self.host.send_stream_read(to, self.group.proxy().spec.id, &message);
+            self.host.send_stream_read(to, self.group.proxy().spec.id, &message, memory);
         }
     }
 
@@ -138,7 +145,7 @@ impl StreamQueue {
             connected: members.filter(|node| self.host.boot_of(*node).is_some()).collect(),
         };
         for (node, offset) in self.reads.poll(cx.now, &wanted, &sources) {
-            self.send(cx, node, ReadMessage::Request { offset });
+            self.send(cx, node, ReadMessage::Request { offset }, None);
         }
     }
 }
@@ -177,7 +184,7 @@ impl RpcQueue for StreamQueue {
         match op {
             QueueOp::Browse(request) => self.browse_requests.push(*request),
             QueueOp::Resume => {
-                self.server.start_reads(cx, &mut self.group);
+                self.server.start_reads(cx, &mut self.group, &*self.host);
                 self.group.handle(cx, QueueOp::Resume);
             }
             op => self.group.handle(cx, op),
@@ -189,10 +196,10 @@ impl RpcQueue for StreamQueue {
             QuorumEvent::Stream(StreamEvent::Received { from, message }) => {
                 self.on_read_message(cx, from, message);
             }
-            QuorumEvent::Stream(StreamEvent::ReadCompleted(completed)) => {
-                let spec = &self.group.proxy().spec;
+            QuorumEvent::Stream(StreamEvent::ReadCompleted(mut completed)) => {
+                let (spec, memory) = (&self.group.proxy().spec, completed.memory.take());
                 if let Some((to, response)) = self.server.on_completed(cx.now, spec, completed) {
-                    self.send(cx, to, response);
+                    self.send(cx, to, response, memory);
                 }
             }
             event => self.group.on_event(cx, event),
@@ -217,7 +224,7 @@ impl RpcQueue for StreamQueue {
         // This comes first because it can start and cancel consumers.
         let group = self.group.flush(cx);
         self.advance_readers(cx);
-        self.server.start_reads(cx, &mut self.group);
+        self.server.start_reads(cx, &mut self.group, &*self.host);
         let own = [self.consumers.deadline(cx.now), self.reads.deadline(), self.server.deadline()];
         own.into_iter().flatten().chain(group).min()
     }

@@ -6,33 +6,12 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use runtime::memory::{Pool, Reservation};
+use runtime::memory::{LinkBudget, Reservation};
 
-/// The largest append of each size class, and the budget of the class. With one budget for all, a
-/// small append would wait until the link has carried the large ones of all other groups.
-const SIZE_CLASSES: [(u64, u64); 6] = [
-    (16 << 10, 2 << 20),
-    (64 << 10, 2 << 20),
-    (256 << 10, 4 << 20),
-    (1 << 20, 8 << 20),
-    (4 << 20, 8 << 20),
-    (u64::MAX, 24 << 20),
-];
-
-/// The budget of all sessions to one node.
-#[derive(Debug, Clone)]
-pub(crate) struct AppendBudget([Pool; SIZE_CLASSES.len()]);
-
-impl Default for AppendBudget {
-    fn default() -> Self {
-        Self(SIZE_CLASSES.map(|(_, budget)| Pool::new(budget)))
-    }
-}
-
-/// One session's use of an [`AppendBudget`].
+/// One session's use of the budget that all sessions to a node share.
 #[derive(Debug)]
 pub(crate) struct SessionBudget {
-    budget: AppendBudget,
+    budget: LinkBudget,
     /// The memory of the append that is being read.
     reserved: Mutex<Option<Reservation>>,
 }
@@ -43,7 +22,7 @@ tokio::task_local! {
 }
 
 impl SessionBudget {
-    pub(crate) fn new(budget: AppendBudget) -> Arc<Self> {
+    pub(crate) fn new(budget: LinkBudget) -> Arc<Self> {
         Arc::new(Self { budget, reserved: Mutex::default() })
     }
 
@@ -64,7 +43,6 @@ pub(crate) async fn read_within_budget<T, E>(
     read: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
     let Ok(session) = READER.try_with(Arc::clone) else { return read.await };
-    let class = SIZE_CLASSES.partition_point(|(largest, _)| *largest < bytes);
-    let reservation = session.budget.0[class].reserve(bytes).await;
+    let reservation = session.budget.pool(bytes).reserve(bytes).await;
     read.await.inspect(|_| *session.reserved.lock() = Some(reservation))
 }

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::id::NodeId;
 use parking_lot::{Mutex, RwLock};
+use runtime::memory::LinkBudget;
 use tokio::sync::watch;
-
-use crate::append_budget::AppendBudget;
 
 /// The connection state of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -24,7 +23,7 @@ pub(crate) struct Link {
 pub(crate) struct Links {
     nodes: RwLock<BTreeMap<NodeId, watch::Sender<Link>>>,
     change_count: AtomicU64,
-    budgets: Mutex<BTreeMap<NodeId, AppendBudget>>,
+    budgets: Mutex<BTreeMap<NodeId, LinkBudget>>,
 }
 
 impl Links {
@@ -47,7 +46,7 @@ impl Links {
         self.nodes.write().entry(node).or_default().subscribe()
     }
 
-    pub(crate) fn append_budget(&self, node: NodeId) -> AppendBudget {
+    pub(crate) fn append_budget(&self, node: NodeId) -> LinkBudget {
         self.budgets.lock().entry(node).or_default().clone()
     }
 

@@ -29,11 +29,12 @@ use openraft::async_runtime::Select2;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use runtime::memory::LinkBudget;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
 use crate::api::{BoxedFuture, Transport};
-use crate::append_budget::{AppendBudget, SessionBudget};
+use crate::append_budget::SessionBudget;
 use crate::group::GroupAddress;
 use crate::group_log::storage::strip_placeholder;
 use crate::links::{Link, Links};
@@ -205,7 +206,7 @@ impl<S> AppendSession<S> {
         route.sessions.open.lock().insert(id, sender);
         let state = State::Connecting(wait_connected_or_interrupted(&route, 0));
         let budget = SessionBudget::new(if route.transport.has_priority(route.address.get()) {
-            AppendBudget::default()
+            LinkBudget::default()
         } else {
             route.links.append_budget(route.to)
         });

@@ -3,9 +3,11 @@
 //! The memory alarm only stops publishers. Everything else that buffers data reserves its bytes
 //! from a [`Pool`] first. Each use has a pool of its own, so no use can starve another.
 
+mod link_budget;
 mod pool;
 mod quota;
 
+pub use link_budget::LinkBudget;
 pub use pool::{Pool, Reservation, Reserve};
 pub use quota::Quota;
 
@@ -15,6 +17,20 @@ const MIN_LIMIT_BYTES: u64 = 64 << 20;
 const MIN_SHOVEL_BYTES: u64 = 40 << 20;
 /// Leaves room beside a virtual host that exceeds its share by a message of that size.
 const MIN_OVERFLOW_BYTES: u64 = 24 << 20;
+
+/// Returns `buffer` in a wrapper that keeps `memory` until it is dropped.
+pub fn attach<B: AsRef<[u8]>, M>(buffer: B, memory: M) -> impl AsRef<[u8]> {
+    struct Reserved<B, M> {
+        buffer: B,
+        _memory: M,
+    }
+    impl<B: AsRef<[u8]>, M> AsRef<[u8]> for Reserved<B, M> {
+        fn as_ref(&self) -> &[u8] {
+            self.buffer.as_ref()
+        }
+    }
+    Reserved { buffer, _memory: memory }
+}
 
 /// The pools of one node. Clones share the pools.
 #[derive(Debug, Clone)]

@@ -21,7 +21,7 @@ use queue_shard::dead_letter::with_header;
 use queue_shard::rpc::command::{self, LEADER_SENDER, QueueCommand};
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::version::LATEST;
-use queue_shard::settings::TypeSettings;
+use queue_shard::settings::{StreamSettings, TypeSettings};
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 
@@ -50,6 +50,24 @@ async fn publish(node: &TestNode, range: std::ops::Range<u64>) {
         client.publish(QUEUE, number, number.to_string().as_bytes());
     }
     client.wait_for_confirms(range.count()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_waits_for_the_budget_of_its_link_and_is_not_repeated() {
+    let cluster = TestCluster::new(1);
+    cluster.declare_with(QUEUE, &TypeSettings::Stream(StreamSettings::default())).await;
+    publish(&cluster.nodes()[0], 0..2).await;
+    let pool = cluster.chunk_budget().pool(0);
+    let congestion = pool.charge(pool.capacity());
+    cluster.request_chunk(QUEUE, 0);
+    wait_until(|| pool.has_waiters()).await;
+    drop(congestion);
+    wait_until(|| !cluster.sent_chunks().is_empty()).await;
+    assert!(pool.used() > 0);
+    cluster.request_chunk(QUEUE, 0);
+    cluster.request_chunk(QUEUE, 1);
+    wait_until(|| cluster.sent_chunks().contains(&1)).await;
+    assert_eq!(cluster.sent_chunks(), [0, 1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -35,18 +35,27 @@ pub enum ReadFailure {
 /// offset on.
 pub type StreamRead = Vec<(u64, Result<Message, ReadFailure>)>;
 
+/// The messages of one read, with their places in the journal.
+#[derive(Debug, Default)]
+pub struct StreamSelection(Vec<(StoredMessage, Option<BodyLocation>)>);
+
+impl StreamSelection {
+    /// An estimate of the memory that the messages take once they are read.
+    pub fn bytes(&self) -> u64 {
+        self.0.iter().map(|(message, _)| message.estimated_bytes + MESSAGE_OVERHEAD).sum()
+    }
+}
+
 impl Replica {
     /// See [`QuorumQueue::read_stream`](crate::queue::QuorumQueue::read_stream).
     pub(crate) fn read_stream(
         &mut self,
         cx: &mut ShardContext,
         queue: QueueId,
-        offset: u64,
+        selection: StreamSelection,
         on_read: impl FnOnce(StreamRead) + Send + 'static,
     ) -> bool {
-        let selected = self.select_from(offset);
-        let size = |message: &StoredMessage| message.estimated_bytes + MESSAGE_OVERHEAD;
-        let bytes = selected.iter().map(|(message, _)| size(message)).sum();
+        let (bytes, StreamSelection(selected)) = (selection.bytes(), selection);
         let Some(memory) = cx.reserve(PoolKind::Reads, queue, bytes) else { return false };
         let located = selected.iter().filter_map(|(message, at)| Some((message.seq, (*at)?)));
         let mut locations: Vec<(Seq, BodyLocation)> = located.collect();
@@ -76,8 +85,8 @@ impl Replica {
     }
 
     /// Selects the messages of one read. It covers whole records, so that none is read twice.
-    fn select_from(&self, offset: u64) -> Vec<(StoredMessage, Option<BodyLocation>)> {
-        let Some(stream) = self.machine.stream() else { return Vec::new() };
+    pub(crate) fn select_from(&self, offset: u64) -> StreamSelection {
+        let Some(stream) = self.machine.stream() else { return StreamSelection::default() };
         let body_index = self.body_index.lock();
         let (mut selected, mut bytes, mut last_record) = (Vec::new(), 0, None);
         let mut locate = body_index.locator();
@@ -91,6 +100,6 @@ impl Replica {
             (bytes, last_record) = (bytes + message.estimated_bytes, record);
             selected.push((message, location));
         }
-        selected
+        StreamSelection(selected)
     }
 }

@@ -1,18 +1,25 @@
 //! Serves read requests from the local member. A request for an offset that the member does not
 //! have yet waits for it.
+//!
+//! A chunk for another node is reserved from the budget of the link before it is read, and released
+//! when it has been written. The requester cannot bound it, because it does not know its size.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Wake, Waker};
 
 use amq_protocol_types::AMQPValue;
-use model::id::NodeId;
+use model::id::{NodeId, QueueId};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
-use queue_shard::command::{Batch, Command};
+use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::context::ShardContext;
+use queue_shard::inbox::Inbox;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
 use queue_shard::{cc_bcc, dead_letter};
+use runtime::memory::{Reservation, Reserve};
 use stream_core::log::StreamLog;
 use stream_core::options;
 use stream_core::protocol::{Chunk, ReadMessage};
@@ -20,6 +27,7 @@ use stream_core::reads::READ_TIMEOUT;
 
 use crate::queue::{QuorumEvent, QuorumQueue};
 use crate::replica::stream::{ReadFailure, StreamRead};
+use crate::replica_host::ReplicaHost;
 use crate::stream::StreamEvent;
 
 /// The pause before reading again from an entry that is still being synced.
@@ -35,22 +43,59 @@ pub struct ReadCompleted {
     expires_at: Timestamp,
     /// `None` if the first message is not durable yet.
     response: Option<ReadMessage>,
+    /// From the budget of the link, if the requester is another node.
+    pub(super) memory: Option<Arc<Reservation>>,
 }
 
 /// The read requests that wait for their offset or for memory.
 #[derive(Debug, Default)]
 pub(crate) struct ReadServer {
-    /// By offset and requester, with the time at which the requester repeats or abandons it.
-    waiting: BTreeMap<(u64, NodeId), Timestamp>,
+    /// By offset and requester.
+    waiting: BTreeMap<(u64, NodeId), Request>,
+    /// The responses to other nodes, which are being read or sent while their memory exists.
+    responses: BTreeMap<(u64, NodeId), Weak<Reservation>>,
     paused_until: Option<Timestamp>,
     next_log_at: Timestamp,
 }
 
+#[derive(Debug, Default)]
+struct Request {
+    /// When the requester repeats or abandons it.
+    expires_at: Timestamp,
+    /// The place in the queue for the budget of the link, and later the reservation.
+    reserve: Option<Reserve>,
+    memory: Option<Arc<Reservation>>,
+}
+
+impl Request {
+    /// Returns whether the request is not waiting for the budget of its link.
+    fn poll(&mut self, waker: impl FnOnce() -> Waker) -> bool {
+        let Some(reserve) = &mut self.reserve else { return true };
+        if let Poll::Ready(memory) = Pin::new(reserve).poll(&mut Context::from_waker(&waker())) {
+            (self.reserve, self.memory) = (None, Some(Arc::new(memory)));
+        }
+        self.reserve.is_none()
+    }
+}
+
+/// Resumes a stream whose request has been given memory.
+struct Resume(Arc<Inbox>, QueueId);
+
+impl Wake for Resume {
+    fn wake(self: Arc<Self>) {
+        self.0.post(Batch::single(Command::Queue(self.1, QueueOp::Resume)));
+    }
+}
+
 impl ReadServer {
     pub(crate) fn on_request(&mut self, now: Timestamp, requester: NodeId, offset: u64) {
-        self.waiting.retain(|_, expires_at| *expires_at > now);
-        // The margin covers the time that the repeated request takes to arrive.
-        self.waiting.insert((offset, requester), now + READ_TIMEOUT + READ_TIMEOUT);
+        // A request is repeated after a timeout, even if its response is still waiting for the link.
+        self.responses.retain(|_, memory| memory.strong_count() > 0);
+        if !self.responses.contains_key(&(offset, requester)) {
+            // The margin covers the time that the repeated request takes to arrive.
+            let request = self.waiting.entry((offset, requester)).or_default();
+            request.expires_at = now + READ_TIMEOUT + READ_TIMEOUT;
+        }
     }
 
     /// When [`Self::start_reads`] must be called next.
@@ -59,25 +104,56 @@ impl ReadServer {
     }
 
     /// Starts the reads for the offsets that the member has, as memory allows.
-    pub(crate) fn start_reads(&mut self, cx: &mut ShardContext, group: &mut QuorumQueue) {
+    pub(crate) fn start_reads(
+        &mut self,
+        cx: &mut ShardContext,
+        group: &mut QuorumQueue,
+        host: &dyn ReplicaHost,
+    ) {
         self.paused_until.take_if(|until| *until <= cx.now);
         let end = group.stream_log().map_or(0, StreamLog::next_offset);
-        while self.paused_until.is_none()
-            // Oldest first, so that readers that are far behind cannot starve the others.
-            && let Some((&(offset, requester), &expires_at)) =
-                self.waiting.range(..(end, NodeId(0))).min_by_key(|(_, expires_at)| **expires_at)
-        {
-            let (queue, inbox) = (group.proxy().spec.id, Arc::clone(&cx.inbox));
+        let mut readable = Vec::new();
+        self.waiting.retain(|&(offset, requester), request| {
+            if offset >= end {
+                (request.reserve, request.memory) = (None, None);
+            } else if request.expires_at > cx.now && self.paused_until.is_none() {
+                readable.push((request.expires_at, offset, requester));
+            }
+            request.expires_at > cx.now
+        });
+        // Oldest first, so that readers that are far behind cannot starve the others.
+        readable.sort_unstable();
+        let queue = group.proxy().spec.id;
+        for (expires_at, offset, requester) in readable {
+            let key = (offset, requester);
+            let Some(request) = self.waiting.get_mut(&key) else { continue };
+            let waker = || Waker::from(Arc::new(Resume(Arc::clone(&cx.inbox), queue)));
+            if !request.poll(waker) {
+                continue;
+            }
+            let selection = group.select_from(offset);
+            // At the end of the stream, the selection can grow while the request waits.
+            let bytes = selection.bytes();
+            let is_reserved = request.memory.as_ref().is_some_and(|it| it.bytes() >= bytes);
+            if !is_reserved && requester != host.local_boot().node {
+                request.memory = None;
+                request.reserve = Some(host.chunk_budget(requester).pool(bytes).reserve(bytes));
+                if !request.poll(waker) {
+                    continue;
+                }
+            }
+            let (inbox, memory) = (Arc::clone(&cx.inbox), request.memory.clone());
             let on_read = move |read| {
                 let response = to_response(offset, end, read);
-                let completed = ReadCompleted { requester, offset, expires_at, response };
+                let completed = ReadCompleted { requester, offset, expires_at, response, memory };
                 let event = QuorumEvent::Stream(StreamEvent::ReadCompleted(completed));
                 inbox.post(Batch::single(Command::internal(queue, event)));
             };
-            if expires_at > cx.now && !group.read_stream(cx, offset, on_read) {
+            if !group.read_stream(cx, selection, on_read) {
                 return;
             }
-            self.waiting.remove(&(offset, requester));
+            let memory = self.waiting.remove(&key).and_then(|request| request.memory);
+            self.responses.extend(memory.map(|memory| (key, Arc::downgrade(&memory))));
         }
     }
 
@@ -86,11 +162,13 @@ impl ReadServer {
         &mut self,
         now: Timestamp,
         spec: &QueueSpec,
-        ReadCompleted { requester, offset, expires_at, response }: ReadCompleted,
+        ReadCompleted { requester, offset, expires_at, response, .. }: ReadCompleted,
     ) -> Option<(NodeId, ReadMessage)> {
         match response {
             None => {
-                self.waiting.entry((offset, requester)).or_insert(expires_at);
+                self.waiting
+                    .entry((offset, requester))
+                    .or_insert(Request { expires_at, ..Request::default() });
                 self.paused_until = Some(now + SYNC_DELAY);
             }
             Some(ReadMessage::Unreadable { .. }) if self.next_log_at <= now => {

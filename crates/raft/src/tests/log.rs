@@ -8,8 +8,9 @@ use journal::listener::Listener;
 use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
+use runtime::memory::LinkBudget;
 
-use crate::append_budget::{AppendBudget, SessionBudget};
+use crate::append_budget::SessionBudget;
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::GroupId;
 use crate::group_log::storage::{LogStore, strip_placeholder};
@@ -77,7 +78,7 @@ async fn ids(store: &mut LogStore) -> Vec<(u64, u64)> {
 async fn entries_for_a_follower_are_reserved() {
     let mut store = open(&MemoryJournal::new(), 1 << 20);
     append(&mut store, 1, 0..3).await;
-    let session = SessionBudget::new(AppendBudget::default());
+    let session = SessionBudget::new(LinkBudget::default());
     let entries = session.scope(|| store.limited_get_log_entries(0, 3).now_or_never());
     assert_eq!(entries.unwrap().unwrap().len(), 3);
     assert!(session.take_reservation().unwrap().bytes() > 0);

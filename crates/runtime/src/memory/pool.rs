@@ -280,16 +280,7 @@ impl Reservation {
 
     /// Returns `buffer` in a wrapper that keeps this reservation until it is dropped.
     pub fn attach_to<B: AsRef<[u8]>>(self, buffer: B) -> impl AsRef<[u8]> {
-        struct Reserved<B> {
-            buffer: B,
-            _reservation: Reservation,
-        }
-        impl<B: AsRef<[u8]>> AsRef<[u8]> for Reserved<B> {
-            fn as_ref(&self) -> &[u8] {
-                self.buffer.as_ref()
-            }
-        }
-        Reserved { buffer, _reservation: self }
+        super::attach(buffer, self)
     }
 
     /// Leaves the bytes reserved, for a reservation of a share to return.

@@ -56,6 +56,7 @@ use raft::change::MembershipChange;
 use raft::host::{Host, Options};
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
+use runtime::memory::{LinkBudget, Reservation};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::queue_types::new_shard;
@@ -89,6 +90,9 @@ struct Network {
     received_bytes: Mutex<BTreeMap<NodeId, usize>>,
     /// The nodes that report a full journal.
     full_journals: Mutex<BTreeSet<NodeId>>,
+    chunk_budget: LinkBudget,
+    /// The offset and memory of each chunk that was sent, as if it still waited for the link.
+    unwritten_chunks: Mutex<Vec<(u64, Option<Arc<Reservation>>)>>,
 }
 
 impl Network {
@@ -263,12 +267,20 @@ impl ReplicaHost for TestClusterHandle {
         self.network.send(self.local.node, to, Packet::Command(command));
     }
 
+    fn chunk_budget(&self, _: NodeId) -> LinkBudget {
+        self.network.chunk_budget.clone()
+    }
+
     fn send_stream_read(
         &self,
         to: NodeId,
         queue: QueueId,
         message: &stream_core::protocol::ReadMessage,
+        memory: Option<Arc<Reservation>>,
     ) {
+        if let stream_core::protocol::ReadMessage::Chunk(chunk) = message {
+            self.network.unwritten_chunks.lock().push((chunk.offset, memory));
+        }
         let (from, message) = (self.local.node, message.clone());
         let event = QuorumEvent::Stream(StreamEvent::Received { from, message });
         self.network.send(from, to, Packet::Command(Command::internal(queue, event)));
@@ -446,17 +458,41 @@ impl TestCluster {
 
     /// Declares a queue on all nodes and waits for its leader.
     pub(super) async fn declare(&self, queue: QueueId) {
+        self.declare_with(queue, &TestNode::spec(queue, Vec::new()).settings).await;
+    }
+
+    pub(super) async fn declare_with(&self, queue: QueueId, settings: &TypeSettings) {
         let initial_member = |node: &TestNode| MemberRecord::initial(queue, node.local.node);
         let members: Vec<MemberRecord> = self.nodes.iter().map(initial_member).collect();
         self.queues.lock().insert(queue, members.clone());
         for node in &self.nodes {
             let mut spec = TestNode::spec(queue, members.clone());
+            spec.settings = settings.clone();
             if let Placement::Quorum { initial_leader, .. } = &mut spec.placement {
                 *initial_leader = self.nodes.first().map(|first| first.local);
             }
             node.post(Command::Open(spec));
         }
         self.leader(queue).await;
+    }
+
+    /// Asks the first node for a chunk of a stream, on behalf of a node outside the cluster.
+    pub(super) fn request_chunk(&self, queue: QueueId, offset: u64) {
+        let message = stream_core::protocol::ReadMessage::Request { offset };
+        let event = QuorumEvent::Stream(StreamEvent::Received { from: NodeId(99), message });
+        self.nodes[0].post(Command::internal(queue, event));
+    }
+
+    pub(super) fn chunk_budget(&self) -> &LinkBudget {
+        &self.network.chunk_budget
+    }
+
+    /// The offsets of the chunks that were sent, in ascending order.
+    pub(super) fn sent_chunks(&self) -> Vec<u64> {
+        let mut offsets: Vec<u64> =
+            self.network.unwritten_chunks.lock().iter().map(|it| it.0).collect();
+        offsets.sort_unstable();
+        offsets
     }
 
     /// Replaces a queue's settings on all nodes.
