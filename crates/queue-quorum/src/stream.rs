@@ -196,9 +196,11 @@ impl RpcQueue for StreamQueue {
             QuorumEvent::Stream(StreamEvent::Received { from, message }) => {
                 self.on_read_message(cx, from, message);
             }
-            QuorumEvent::Stream(StreamEvent::ReadCompleted(mut completed)) => {
-                let (spec, memory) = (&self.group.proxy().spec, completed.memory.take());
-                if let Some((to, response)) = self.server.on_completed(cx.now, spec, completed) {
+            QuorumEvent::Stream(StreamEvent::ReadCompleted(completed)) => {
+                let (spec, host) = (&self.group.proxy().spec, &*self.host);
+                if let Some((to, response, memory)) =
+                    self.server.on_completed(cx.now, spec, host, completed)
+                {
                     self.send(cx, to, response, memory);
                 }
             }

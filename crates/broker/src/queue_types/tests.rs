@@ -71,6 +71,24 @@ async fn a_chunk_waits_for_the_budget_of_its_link_and_is_not_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_chunk_that_exceeds_its_estimate_waits_for_the_budget_of_its_real_size() {
+    let cluster = TestCluster::new(1);
+    cluster.declare_with(QUEUE, &TypeSettings::Stream(StreamSettings::default())).await;
+    let (client, size) = (cluster.nodes()[0].client(), 500_000);
+    for number in 0..100 {
+        client.publish(QUEUE, number, &vec![0; if number == 99 { size } else { 1 }]);
+    }
+    client.wait_for_confirms(100).await;
+    let pool = cluster.chunk_budget().pool(size as u64);
+    let congestion = pool.charge(pool.capacity());
+    cluster.request_chunk(QUEUE, 99);
+    wait_until(|| pool.has_waiters()).await;
+    drop(congestion);
+    wait_until(|| cluster.sent_chunks() == [99]).await;
+    assert!(pool.used() >= size as u64);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_publishes_and_any_node_consumes() {
     let cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;

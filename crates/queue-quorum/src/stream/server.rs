@@ -4,7 +4,7 @@
 //! A chunk for another node is reserved from the budget of the link before it is read, and released
 //! when it has been written. The requester cannot bound it, because it does not know its size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -32,6 +32,8 @@ use crate::stream::StreamEvent;
 
 /// The pause before reading again from an entry that is still being synced.
 const SYNC_DELAY: Millis = Millis(1);
+/// A chunk keeps its turn if it is at most this much larger than twice its reservation.
+const ESTIMATE_MARGIN_BYTES: u64 = 16 << 10;
 /// Minimum time between two errors about damaged records of a stream.
 const LOG_INTERVAL: Millis = Millis(10_000);
 
@@ -44,7 +46,7 @@ pub struct ReadCompleted {
     /// `None` if the first message is not durable yet.
     response: Option<ReadMessage>,
     /// From the budget of the link, if the requester is another node.
-    pub(super) memory: Option<Arc<Reservation>>,
+    memory: Option<Arc<Reservation>>,
 }
 
 /// The read requests that wait for their offset or for memory.
@@ -52,7 +54,7 @@ pub struct ReadCompleted {
 pub(crate) struct ReadServer {
     /// By offset and requester.
     waiting: BTreeMap<(u64, NodeId), Request>,
-    /// The responses to other nodes, which are being read or sent while their memory exists.
+    /// The responses to other nodes, which wait for their link while their memory exists.
     responses: BTreeMap<(u64, NodeId), Weak<Reservation>>,
     paused_until: Option<Timestamp>,
     next_log_at: Timestamp,
@@ -62,19 +64,22 @@ pub(crate) struct ReadServer {
 struct Request {
     /// When the requester repeats or abandons it.
     expires_at: Timestamp,
+    /// The size of the chunk, if an earlier read has shown that its estimate is too low.
+    min_bytes: u64,
     /// The place in the queue for the budget of the link, and later the reservation.
     reserve: Option<Reserve>,
     memory: Option<Arc<Reservation>>,
 }
 
 impl Request {
-    /// Returns whether the request is not waiting for the budget of its link.
-    fn poll(&mut self, waker: impl FnOnce() -> Waker) -> bool {
-        let Some(reserve) = &mut self.reserve else { return true };
-        if let Poll::Ready(memory) = Pin::new(reserve).poll(&mut Context::from_waker(&waker())) {
+    /// Returns whether the request still waits for the budget of its link.
+    fn is_pending(&mut self, cx: &ShardContext, queue: QueueId) -> bool {
+        let Some(reserve) = &mut self.reserve else { return false };
+        let waker = Waker::from(Arc::new(Resume(Arc::clone(&cx.inbox), queue)));
+        if let Poll::Ready(memory) = Pin::new(reserve).poll(&mut Context::from_waker(&waker)) {
             (self.reserve, self.memory) = (None, Some(Arc::new(memory)));
         }
-        self.reserve.is_none()
+        self.reserve.is_some()
     }
 }
 
@@ -112,33 +117,38 @@ impl ReadServer {
     ) {
         self.paused_until.take_if(|until| *until <= cx.now);
         let end = group.stream_log().map_or(0, StreamLog::next_offset);
-        let mut readable = Vec::new();
+        let queue = group.proxy().spec.id;
+        // A stream has one place in the queue for each link, so that streams take turns.
+        let (mut readable, mut congested) = (Vec::new(), BTreeSet::new());
         self.waiting.retain(|&(offset, requester), request| {
             if offset >= end {
                 (request.reserve, request.memory) = (None, None);
-            } else if request.expires_at > cx.now && self.paused_until.is_none() {
+            } else if request.is_pending(cx, queue) {
+                // It keeps its place even if it has expired, because late chunks are accepted.
+                congested.insert(requester);
+                return true;
+            }
+            let is_live = request.expires_at > cx.now || request.memory.is_some();
+            if is_live && offset < end && self.paused_until.is_none() {
                 readable.push((request.expires_at, offset, requester));
             }
-            request.expires_at > cx.now
+            is_live
         });
         // Oldest first, so that readers that are far behind cannot starve the others.
         readable.sort_unstable();
-        let queue = group.proxy().spec.id;
         for (expires_at, offset, requester) in readable {
             let key = (offset, requester);
             let Some(request) = self.waiting.get_mut(&key) else { continue };
-            let waker = || Waker::from(Arc::new(Resume(Arc::clone(&cx.inbox), queue)));
-            if !request.poll(waker) {
+            let needs_budget = request.memory.is_none() && requester != host.local_boot().node;
+            if needs_budget && congested.contains(&requester) {
                 continue;
             }
             let selection = group.select_from(offset);
-            // At the end of the stream, the selection can grow while the request waits.
-            let bytes = selection.bytes();
-            let is_reserved = request.memory.as_ref().is_some_and(|it| it.bytes() >= bytes);
-            if !is_reserved && requester != host.local_boot().node {
-                request.memory = None;
+            if needs_budget {
+                let bytes = selection.bytes().max(request.min_bytes);
                 request.reserve = Some(host.chunk_budget(requester).pool(bytes).reserve(bytes));
-                if !request.poll(waker) {
+                if request.is_pending(cx, queue) {
+                    congested.insert(requester);
                     continue;
                 }
             }
@@ -152,24 +162,40 @@ impl ReadServer {
             if !group.read_stream(cx, selection, on_read) {
                 return;
             }
-            let memory = self.waiting.remove(&key).and_then(|request| request.memory);
-            self.responses.extend(memory.map(|memory| (key, Arc::downgrade(&memory))));
+            self.waiting.remove(&key);
         }
     }
 
-    /// Returns the response to send and its recipient, unless the read must be repeated.
+    /// Returns the response to send with its recipient and memory, unless the read must be repeated.
     pub(crate) fn on_completed(
         &mut self,
         now: Timestamp,
         spec: &QueueSpec,
-        ReadCompleted { requester, offset, expires_at, response, .. }: ReadCompleted,
-    ) -> Option<(NodeId, ReadMessage)> {
-        match response {
+        host: &dyn ReplicaHost,
+        ReadCompleted { requester, offset, expires_at, response, memory }: ReadCompleted,
+    ) -> Option<(NodeId, ReadMessage, Option<Arc<Reservation>>)> {
+        let (key, mut sent_memory) = ((offset, requester), None);
+        match &response {
             None => {
-                self.waiting
-                    .entry((offset, requester))
-                    .or_insert(Request { expires_at, ..Request::default() });
+                let request = Request { expires_at, memory, ..Request::default() };
+                self.waiting.entry(key).or_insert(request);
                 self.paused_until = Some(now + SYNC_DELAY);
+            }
+            Some(ReadMessage::Chunk(chunk)) if let Some(reserved) = memory => {
+                let (budget, bytes) = (host.chunk_budget(requester), chunk.bytes() as u64);
+                // The estimate assumes messages of average size, and the stream may have grown.
+                let memory = if bytes <= 2 * reserved.bytes() + ESTIMATE_MARGIN_BYTES {
+                    Some(budget.pool(bytes).charge(bytes))
+                } else {
+                    budget.pool(bytes).try_reserve(bytes)
+                };
+                let Some(memory) = memory.map(Arc::new) else {
+                    let request = self.waiting.entry(key).or_default();
+                    (request.expires_at, request.min_bytes) = (now + READ_TIMEOUT, bytes);
+                    return None;
+                };
+                self.responses.insert(key, Arc::downgrade(&memory));
+                sent_memory = Some(memory);
             }
             Some(ReadMessage::Unreadable { .. }) if self.next_log_at <= now => {
                 self.next_log_at = now + LOG_INTERVAL;
@@ -181,7 +207,7 @@ impl ReadServer {
             }
             Some(_) => {}
         }
-        Some((requester, response?))
+        Some((requester, response?, sent_memory))
     }
 }
 
