@@ -27,7 +27,9 @@ impl BaseCredit {
             if wants_large_window && has_plenty { MAX_REPLICATED_WINDOWS } else { MAX_WINDOWS };
         let share = (node.available() / 16).min(connection.available() / 4);
         let limit = u64::from(windows) * u64::from(window);
-        let bytes = share.max(node.capacity() / 4096).min(limit).max(MIN_CREDIT_BYTES);
+        // A full pool must not slow down all other consumers, but their credit needs a bound too.
+        let floor = if node.used() / 2 < node.capacity() { node.capacity() / 4096 } else { 0 };
+        let bytes = share.max(floor).min(limit).max(MIN_CREDIT_BYTES);
         Self {
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             reservations: vec![node.charge(bytes), connection.charge(bytes)],
@@ -59,6 +61,16 @@ mod tests {
         assert_eq!((reserve(false), reserve(true)), (window, 13 * window));
         let _others = node.charge(1 << 29);
         assert_eq!(reserve(true), window);
+    }
+
+    #[test]
+    fn credit_is_minimal_once_the_pool_is_filled_twice() {
+        let (node, connection) = (Pool::new(256 << 20), Pool::new(64 << 20));
+        let reserve = || BaseCredit::reserve(&node, &connection, 512 << 10, false).bytes;
+        let mut others = node.charge(256 << 20);
+        assert_eq!(reserve(), 64 << 10);
+        others.resize(512 << 20);
+        assert_eq!(u64::from(reserve()), MIN_CREDIT_BYTES);
     }
 
     #[test]
