@@ -69,6 +69,8 @@ pub struct MemoryBudget {
     pub mqtt_sessions: Pool,
     /// Requests that the backups of journal pairs have not acknowledged: 1/4.
     pub pair_backlogs: Pool,
+    /// Large statistics reports that wait to be sent to other nodes: 1/16.
+    pub reports: Pool,
     /// The deduplication windows of the node's members, by queue ID: 1/4.
     pub deduplication: Quota,
 }
@@ -95,6 +97,7 @@ impl MemoryBudget {
             shovels: at_least(MIN_SHOVEL_BYTES),
             mqtt_sessions: share(16),
             pair_backlogs: share(4),
+            reports: share(16),
             deduplication: Quota::new(share(4).capacity()),
         }
     }
@@ -109,7 +112,7 @@ impl MemoryBudget {
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 15] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 16] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
@@ -126,6 +129,7 @@ impl MemoryBudget {
             ("shovels", &self.shovels),
             ("mqtt_sessions", &self.mqtt_sessions),
             ("pair_backlogs", &self.pair_backlogs),
+            ("reports", &self.reports),
         ]
     }
 }

@@ -25,10 +25,14 @@ use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::identity::Identity;
 use peer::responder::Responder;
 use raft::group::GroupId;
+use runtime::memory::Pool;
 
 use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
 use crate::node::Node;
 use crate::{maintenance, reload};
+
+/// Smaller responses do not wait for room in the send queue.
+const UNRESERVED_REPORT_BYTES: usize = 64 << 10;
 
 /// Fetches the statistics of other nodes.
 #[derive(Debug, Default)]
@@ -208,6 +212,20 @@ impl ChannelHandler for Node {
     }
 }
 
+/// Reserves a large report until it has been written, or replaces it with a refusal. The requester
+/// asks again after a timeout, so reports would otherwise accumulate behind a slow link.
+fn reserve_report(pool: &Pool, request: &Report, encoded: Bytes) -> Bytes {
+    if encoded.len() <= UNRESERVED_REPORT_BYTES {
+        return encoded;
+    }
+    match pool.try_reserve(encoded.len() as u64) {
+        Some(memory) => Bytes::from_owner(memory.attach_to(encoded)),
+        None => request.reply(Err(Refusal::unavailable(
+            "its earlier reports are still waiting to be sent; check the link between the nodes",
+        ))),
+    }
+}
+
 /// Runs a request on this node and returns its encoded outcome. The future is boxed, because it is
 /// as large as the largest operation.
 fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
@@ -216,9 +234,9 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::Report(request) => {
                 let report = report::node_report(node, &request.query).await;
                 // Encoding thousands of queues would block the runtime.
-                runtime::task::spawn_blocking(move || request.reply(Ok(report)))
-                    .await
-                    .unwrap_or_default()
+                let pool = node.memory.reports.clone();
+                let encode = move || reserve_report(&pool, &request, request.reply(Ok(report)));
+                runtime::task::spawn_blocking(encode).await.unwrap_or_default()
             }
             AdminRequest::MemberStatus(it) => {
                 it.reply(Ok(report::member_status(node, it.queue).await))
