@@ -27,6 +27,7 @@ use reconciler::Reconciler;
 use reconciler::members::MembershipService;
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::admin::rpc::ReportTurns;
 use crate::config::{Config, Limits};
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
@@ -58,6 +59,7 @@ pub(crate) struct Node {
     /// Notified when an administrator requests a shutdown.
     pub(crate) shutdown_requested: Arc<Notify>,
     pub(crate) memory: runtime::memory::MemoryBudget,
+    pub(crate) report_turns: ReportTurns,
     pub(crate) sockets: runtime::sockets::SocketBudget,
     pub(crate) gateway: Arc<GatewayContext>,
     /// Set during shutdown to end the AMQP connection tasks, which keep the journal open.

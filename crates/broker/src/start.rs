@@ -73,6 +73,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::admin::retained::LeaderReader;
+use crate::admin::rpc::ReportTurns;
 use crate::config::Config;
 use crate::limits::usage::Usage;
 use crate::limits::{ResourceLimits, Sampler};
@@ -531,6 +532,7 @@ impl OpenedStorage {
             reconciler: Arc::clone(&reconciler),
             mover: Mover::new(qualified_node_name(&config.node.name)),
             shovels: Supervisor::default(),
+            report_turns: ReportTurns::default(),
             gateway: Arc::clone(&gateway),
             config_file: self.config_file,
             sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),

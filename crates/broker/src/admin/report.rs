@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use admin_api::cluster_stats::{self, NodeNames};
 use admin_api::stats_query::StatsQuery;
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use admin_api::view::node::NodeStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{
@@ -27,6 +28,19 @@ const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the local statistics selected by `query`.
 pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
+    collect_views(node, query).await.into_report(node, query)
+}
+
+/// What a report needs from shards and connections. It shares the arguments of consumers, which the
+/// report copies.
+pub(super) struct Views {
+    queues: Vec<QueueView>,
+    queue_sums: Option<Vec<QueueSum>>,
+    connections: Vec<ConnectionInfo>,
+    channels: Vec<ChannelInfo>,
+}
+
+pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     let queues = async {
         if query.queues || query.queue_sums {
             node.local_queue_views(query.selected_queues().map(Into::into)).await
@@ -50,28 +64,39 @@ pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
         // Results are cached, so the next request continues where this one stops.
         drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
     }
-    let leaderless = queues.extract_if(.., |view| is_leaderless(view));
-    let leaderless = leaderless.map(|view| queue_report(view, query)).collect();
-    let totals = views::counters(node);
-    let traffic = &node.totals.traffic;
-    NodeReport {
-        id: node.cluster.local.node,
-        queues: queues.into_iter().map(|view| queue_report(view, query)).collect(),
-        leaderless,
-        queue_sums,
-        members: member_reports(node, query),
-        connections,
-        channels,
-        clients: if query.queues && !query.clients { client_summaries(node) } else { Vec::new() },
-        exchanges: if query.exchanges { views::exchanges(node) } else { Vec::new() },
-        messages: totals.messages(),
-        vhosts: if query.clients { traffic.by_vhost() } else { BTreeMap::new() },
-        vhost_bytes: if query.clients { traffic.bytes_by_vhost() } else { BTreeMap::new() },
-        churn: totals.churn,
-        node: query.nodes.then(|| NodeStats {
-            certificates: views::certificates(node),
-            ..views::node_stats(node)
-        }),
+    Views { queues, queue_sums, connections, channels }
+}
+
+impl Views {
+    pub(super) fn into_report(self, node: &Node, query: &StatsQuery) -> NodeReport {
+        let Self { mut queues, queue_sums, connections, channels } = self;
+        let leaderless = queues.extract_if(.., |view| is_leaderless(view));
+        let leaderless = leaderless.map(|view| queue_report(view, query)).collect();
+        let totals = views::counters(node);
+        let traffic = &node.totals.traffic;
+        NodeReport {
+            id: node.cluster.local.node,
+            queues: queues.into_iter().map(|view| queue_report(view, query)).collect(),
+            leaderless,
+            queue_sums,
+            members: member_reports(node, query),
+            connections,
+            channels,
+            clients: if query.queues && !query.clients {
+                client_summaries(node)
+            } else {
+                Vec::new()
+            },
+            exchanges: if query.exchanges { views::exchanges(node) } else { Vec::new() },
+            messages: totals.messages(),
+            vhosts: if query.clients { traffic.by_vhost() } else { BTreeMap::new() },
+            vhost_bytes: if query.clients { traffic.bytes_by_vhost() } else { BTreeMap::new() },
+            churn: totals.churn,
+            node: query.nodes.then(|| NodeStats {
+                certificates: views::certificates(node),
+                ..views::node_stats(node)
+            }),
+        }
     }
 }
 

@@ -25,7 +25,7 @@ use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::identity::Identity;
 use peer::responder::Responder;
 use raft::group::GroupId;
-use runtime::memory::Pool;
+use runtime::memory::{Pool, Reservation};
 
 use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
 use crate::node::Node;
@@ -212,17 +212,60 @@ impl ChannelHandler for Node {
     }
 }
 
-/// Reserves a large report until it has been written, or replaces it with a refusal. The requester
-/// asks again after a timeout, so reports would otherwise accumulate behind a slow link.
-fn reserve_report(pool: &Pool, request: &Report, encoded: Bytes) -> Bytes {
-    if encoded.len() <= UNRESERVED_REPORT_BYTES {
-        return encoded;
+/// Encodes a report for another node, and keeps a large one reserved until it has been written.
+///
+/// This node does not learn that a request was cancelled, so it must bound the work itself. Clients
+/// decide how large the reports on consumers are, so those take turns by virtual host.
+async fn serve_report(node: &Node, request: Report) -> Bytes {
+    let views = report::collect_views(node, &request.query).await;
+    let (mut pool, mut turn) = (node.memory.reports.clone(), None);
+    if request.query.consumers {
+        let vhost = selected_vhost(node, &request.query).unwrap_or_default();
+        turn = node.report_turns.take(&vhost).await;
+        if turn.is_none() {
+            return request.reply(Err(Refusal::unavailable("it is busy with other reports")));
+        }
+        pool = pool.share(&vhost);
     }
-    match pool.try_reserve(encoded.len() as u64) {
-        Some(memory) => Bytes::from_owner(memory.attach_to(encoded)),
-        None => request.reply(Err(Refusal::unavailable(
-            "its earlier reports are still waiting to be sent; check the link between the nodes",
-        ))),
+    let report = views.into_report(node, &request.query);
+    let encode = move || {
+        let (encoded, _turn) = (request.reply(Ok(report)), turn);
+        if encoded.len() <= UNRESERVED_REPORT_BYTES {
+            return encoded;
+        }
+        match pool.try_reserve(encoded.len() as u64) {
+            Some(memory) => Bytes::from_owner(memory.attach_to(encoded)),
+            None => request.reply(Err(Refusal::unavailable(
+                "its earlier reports are still waiting to be sent; check the link between the nodes",
+            ))),
+        }
+    };
+    // Encoding thousands of queues would block the runtime.
+    runtime::task::spawn_blocking(encode).await.unwrap_or_default()
+}
+
+/// The virtual host of the queues that `query` selects, if there is exactly one.
+fn selected_vhost(node: &Node, query: &StatsQuery) -> Option<String> {
+    let (state, ids) = (node.router.state(), query.selected_queues()?);
+    let mut vhosts = ids.into_iter().filter_map(|id| Some(&state.queue_by_id(id)?.vhost));
+    let first = vhosts.next()?;
+    vhosts.all(|vhost| vhost == first).then(|| first.to_string())
+}
+
+/// Lets four virtual hosts build one report each at a time.
+#[derive(Debug)]
+pub(crate) struct ReportTurns(Pool);
+
+impl Default for ReportTurns {
+    fn default() -> Self {
+        Self(Pool::new(4))
+    }
+}
+
+impl ReportTurns {
+    /// Returns `None` if the report would be too late for its requester.
+    async fn take(&self, vhost: &str) -> Option<Reservation> {
+        tokio::time::timeout(Report::TIMEOUT / 2, self.0.share(vhost).reserve(1)).await.ok()
     }
 }
 
@@ -231,13 +274,7 @@ fn reserve_report(pool: &Pool, request: &Report, encoded: Bytes) -> Bytes {
 fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
     Box::pin(async move {
         match request {
-            AdminRequest::Report(request) => {
-                let report = report::node_report(node, &request.query).await;
-                // Encoding thousands of queues would block the runtime.
-                let pool = node.memory.reports.clone();
-                let encode = move || reserve_report(&pool, &request, request.reply(Ok(report)));
-                runtime::task::spawn_blocking(encode).await.unwrap_or_default()
-            }
+            AdminRequest::Report(request) => serve_report(node, request).await,
             AdminRequest::MemberStatus(it) => {
                 it.reply(Ok(report::member_status(node, it.queue).await))
             }
@@ -373,5 +410,20 @@ async fn transfer_local_leadership(node: &Node, queue: QueueId, to: NodeId) -> R
             Err(format!("{} was elected instead", report::node_names(node).name_of(leader)))
         }
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_of_one_virtual_host_do_not_accumulate_or_delay_others() {
+        let turns = ReportTurns::default();
+        let first = turns.take("busy").await.unwrap();
+        assert!(turns.take("busy").await.is_none());
+        assert!(turns.take("other").await.is_some());
+        drop(first);
+        assert!(turns.take("busy").await.is_some());
     }
 }
