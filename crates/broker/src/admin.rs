@@ -10,7 +10,7 @@ mod member_health;
 mod moves;
 mod rebalance_lock;
 mod reconciliation;
-mod report;
+pub(crate) mod report;
 pub(crate) mod retained;
 pub(crate) mod rpc;
 mod stream;

@@ -27,7 +27,7 @@ use reconciler::Reconciler;
 use reconciler::members::MembershipService;
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::admin::rpc::ReportTurns;
+use crate::admin::report::ReportTurns;
 use crate::config::{Config, Limits};
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;

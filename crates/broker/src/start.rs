@@ -72,8 +72,8 @@ use runtime::{clock, disk};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
+use crate::admin::report::ReportTurns;
 use crate::admin::retained::LeaderReader;
-use crate::admin::rpc::ReportTurns;
 use crate::config::Config;
 use crate::limits::usage::Usage;
 use crate::limits::{ResourceLimits, Sampler};

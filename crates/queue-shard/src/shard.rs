@@ -264,6 +264,8 @@ impl Shard {
                 Command::Queue(id, op) => self.handle(id, op),
                 Command::Open(spec) => self.open(*spec),
                 Command::Event(event) => self.broadcast(event),
+                // Cancelled requests must cost nothing, because no limit counts them.
+                Command::ViewAll { reply_tx, .. } if reply_tx.is_closed() => {}
                 Command::ViewAll { only, reply_tx } => {
                     command::send_reply(reply_tx, self.view(only.as_deref()));
                 }

@@ -18,6 +18,7 @@ use queue_shard::view::QueueView;
 use raft::api::Role;
 use raft::group::GroupId;
 use raft::status::GroupStatus;
+use runtime::memory::{Pool, Reserve};
 
 use crate::admin::views;
 use crate::node::Node;
@@ -26,13 +27,44 @@ use crate::node::Node;
 /// message, and state machine versions.
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Limits the reports in progress. A virtual host gets a quarter of the turns, so its requests wait
+/// here and not in front of the commands and reports of others.
+#[derive(Debug)]
+pub(crate) struct ReportTurns {
+    views: Pool,
+    encoding: Pool,
+}
+
+impl Default for ReportTurns {
+    fn default() -> Self {
+        Self { views: Pool::new(16), encoding: Pool::new(4) }
+    }
+}
+
+impl ReportTurns {
+    fn for_views(&self, vhost: &str) -> Reserve {
+        self.views.share(vhost).reserve(1)
+    }
+
+    pub(super) fn for_encoding(&self, vhost: &str) -> Reserve {
+        self.encoding.share(vhost).reserve(1)
+    }
+}
+
+/// The virtual host of the queues that `query` selects; empty unless there is exactly one.
+pub(super) fn selected_vhost(node: &Node, query: &StatsQuery) -> String {
+    let (state, ids) = (node.router.state(), query.selected_queues().unwrap_or_default());
+    let mut vhosts = ids.into_iter().filter_map(|id| Some(&state.queue_by_id(id)?.vhost));
+    let only = vhosts.next().filter(|first| vhosts.all(|vhost| vhost == *first));
+    only.map(ToString::to_string).unwrap_or_default()
+}
+
 /// Collects the local statistics selected by `query`.
 pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
     collect_views(node, query).await.into_report(node, query)
 }
 
-/// What a report needs from shards and connections. It shares the arguments of consumers, which the
-/// report copies.
+/// The input of a report. Unlike the report, it contains no copies of the arguments of consumers.
 pub(super) struct Views {
     queues: Vec<QueueView>,
     queue_sums: Option<Vec<QueueSum>>,
@@ -43,6 +75,7 @@ pub(super) struct Views {
 pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     let queues = async {
         if query.queues || query.queue_sums {
+            let _turn = node.report_turns.for_views(&selected_vhost(node, query)).await;
             node.local_queue_views(query.selected_queues().map(Into::into)).await
         } else {
             Vec::new()
@@ -277,4 +310,24 @@ pub(super) fn node_names(node: &Node) -> NodeNames {
     }
     all.insert(node.cluster.local.node, local_name);
     NodeNames::new(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn reports_of_one_virtual_host_leave_turns_for_others() {
+        let turns = ReportTurns::default();
+        let steps: [fn(&ReportTurns, &str) -> Reserve; 2] =
+            [ReportTurns::for_views, ReportTurns::for_encoding];
+        for (take, share) in steps.into_iter().zip([4, 1]) {
+            let held: Vec<_> =
+                (0..20).filter_map(|_| take(&turns, "busy").now_or_never()).collect();
+            assert_eq!(held.len(), share);
+            assert!(take(&turns, "other").now_or_never().is_some());
+        }
+    }
 }

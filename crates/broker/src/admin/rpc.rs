@@ -25,7 +25,7 @@ use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::identity::Identity;
 use peer::responder::Responder;
 use raft::group::GroupId;
-use runtime::memory::{Pool, Reservation};
+use tokio::time::timeout;
 
 use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
 use crate::node::Node;
@@ -217,13 +217,15 @@ impl ChannelHandler for Node {
 /// This node does not learn that a request was cancelled, so it must bound the work itself. Clients
 /// decide how large the reports on consumers are, so those take turns by virtual host.
 async fn serve_report(node: &Node, request: Report) -> Bytes {
-    let views = report::collect_views(node, &request.query).await;
+    let busy = || request.reply(Err(Refusal::unavailable("it is busy with other reports")));
+    let views = timeout(Report::TIMEOUT, report::collect_views(node, &request.query)).await;
+    let Ok(views) = views else { return busy() };
     let (mut pool, mut turn) = (node.memory.reports.clone(), None);
     if request.query.consumers {
-        let vhost = selected_vhost(node, &request.query).unwrap_or_default();
-        turn = node.report_turns.take(&vhost).await;
+        let vhost = report::selected_vhost(node, &request.query);
+        turn = timeout(Report::TIMEOUT / 2, node.report_turns.for_encoding(&vhost)).await.ok();
         if turn.is_none() {
-            return request.reply(Err(Refusal::unavailable("it is busy with other reports")));
+            return busy();
         }
         pool = pool.share(&vhost);
     }
@@ -242,31 +244,6 @@ async fn serve_report(node: &Node, request: Report) -> Bytes {
     };
     // Encoding thousands of queues would block the runtime.
     runtime::task::spawn_blocking(encode).await.unwrap_or_default()
-}
-
-/// The virtual host of the queues that `query` selects, if there is exactly one.
-fn selected_vhost(node: &Node, query: &StatsQuery) -> Option<String> {
-    let (state, ids) = (node.router.state(), query.selected_queues()?);
-    let mut vhosts = ids.into_iter().filter_map(|id| Some(&state.queue_by_id(id)?.vhost));
-    let first = vhosts.next()?;
-    vhosts.all(|vhost| vhost == first).then(|| first.to_string())
-}
-
-/// Lets four virtual hosts build one report each at a time.
-#[derive(Debug)]
-pub(crate) struct ReportTurns(Pool);
-
-impl Default for ReportTurns {
-    fn default() -> Self {
-        Self(Pool::new(4))
-    }
-}
-
-impl ReportTurns {
-    /// Returns `None` if the report would be too late for its requester.
-    async fn take(&self, vhost: &str) -> Option<Reservation> {
-        tokio::time::timeout(Report::TIMEOUT / 2, self.0.share(vhost).reserve(1)).await.ok()
-    }
 }
 
 /// Runs a request on this node and returns its encoded outcome. The future is boxed, because it is
@@ -410,20 +387,5 @@ async fn transfer_local_leadership(node: &Node, queue: QueueId, to: NodeId) -> R
             Err(format!("{} was elected instead", report::node_names(node).name_of(leader)))
         }
         _ => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn reports_of_one_virtual_host_do_not_accumulate_or_delay_others() {
-        let turns = ReportTurns::default();
-        let first = turns.take("busy").await.unwrap();
-        assert!(turns.take("busy").await.is_none());
-        assert!(turns.take("other").await.is_some());
-        drop(first);
-        assert!(turns.take("busy").await.is_some());
     }
 }
