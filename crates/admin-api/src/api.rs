@@ -37,7 +37,7 @@ use crate::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishReq
 use crate::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use crate::view::raft::{MemberReport, RaftMember};
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
-use crate::view::report::{NodeReport, QueueSum};
+use crate::view::report::NodeReport;
 
 /// Management operations on a running node.
 ///
@@ -145,25 +145,6 @@ pub trait AdminApi: Nodes + Send + 'static {
             let (state, names) = (self.state(), self.node_names());
             let reports = self.collect_reports(query.clone()).await;
             cluster_stats::merge(&state, &names, &query, reports)
-        }
-    }
-
-    /// Like [`AdminApi::cluster_stats`] for [`StatsQuery::ALL`], but with sums instead of
-    /// individual queues, which is much cheaper. A virtual host can have several sums.
-    fn cluster_totals(&self) -> impl Future<Output = (ClusterStats, Vec<QueueSum>)> + Send {
-        async move {
-            let query = StatsQuery { queues: false, queue_sums: true, ..StatsQuery::ALL };
-            let reports = self.collect_reports(query.clone()).await;
-            let state = self.state();
-            let reported = cluster_stats::reported_queue_sums(&state, &reports);
-            let sums = if let Some(sums) = reported {
-                sums
-            } else {
-                let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
-                let queues = self.cluster_stats(query).await.queues.into_iter();
-                cluster_stats::sum_queues(&state, queues.map(|(id, queue)| (id, queue.stats)))
-            };
-            (cluster_stats::merge(&state, &self.node_names(), &query, reports), sums)
         }
     }
 

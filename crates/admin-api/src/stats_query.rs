@@ -4,7 +4,7 @@ use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
 /// Selects the statistics to collect.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent selection flags")]
 pub struct StatsQuery {
     /// Query all nodes instead of only the local node.
@@ -24,14 +24,18 @@ pub struct StatsQuery {
     /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums).
     #[serde(default)]
     pub queue_sums: bool,
-    /// Connections and channels.
-    pub clients: bool,
+    /// Connections, and the traffic of each virtual host.
+    pub connections: bool,
+    /// The channels of those connections.
+    pub channels: bool,
     /// Node statistics.
     pub nodes: bool,
     /// Exchange counters.
     pub exchanges: bool,
     /// Read the oldest message of classic queues from disk if their timestamp needs it.
     pub head_timestamps: bool,
+    /// Whether a user who is not an administrator asks. Such queries get only a share of the node.
+    pub for_tenant: bool,
 }
 
 impl StatsQuery {
@@ -44,20 +48,23 @@ impl StatsQuery {
         only_queue: None,
         only_queues: None,
         queue_sums: false,
-        clients: true,
+        connections: true,
+        channels: true,
         nodes: true,
         exchanges: false,
         head_timestamps: false,
+        for_tenant: false,
     };
     /// All counters, for the sampler and for metrics.
     pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };
     pub const EXCHANGES: Self =
-        Self { queues: false, clients: false, nodes: false, ..Self::TOTALS };
+        Self { queues: false, connections: false, nodes: false, ..Self::TOTALS };
     pub const QUEUES: Self =
-        Self { clients: false, nodes: false, head_timestamps: true, ..Self::ALL };
-    /// Connections and channels.
-    pub const CLIENTS: Self = Self { queues: false, nodes: false, ..Self::ALL };
-    pub const NODES: Self = Self { queues: false, clients: false, ..Self::ALL };
+        Self { connections: false, nodes: false, head_timestamps: true, ..Self::ALL };
+    /// Connections and their channels.
+    pub const CHANNELS: Self = Self { queues: false, nodes: false, ..Self::ALL };
+    pub const CONNECTIONS: Self = Self { channels: false, ..Self::CHANNELS };
+    pub const NODES: Self = Self { queues: false, connections: false, ..Self::ALL };
 
     /// One queue and its consumers.
     pub fn queue(queue: QueueId) -> Self {

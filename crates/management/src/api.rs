@@ -47,6 +47,7 @@ mod reconciliation;
 mod replicas;
 mod routing;
 mod shovels;
+mod statistics;
 pub mod tenants;
 mod unacknowledged;
 mod users;

@@ -172,9 +172,10 @@ async fn write_object_families<N: AdminApi>(
     let query = StatsQuery {
         queues: is_requested("queue_") || is_requested("ra_metrics"),
         head_timestamps: is_requested("queue_metrics"),
-        clients: is_requested("connection_coarse_metrics")
+        connections: is_requested("connection_coarse_metrics")
             || is_requested("connection_metrics")
             || is_requested("channel_"),
+        channels: is_requested("channel_"),
         ..StatsQuery::QUEUES.local_only()
     };
     let cluster_stats = node.cluster_stats(query.clone()).await;

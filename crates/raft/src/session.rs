@@ -289,7 +289,7 @@ impl<S> AppendSession<S> {
         self.sent = Some(SentPosition { last, commit });
         let mut message = Message::Append { group, session, seq, request }.encode();
         if let Some(memory) = self.budget.take_reservation() {
-            message = Bytes::from_owner(memory.attach_to(message));
+            message = Bytes::from_owner(runtime::memory::attach(message, memory));
         }
         self.next_seq += 1;
         self.in_flight.push_back(InFlightAppend { bytes, commit });

@@ -34,6 +34,8 @@ pub struct ConnectionInfo {
     pub state: ConnectionState,
     /// Open channels.
     pub channels: u32,
+    /// The consumers of all channels.
+    pub consumers: u64,
     /// Negotiated channel limit.
     pub channel_max: u16,
     /// Negotiated frame size limit, in bytes.

@@ -129,7 +129,7 @@ pub(super) fn reply(request: &impl Request<Response = Browsed>, page: LocalPage)
         Ok((page, mut memory)) => {
             let response = request.reply(Ok(Browsed(Ok(page))));
             memory.resize(response.len() as u64);
-            Bytes::from_owner(memory.attach_to(response))
+            Bytes::from_owner(runtime::memory::attach(response, memory))
         }
         Err(error) => request.reply(Ok(Browsed(Err(error)))),
     }

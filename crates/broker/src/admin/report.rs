@@ -27,8 +27,8 @@ use crate::node::Node;
 /// message, and state machine versions.
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Limits the reports in progress. A virtual host gets a quarter of the turns, so its requests wait
-/// here and not in front of the commands and reports of others.
+/// Limits the reports in progress. Each [share](share_name) has a quarter of the turns, so its
+/// requests wait here and not in front of the commands and reports of others.
 #[derive(Debug)]
 pub(crate) struct ReportTurns {
     views: Pool,
@@ -42,21 +42,24 @@ impl Default for ReportTurns {
 }
 
 impl ReportTurns {
-    fn for_views(&self, vhost: &str) -> Reserve {
-        self.views.share(vhost).reserve(1)
+    fn for_views(&self, share: &str) -> Reserve {
+        self.views.share(share).reserve(1)
     }
 
-    pub(super) fn for_encoding(&self, vhost: &str) -> Reserve {
-        self.encoding.share(vhost).reserve(1)
+    pub(super) fn for_encoding(&self, share: &str) -> Reserve {
+        self.encoding.share(share).reserve(1)
     }
 }
 
-/// The virtual host of the queues that `query` selects; empty unless there is exactly one.
-pub(super) fn selected_vhost(node: &Node, query: &StatsQuery) -> String {
+/// Names the share of turns and memory that `query` uses. A tenant uses that of the virtual host of
+/// its first queue, or without queues a common one. Administrators and the node have their own.
+pub(super) fn share_name(node: &Node, query: &StatsQuery) -> String {
+    if !query.for_tenant {
+        return String::new();
+    }
     let (state, ids) = (node.router.state(), query.selected_queues().unwrap_or_default());
-    let mut vhosts = ids.into_iter().filter_map(|id| Some(&state.queue_by_id(id)?.vhost));
-    let only = vhosts.next().filter(|first| vhosts.all(|vhost| vhost == *first));
-    only.map(ToString::to_string).unwrap_or_default()
+    let vhost = ids.into_iter().find_map(|id| Some(&*state.queue_by_id(id)?.vhost));
+    format!("tenants:{}", vhost.unwrap_or_default())
 }
 
 /// Collects the local statistics selected by `query`.
@@ -75,14 +78,13 @@ pub(super) struct Views {
 pub(super) async fn collect_views(node: &Node, query: &StatsQuery) -> Views {
     let queues = async {
         if query.queues || query.queue_sums {
-            let _turn = node.report_turns.for_views(&selected_vhost(node, query)).await;
+            let _turn = node.report_turns.for_views(&share_name(node, query)).await;
             node.local_queue_views(query.selected_queues().map(Into::into)).await
         } else {
             Vec::new()
         }
     };
-    let clients =
-        async { if query.clients { views::clients(node).await } else { (Vec::new(), Vec::new()) } };
+    let clients = views::clients(node, query);
     let (mut queues, (connections, channels)) = tokio::join!(queues, clients);
     let queue_sums = if query.queue_sums { sum_views(node, &queues) } else { None };
     if !query.queues {
@@ -115,15 +117,15 @@ impl Views {
             members: member_reports(node, query),
             connections,
             channels,
-            clients: if query.queues && !query.clients {
+            clients: if query.queues && !query.connections {
                 client_summaries(node)
             } else {
                 Vec::new()
             },
             exchanges: if query.exchanges { views::exchanges(node) } else { Vec::new() },
             messages: totals.messages(),
-            vhosts: if query.clients { traffic.by_vhost() } else { BTreeMap::new() },
-            vhost_bytes: if query.clients { traffic.bytes_by_vhost() } else { BTreeMap::new() },
+            vhosts: if query.connections { traffic.by_vhost() } else { BTreeMap::new() },
+            vhost_bytes: if query.connections { traffic.bytes_by_vhost() } else { BTreeMap::new() },
             churn: totals.churn,
             node: query.nodes.then(|| NodeStats {
                 certificates: views::certificates(node),

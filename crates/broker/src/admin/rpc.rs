@@ -215,19 +215,19 @@ impl ChannelHandler for Node {
 /// Encodes a report for another node, and keeps a large one reserved until it has been written.
 ///
 /// This node does not learn that a request was cancelled, so it must bound the work itself. Clients
-/// decide how large the reports on consumers are, so those take turns by virtual host.
+/// decide how large the reports on consumers are, so those take turns, like all of tenants.
 async fn serve_report(node: &Node, request: Report) -> Bytes {
     let busy = || request.reply(Err(Refusal::unavailable("it is busy with other reports")));
     let views = timeout(Report::TIMEOUT, report::collect_views(node, &request.query)).await;
     let Ok(views) = views else { return busy() };
     let (mut pool, mut turn) = (node.memory.reports.clone(), None);
-    if request.query.consumers {
-        let vhost = report::selected_vhost(node, &request.query);
-        turn = timeout(Report::TIMEOUT / 2, node.report_turns.for_encoding(&vhost)).await.ok();
+    if request.query.consumers || request.query.for_tenant {
+        let share = report::share_name(node, &request.query);
+        turn = timeout(Report::TIMEOUT / 2, node.report_turns.for_encoding(&share)).await.ok();
         if turn.is_none() {
             return busy();
         }
-        pool = pool.share(&vhost);
+        pool = pool.share(&share);
     }
     let report = views.into_report(node, &request.query);
     let encode = move || {
@@ -236,7 +236,7 @@ async fn serve_report(node: &Node, request: Report) -> Bytes {
             return encoded;
         }
         match pool.try_reserve(encoded.len() as u64) {
-            Some(memory) => Bytes::from_owner(memory.attach_to(encoded)),
+            Some(memory) => Bytes::from_owner(runtime::memory::attach(encoded, memory)),
             None => request.reply(Err(Refusal::unavailable(
                 "its earlier reports are still waiting to be sent; check the link between the nodes",
             ))),

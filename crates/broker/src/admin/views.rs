@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
 use admin_api::view::node::{
     CertificateFile, ClusterLink, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
@@ -147,13 +148,21 @@ async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, Connect
     statuses
 }
 
-/// Describes this node's connections and their channels.
-pub(super) async fn clients(node: &Node) -> (Vec<ConnectionInfo>, Vec<ChannelInfo>) {
+/// Describes this node's connections and their channels, as far as `query` selects them.
+pub(super) async fn clients(
+    node: &Node,
+    query: &StatsQuery,
+) -> (Vec<ConnectionInfo>, Vec<ChannelInfo>) {
+    if !query.connections {
+        return (Vec::new(), Vec::new());
+    }
     let local_name = qualified_node_name(&node.config.node.name);
     let mut connections = Vec::new();
     let mut channels = Vec::new();
     for (record, status) in connection_statuses(node).await {
-        channels.extend(channel_infos(&local_name, &record, &status));
+        if query.channels {
+            channels.extend(channel_infos(&local_name, &record, &status));
+        }
         connections.push(connection_info(&local_name, &record, status));
     }
     (connections, channels)
@@ -195,6 +204,7 @@ fn connection_info(
         auth_mechanism: session.mechanism.to_owned(),
         state,
         channels: u32::try_from(session.channels.len()).unwrap_or(u32::MAX),
+        consumers: session.channels.iter().map(|channel| channel.consumers.len() as u64).sum(),
         channel_max: session.channel_max,
         frame_max: session.frame_max,
         heartbeat_s: u16::try_from(session.heartbeat).unwrap_or(u16::MAX),

@@ -89,7 +89,7 @@ async fn closed_end_counts_no_failed_delivery_and_logs_in_again() {
 
     for name in [DESTINATION, SOURCE] {
         await_progress(&fixture, |now| now.state == ShovelState::Running && now.pending == 1).await;
-        let connections = backend.cluster_stats(StatsQuery::CLIENTS).await.connections;
+        let connections = backend.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
         let listed = connections.iter().find(|connection| connection.name == name).unwrap();
         assert_eq!((&*listed.user, &*listed.vhost, listed.channels), ("u", "/", 1));
         let close = CloseConnection { name: name.into(), reason: "by the test".into() };
@@ -113,7 +113,7 @@ async fn revocation_cancels_the_consumer_and_closes_the_connections() {
     submit(&fixture, shovel("s", AS_USER, None)).await;
     await_running(&fixture).await;
     let has_consumer = async || {
-        let channels = backend(&fixture).cluster_stats(StatsQuery::CLIENTS).await.channels;
+        let channels = backend(&fixture).cluster_stats(StatsQuery::CHANNELS).await.channels;
         channels.iter().any(|channel| channel.consumers == 1)
     };
     assert!(until(has_consumer).await);

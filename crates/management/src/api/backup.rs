@@ -53,7 +53,7 @@ struct BackupData(Vec<u8>);
 
 fn respond(bytes: Vec<u8>, mut memory: Reservation) -> ApiResponse {
     memory.resize(bytes.len() as u64);
-    ApiResponse::Binary(Bytes::from_owner(memory.attach_to(bytes)))
+    ApiResponse::Binary(Bytes::from_owner(runtime::memory::attach(bytes, memory)))
 }
 
 fn queue_not_found() -> ApiError {

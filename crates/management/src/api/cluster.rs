@@ -261,7 +261,7 @@ async fn rebalance_leaders<N: AdminApi>(
 ) -> ApiResult {
     let names = cx.node.node_names();
     let running = cx.node.running_nodes();
-    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let cluster_stats = cx.cluster_stats(StatsQuery::QUEUES).await;
     let mut assignments = Vec::new();
     for queue in queues {
         let placement = cluster_stats.queues.get(&queue.id).map(|info| &info.placement);
@@ -288,7 +288,7 @@ async fn rebalance_leaders<N: AdminApi>(
     if !cx.query.is_true("report") {
         return Ok(ApiResponse::NoContent);
     }
-    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let cluster_stats = cx.cluster_stats(StatsQuery::QUEUES).await;
     let mut counts: BTreeMap<&str, u64> =
         running.iter().map(|node| (names.name_of(*node), 0)).collect();
     for assignment in &assignments {

@@ -207,7 +207,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
-    let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
+    let mut connections = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
     connections.retain(|connection| {
         cx.can_view_object(connection) && vhost.is_none_or(|name| connection.vhost == name)
     });
@@ -220,7 +220,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_owner_or_monitor(user == cx.username())?;
-    let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
+    let mut connections = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
     connections.retain(|connection| connection.user == user && cx.can_view_object(connection));
     respond_with_connections(&cx, &connections)
 }
@@ -240,11 +240,11 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 204)))]
 async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let stats = cx.node.cluster_stats(StatsQuery::CLIENTS).await;
+    let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
     if stats.connections.iter().all(|connection| connection.name != name) {
         require_all_reported(&cx, &stats)?;
     }
-    let connection = find_in(&cx, stats, name)?;
+    let connection = find_in(&cx, &stats, name)?;
     if !cx.owns(&connection) {
         cx.require_administrator()?;
     }
@@ -276,7 +276,7 @@ async fn close_all<N: AdminApi>(
     cx: &RequestContext<N>,
     is_selected: impl Fn(&ConnectionInfo) -> bool,
 ) -> ApiResult {
-    let stats = cx.node.cluster_stats(StatsQuery::CLIENTS).await;
+    let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
     let mut requests = Vec::new();
     for connection in &stats.connections {
         if is_selected(connection) {
@@ -311,7 +311,7 @@ fn require_all_reported<N: AdminApi>(
 async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
-    let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
+    let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
     respond_with_channels(&cx, &channels)
 }
@@ -324,7 +324,7 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
     }
-    let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
+    let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
     channels.retain(|channel| {
         cx.can_view_object(channel) && vhost.is_none_or(|name| channel.vhost == name)
     });
@@ -336,9 +336,9 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 200, body = Channel<'_>)))]
 async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let cluster_stats = cx.node.cluster_stats(with_consumers(&cx, None, StatsQuery::ALL)).await;
+    let cluster_stats = cx.cluster_stats(with_consumers(&cx, None, StatsQuery::ALL)).await;
     let found = cluster_stats.channels.iter().find(|channel| channel.name() == name);
-    let channel = found.ok_or_else(ApiError::not_found)?;
+    let channel = found.ok_or_else(|| missing(&cx, &cluster_stats, ApiError::not_found()))?;
     cx.require_object_visible(channel)?;
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
@@ -358,7 +358,7 @@ async fn list_consumers<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
     }
-    let cluster_stats = cx.node.cluster_stats(with_consumers(&cx, vhost, StatsQuery::QUEUES)).await;
+    let cluster_stats = cx.cluster_stats(with_consumers(&cx, vhost, StatsQuery::QUEUES)).await;
     let consumers = cluster_stats.consumers().filter(|&consumer| {
         cx.can_view_object(consumer) && vhost.is_none_or(|name| consumer.vhost == name)
     });
@@ -408,16 +408,29 @@ async fn close_on_its_node<N: AdminApi>(
 }
 
 async fn find<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
-    find_in(cx, cx.node.cluster_stats(StatsQuery::CLIENTS).await, name)
+    find_in(cx, &cx.cluster_stats(StatsQuery::CONNECTIONS).await, name)
 }
 
 fn find_in<N: AdminApi>(
     cx: &RequestContext<N>,
-    stats: ClusterStats,
+    stats: &ClusterStats,
     name: &str,
 ) -> ApiResult<ConnectionInfo> {
-    let found = stats.connections.into_iter().find(|connection| connection.name == name);
-    let found = found.ok_or_else(|| ApiError::missing("Connection", name))?;
-    cx.require_object_visible(&found)?;
-    Ok(found)
+    let found = stats.connections.iter().find(|connection| connection.name == name);
+    let found = found.ok_or_else(|| missing(cx, stats, ApiError::missing("Connection", name)))?;
+    cx.require_object_visible(found)?;
+    Ok(found.clone())
+}
+
+/// The error for a client that `stats` lacks: `not_found`, unless a connected node did not respond.
+fn missing<N: AdminApi>(
+    cx: &RequestContext<N>,
+    stats: &ClusterStats,
+    not_found: ApiError,
+) -> ApiError {
+    let mut others = cx.node.other_nodes().into_iter();
+    let silent = others.find(|node| node.running && !stats.nodes.contains_key(&node.name));
+    silent.map_or(not_found, |node| {
+        ApiError::unavailable(format!("node {} did not report its clients; try again", node.name))
+    })
 }

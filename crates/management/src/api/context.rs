@@ -80,6 +80,8 @@ pub struct RequestContext<N> {
     /// The user as the audit log names it, with the backend of an external user.
     pub(super) actor: String,
     pub(super) memory: UserMemory,
+    /// `None` for an administrator.
+    pub(super) tenants: Option<Arc<Tenants>>,
     /// The virtual hosts that admit an external user, among those that the request can concern.
     pub(super) external_vhosts: BTreeSet<Name>,
     pub query: Query,
@@ -219,6 +221,7 @@ pub(super) async fn guard<N: AdminApi>(
         },
         user,
         memory,
+        tenants: tenants.clone(),
         external_vhosts: BTreeSet::new(),
         query,
         headers: parts.headers.clone(),
@@ -226,7 +229,7 @@ pub(super) async fn guard<N: AdminApi>(
         raw_body: bytes::Bytes::new(),
     };
     let request = Request::from_parts(parts, body);
-    let response = Box::pin(handle(cx, template, options, tenants.clone(), request, next));
+    let response = Box::pin(handle(cx, template, options, request, next));
     match tenants {
         None => response.await,
         Some(tenants) => tenants.run(response).await.unwrap_or_else(|| {
@@ -235,20 +238,18 @@ pub(super) async fn guard<N: AdminApi>(
     }
 }
 
-/// Reads the body of an authenticated request, authorises it and runs its handler. `tenants` is
-/// `None` for an administrator.
+/// Reads the body of an authenticated request, authorises it and runs its handler.
 async fn handle<N: AdminApi>(
     mut cx: RequestContext<N>,
     template: String,
     options: RouteOptions,
-    tenants: Option<Arc<Tenants>>,
     request: Request,
     next: Next,
 ) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
     cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
-    let name = Arc::clone(&cx.user.name);
+    let (name, tenants) = (Arc::clone(&cx.user.name), cx.tenants.clone());
     // A publish mostly waits for its confirm, and its body is counted already. However, each one that
     // is in progress can exceed a storage limit.
     let storage_limit = |vhost| cx.state.vhost_limit(vhost, VhostLimit::MaxStorageBytes);

@@ -172,7 +172,7 @@ impl CollectedStats {
         if cx.query.is_true("disable_stats") {
             return stats;
         }
-        let reports = cx.node.collect_reports(StatsQuery::EXCHANGES).await;
+        let reports = cx.collect_reports(StatsQuery::EXCHANGES).await;
         stats.counters = Some(cluster_stats::sum_exchange_counters(&reports));
         let queues =
             exchanges.iter().filter_map(|item| cx.state.delay_queue(&item.vhost, &item.name));
@@ -180,7 +180,7 @@ impl CollectedStats {
         if !ids.is_empty() {
             let query =
                 StatsQuery { only_queues: Some(ids), head_timestamps: false, ..StatsQuery::QUEUES };
-            stats.delay_queues = cx.node.cluster_stats(query).await.queues;
+            stats.delay_queues = cx.cluster_stats(query).await.queues;
         }
         stats
     }

@@ -377,7 +377,7 @@ async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if !cx.state.all_queues().any(|queue| is_selected(&queue)) {
         return Ok(ok());
     }
-    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
+    let cluster_stats = cx.cluster_stats(StatsQuery::QUEUES).await;
     let has_leader = |queue: &Queue| {
         cluster_stats.queues.get(&queue.id).is_none_or(|info| info.placement.has_leader)
     };

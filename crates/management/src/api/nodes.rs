@@ -107,7 +107,7 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
     };
     let is_local = cx.node.stats().name == name;
     let query = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
-    let queues = cx.node.cluster_stats(query).await.queues;
+    let queues = cx.cluster_stats(query).await.queues;
     let (mut classic, mut quorum, mut streams, mut bodies) = (0, 0, 0, 0);
     for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.placement.node == name) {
         match cx.state.queue_by_id(id).map(|queue| queue.kind) {
@@ -202,7 +202,7 @@ async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult
 async fn fetch_node_stats<N: AdminApi>(
     cx: &RequestContext<N>,
 ) -> BTreeMap<String, (NodeStats, ChurnCounters)> {
-    let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
+    let nodes = cx.cluster_stats(StatsQuery::NODES).await.nodes;
     // Use the name that the node reports: the metadata has none for a node that has yet to register.
     let stats = nodes.into_values().filter_map(|info| Some((info.stats?, info.churn)));
     stats.map(|(stats, churn)| (stats.name.clone(), (stats, churn))).collect()

@@ -40,13 +40,11 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();
-    let (cluster_stats, queue_sums) = cx.node.cluster_totals().await;
-    let connections = cluster_stats.connections.iter();
-    let connections = connections.filter(|&connection| cx.can_view_object(connection)).count();
-    let channels =
-        cluster_stats.channels.iter().filter(|&channel| cx.can_view_object(channel)).count();
-    let consumers: u64 =
-        cluster_stats.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
+    let (cluster_stats, queue_sums) = cx.cluster_totals().await;
+    let visible = cluster_stats.connections.iter().filter(|&it| cx.can_view_object(it));
+    let connections = visible.clone().count();
+    let channels = visible.clone().map(|connection| connection.channels as usize).sum();
+    let consumers = visible.map(|connection| connection.consumers).sum();
     let queues: usize = vhosts.iter().map(|vhost| cx.state.queue_count(&vhost.name)).sum();
     let exchanges: usize = vhosts.iter().map(|vhost| cx.state.exchanges(&vhost.name).count()).sum();
     let mut churn_totals = ChurnCounters::default();

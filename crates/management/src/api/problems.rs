@@ -102,7 +102,7 @@ async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (health, copies, clients) = tokio::join!(
         cx.node.member_health(None),
         cx.node.collect(JournalCopies),
-        cx.node.cluster_stats(StatsQuery::CLIENTS),
+        cx.cluster_stats(StatsQuery::CONNECTIONS),
     );
     let names = cx.node.node_names();
     let findings = stop::evaluate(node, &cx.state, &names, &health, &copies, &clients.connections);
@@ -214,7 +214,7 @@ async fn collect_facts<N: AdminApi>(node: &N, rates: &Rates) -> Facts {
     let before = node.state();
     sleep(STARTUP_GRACE).await;
     let started_at_ms = now_ms();
-    let query = StatsQuery { clients: false, consumers: true, ..StatsQuery::ALL };
+    let query = StatsQuery { connections: false, consumers: true, ..StatsQuery::ALL };
     let (stats, health, lost_members, copies, shovels) = tokio::join!(
         timeout(STATS_TIMEOUT, node.cluster_stats(query)),
         node.member_health(None),

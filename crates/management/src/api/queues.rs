@@ -116,7 +116,7 @@ async fn row_builder<N: AdminApi>(
     query: StatsQuery,
     with_stats: bool,
 ) -> RowBuilder {
-    let cluster_stats = cx.node.cluster_stats(query).await;
+    let cluster_stats = cx.cluster_stats(query).await;
     RowBuilder {
         cluster_stats,
         state: Arc::clone(&cx.state),

@@ -57,7 +57,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         let status = if let Some(status) = reported.remove(&key) {
             status
         } else {
-            let reason = suspension.get_or_init(|| describe_suspension(&*cx.node)).await.clone();
+            let reason = suspension.get_or_init(|| describe_suspension(&cx)).await.clone();
             let progress = ShovelProgress { reason, ..ShovelProgress::default() };
             let (vhost, name) = key;
             ShovelStatus { vhost, name, since_ms: now_ms(), progress, ..ShovelStatus::default() }
@@ -70,8 +70,8 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Names the nodes that are suspended, for a shovel that no node runs. `None` if there are none.
-async fn describe_suspension(node: &impl AdminApi) -> Option<String> {
-    let nodes = node.cluster_stats(StatsQuery::NODES).await.nodes.into_values();
+async fn describe_suspension<N: AdminApi>(cx: &RequestContext<N>) -> Option<String> {
+    let nodes = cx.cluster_stats(StatsQuery::NODES).await.nodes.into_values();
     let suspended = nodes.filter_map(|info| info.stats).filter(|stats| stats.shovels_suspended);
     let names = suspended.map(|stats| stats.name).collect::<Vec<_>>().join(", ");
     (!names.is_empty())

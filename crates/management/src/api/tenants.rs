@@ -17,12 +17,14 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::statistics::SharedCollections;
+
 /// Maximum requests of one tenant that are handled at once. Further ones wait.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// How long a request may occupy the thread at a stretch without delaying the next of its user.
 const MAX_BUSY_TIME: Duration = Duration::from_millis(20);
 /// How long a cancelled request keeps its turn, because other nodes may still be working on it.
-const CANCELLATION_DELAY: Duration = Duration::from_secs(1);
+pub(super) const CANCELLATION_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of a tenant that has requests or must pause.
 #[derive(Debug)]
@@ -53,12 +55,13 @@ impl Drop for Turn<'_> {
 pub struct Tenants {
     runtime: Handle,
     turns: Mutex<BTreeMap<Name, Weak<Turns>>>,
+    pub(super) collections: SharedCollections,
 }
 
 impl Tenants {
     /// Runs requests on `runtime`.
     pub fn new(runtime: Handle) -> Self {
-        Self { runtime, turns: Mutex::default() }
+        Self { runtime, turns: Mutex::default(), collections: SharedCollections::default() }
     }
 
     /// Runs a request on the tenants' thread. Dropping the future cancels it.

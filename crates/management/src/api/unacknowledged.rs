@@ -104,7 +104,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
     let page = cx.node.unacknowledged(UnacknowledgedQuery { queue, range, max_messages }).await?;
     let mut connections = BTreeMap::new();
     if !page.messages.is_empty() {
-        let all = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
+        let all = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
         let visible = all.into_iter().filter(|connection| cx.can_view_object(connection));
         connections.extend(visible.map(|connection| (connection.id.0, connection)));
     }

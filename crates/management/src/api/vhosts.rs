@@ -214,7 +214,7 @@ pub(super) struct VhostTotals {
 impl VhostTotals {
     async fn by_vhost<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
-        let (cluster_stats, queue_sums) = cx.node.cluster_totals().await;
+        let (cluster_stats, queue_sums) = cx.cluster_totals().await;
         for sum in queue_sums {
             let depth = QueueDepth::from_sum(&sum);
             totals.entry(sum.vhost).or_default().add_queue(&sum.counters, depth);

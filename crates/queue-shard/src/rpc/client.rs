@@ -19,7 +19,7 @@
 //! | In a journal pair | the messages | [`QueueClient::fail_requests`] | failed if sent | resubscribed |
 //! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
 
-mod ended_credit;
+mod in_transit;
 pub mod waiter;
 mod window;
 
@@ -41,7 +41,7 @@ use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
-use crate::rpc::client::ended_credit::EndedCredit;
+use crate::rpc::client::in_transit::InTransitMemory;
 pub use crate::rpc::client::waiter::Waiter;
 use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
 use crate::rpc::client::window::SendWindow;
@@ -155,7 +155,7 @@ pub struct QueueClient {
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
-    ended_credit: EndedCredit,
+    in_transit: InTransitMemory,
     /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
     auto_acks: Vec<SeqRange>,
     /// The attach in progress, if any.
@@ -190,7 +190,7 @@ impl QueueClient {
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
             consumers: BTreeMap::new(),
-            ended_credit: EndedCredit::default(),
+            in_transit: InTransitMemory::default(),
             auto_acks: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
@@ -365,7 +365,7 @@ impl QueueClient {
         let Some(mut state) = self.consumers.remove(&consumer) else { return };
         state.deactivate(outboxes);
         if self.has_remote_leader() {
-            self.ended_credit.push(now, self.resend_buffer.next_number(), Box::new(state.credit));
+            self.in_transit.push(now, self.resend_buffer.next_number(), Box::new(state.credit));
         }
     }
 
@@ -373,7 +373,7 @@ impl QueueClient {
     pub(super) fn hold(&mut self, now: Timestamp, memory: Box<dyn Any + Send>) {
         if self.has_remote_leader() {
             self.submit(now, QueueCommand::Noop, Waiter::None);
-            self.ended_credit.push(now, self.resend_buffer.next_number() - 1, memory);
+            self.in_transit.push(now, self.resend_buffer.next_number() - 1, memory);
         }
     }
 
@@ -394,7 +394,7 @@ impl QueueClient {
         self.last_progress = now;
         let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
         self.leader = leader;
-        self.ended_credit = EndedCredit::default();
+        self.in_transit = InTransitMemory::default();
         self.resend_buffer.rewind();
         if leader.is_some() {
             self.drop_abandoned();
@@ -428,7 +428,7 @@ impl QueueClient {
 
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
-        let all = [self.resend_deadline(), self.deferral_deadline(), self.ended_credit.deadline()];
+        let all = [self.resend_deadline(), self.deferral_deadline(), self.in_transit.deadline()];
         all.into_iter().flatten().min()
     }
 
@@ -452,7 +452,7 @@ impl QueueClient {
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
-        self.ended_credit.expire(now, self.disk_full_at == now);
+        self.in_transit.expire(now, self.disk_full_at == now);
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
             for Request { command, reply_to } in std::mem::take(&mut self.deferred) {
                 // The connection may have closed in the meantime.
@@ -560,7 +560,7 @@ impl QueueClient {
         }
         self.send_auto_acks(now);
         let (first, next) = (self.resend_buffer.first_number(), self.resend_buffer.next_number());
-        if self.ended_credit.on_applied(first, next) {
+        if self.in_transit.on_applied(first, next) {
             self.push(now, QueueCommand::Noop, Waiter::None);
         }
     }
@@ -849,7 +849,7 @@ impl QueueClient {
     /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
     /// cancels consumers.
     pub fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
-        self.ended_credit = EndedCredit::default();
+        self.in_transit = InTransitMemory::default();
         for pending in self.resend_buffer.take_all() {
             self.fail(outboxes, pending.command, pending.waiter);
         }

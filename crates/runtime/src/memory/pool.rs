@@ -278,11 +278,6 @@ impl Reservation {
         self.bytes = bytes;
     }
 
-    /// Returns `buffer` in a wrapper that keeps this reservation until it is dropped.
-    pub fn attach_to<B: AsRef<[u8]>>(self, buffer: B) -> impl AsRef<[u8]> {
-        super::attach(buffer, self)
-    }
-
     /// Leaves the bytes reserved, for a reservation of a share to return.
     fn forget(mut self) {
         self.bytes = 0;

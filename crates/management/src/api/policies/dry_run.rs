@@ -107,7 +107,7 @@ async fn dry_run<N: AdminApi>(cx: &RequestContext<N>, is_operator: bool) -> ApiR
 
     let only_queues = Some(after.queues(vhost).map(|queue| queue.id.0).collect());
     let query = StatsQuery { only_queues, head_timestamps: false, ..StatsQuery::QUEUES };
-    let stats = cx.node.cluster_stats(query).await;
+    let stats = cx.cluster_stats(query).await;
     let mut objects = Vec::new();
     for queue in after.queues(vhost).filter(|queue| is_operator || !queue.is_internal()) {
         let [old, new] = [&*cx.state, &after].map(|state| state.effective_queue(queue));

@@ -72,6 +72,7 @@ pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
         auth_mechanism: "PLAIN".into(),
         state: ConnectionState::Running,
         channels: 1,
+        consumers: 1,
         channel_max: 2047,
         frame_max: 131_072,
         heartbeat_s: 60,

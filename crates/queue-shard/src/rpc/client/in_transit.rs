@@ -1,5 +1,5 @@
-//! Memory for messages that nobody waits for any longer, but that may still wait for a congested
-//! link. If it were released at once, new consumers and gets could add to that backlog without
+//! Keeps memory reserved for abandoned messages until they have crossed the link. If it were
+//! released at once, new consumers and gets could add to the backlog of a congested link without
 //! limit.
 
 use std::any::Any;
@@ -12,10 +12,10 @@ const TIMEOUT: Millis = Millis(600_000);
 const DISK_FULL_TIMEOUT: Millis = Millis(60_000);
 const CHECK_INTERVAL: Millis = Millis(10_000);
 
-/// Holds credit for two round trips. The report of a command can precede the deliveries of its
+/// Holds memory for two round trips. The report of a command can precede the deliveries of its
 /// batch, but the report of a command that is sent after it cannot.
 #[derive(Debug, Default)]
-pub(super) struct EndedCredit {
+pub(super) struct InTransitMemory {
     /// Oldest first.
     entries: Vec<Entry>,
     checked_at: Timestamp,
@@ -30,7 +30,7 @@ struct Entry {
     is_second: bool,
 }
 
-impl EndedCredit {
+impl InTransitMemory {
     /// Adds the memory for the messages that commands up to `number` may cause.
     pub(super) fn push(&mut self, now: Timestamp, number: u64, memory: Box<dyn Any + Send>) {
         self.entries.push(Entry { _memory: memory, ended_at: now, number, is_second: false });
