@@ -6,6 +6,7 @@ use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 
 use super::Queue;
+use crate::consumers::Consumer;
 use crate::message::SortedRun;
 use crate::meta::MessageMeta;
 
@@ -61,7 +62,7 @@ impl Queue {
         for run in self.acquired.runs_from(first) {
             sources.push(to_source(run, Stage::Unsettled, false));
         }
-        for consumer in self.consumers.iter() {
+        for consumer in self.consumers_with_messages() {
             for run in consumer.unsettled.runs_from(first) {
                 sources.push(to_source(run, Stage::Unsettled, true));
             }
@@ -85,7 +86,7 @@ impl Queue {
         for run in self.acquired.runs_from(first) {
             sources.push(to_source(run, HolderId::Move, false));
         }
-        for consumer in self.consumers.iter() {
+        for consumer in self.consumers_with_messages() {
             let holder = HolderId::Consumer(consumer.subscription.consumer);
             for run in consumer.unsettled.runs_from(first) {
                 sources.push(to_source(run, holder, false));
@@ -94,6 +95,12 @@ impl Queue {
             sources.push(to_source(Box::new(assigned), holder, false));
         }
         merge(sources)
+    }
+
+    /// Spares a queue with thousands of idle consumers their sources, which allocate.
+    fn consumers_with_messages(&self) -> impl Iterator<Item = &Consumer> {
+        let all = self.consumers.iter();
+        all.filter(|it| !it.unsettled.is_empty() || !it.credit.waiting().is_empty())
     }
 
     /// When `holder` received an unsettled message. `None` while the message waits for credit.
