@@ -34,7 +34,7 @@ pub struct StatsQuery {
     pub exchanges: bool,
     /// Read the oldest message of classic queues from disk if their timestamp needs it.
     pub head_timestamps: bool,
-    /// Whether a user who is not an administrator asks. Such queries get only a share of the node.
+    /// Whether the query is for a tenant. Its reports take turns with those for other tenants.
     pub for_tenant: bool,
 }
 

@@ -51,15 +51,14 @@ impl ReportTurns {
     }
 }
 
-/// Names the share of turns and memory that `query` uses. A tenant uses that of the virtual host of
-/// its first queue, or without queues a common one. Administrators and the node have their own.
+/// Names the share of turns and memory that `query` uses, so that large reports fail only their own
+/// kind. Queries that select queues have one for each virtual host, by their first queue, and
+/// another for its tenants. Any other query shares only with equal ones.
 pub(super) fn share_name(node: &Node, query: &StatsQuery) -> String {
-    if !query.for_tenant {
-        return String::new();
-    }
-    let (state, ids) = (node.router.state(), query.selected_queues().unwrap_or_default());
-    let vhost = ids.into_iter().find_map(|id| Some(&*state.queue_by_id(id)?.vhost));
-    format!("tenants:{}", vhost.unwrap_or_default())
+    let Some(ids) = query.selected_queues() else { return format!("{query:?}") };
+    let state = node.router.state();
+    let vhost = ids.into_iter().find_map(|id| Some(&state.queue_by_id(id)?.vhost));
+    format!("{vhost:?} {}", query.for_tenant)
 }
 
 /// Collects the local statistics selected by `query`.

@@ -215,7 +215,8 @@ impl ChannelHandler for Node {
 /// Encodes a report for another node, and keeps a large one reserved until it has been written.
 ///
 /// This node does not learn that a request was cancelled, so it must bound the work itself. Clients
-/// decide how large the reports on consumers are, so those take turns, like all of tenants.
+/// decide how large the reports on consumers are, so those take turns, as do all reports for
+/// tenants.
 async fn serve_report(node: &Node, request: Report) -> Bytes {
     let busy = || request.reply(Err(Refusal::unavailable("it is busy with other reports")));
     let views = timeout(Report::TIMEOUT, report::collect_views(node, &request.query)).await;

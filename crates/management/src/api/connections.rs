@@ -336,10 +336,12 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 200, body = Channel<'_>)))]
 async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let cluster_stats = cx.cluster_stats(with_consumers(&cx, None, StatsQuery::ALL)).await;
-    let found = cluster_stats.channels.iter().find(|channel| channel.name() == name);
-    let channel = found.ok_or_else(|| missing(&cx, &cluster_stats, ApiError::not_found()))?;
+    let clients = cx.cluster_stats(StatsQuery::CHANNELS).await;
+    let found = clients.channels.iter().find(|channel| channel.name() == name).cloned();
+    let channel = &found.ok_or_else(|| missing(&cx, &clients, ApiError::not_found()))?;
+    drop(clients);
     cx.require_object_visible(channel)?;
+    let cluster_stats = cx.cluster_stats(consumers_query(&cx, Some(&channel.vhost))).await;
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
     });
@@ -358,25 +360,20 @@ async fn list_consumers<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
     }
-    let cluster_stats = cx.cluster_stats(with_consumers(&cx, vhost, StatsQuery::QUEUES)).await;
+    let cluster_stats = cx.cluster_stats(consumers_query(&cx, vhost)).await;
     let consumers = cluster_stats.consumers().filter(|&consumer| {
         cx.can_view_object(consumer) && vhost.is_none_or(|name| consumer.vhost == name)
     });
     list::respond(consumers.map(Consumer::new), &cx.query)
 }
 
-/// Adds the consumers of `vhost` to a query, or those of all virtual hosts that the user monitors.
-fn with_consumers<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: Option<&str>,
-    mut query: StatsQuery,
-) -> StatsQuery {
+/// Selects the consumers of `vhost`, or those of all virtual hosts that the user monitors.
+fn consumers_query<N: AdminApi>(cx: &RequestContext<N>, vhost: Option<&str>) -> StatsQuery {
     let mut vhosts = cx.monitored_vhosts();
     vhosts.retain(|candidate| vhost.is_none_or(|name| &*candidate.name == name));
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
-    query.only_queues = Some(queues.map(|queue| queue.id.0).collect());
-    query.consumers = true;
-    query
+    let only_queues = Some(queues.map(|queue| queue.id.0).collect());
+    StatsQuery { only_queues, consumers: true, head_timestamps: false, ..StatsQuery::QUEUES }
 }
 
 fn respond_with_connections<N>(cx: &RequestContext<N>, items: &[ConnectionInfo]) -> ApiResult {

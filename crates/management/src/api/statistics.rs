@@ -1,6 +1,7 @@
 //! Collects the statistics of the cluster for a request.
 //!
-//! Every collection occupies all nodes, so concurrent requests of tenants share one.
+//! Every node builds a report for a query, so concurrent requests of tenants with equal queries
+//! share one collection.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;

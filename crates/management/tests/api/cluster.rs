@@ -233,13 +233,28 @@ async fn clients_of_all_nodes_are_listed() {
     assert_eq!(consumers[0]["channel_details"]["peer_port"], 6000);
     let overview = api.get("overview").await.json;
     assert_eq!(overview["object_totals"]["connections"], 2);
-    assert_eq!(overview["object_totals"]["consumers"], 1);
+    assert_eq!(overview["object_totals"]["consumers"], 2);
     assert_eq!(overview["queue_totals"]["messages"], 5);
     assert_eq!(overview["message_stats"]["publish"], 30);
     // Metrics cover only the local node.
     let text = api.scrape("/metrics").await.text;
     assert!(text.contains("\nrabbitmq_connections 1\n"));
     assert!(text.contains("\nrabbitmq_queue_messages 0\n"));
+}
+
+#[tokio::test]
+async fn tenants_collect_all_statistics_within_their_limits() {
+    let (api, _) = setup_cluster();
+    let tenant = api.create_user("mona", "monitoring", true).await;
+    for path in ["overview", "connections", "channels", "consumers", "queues", "exchanges", "nodes"]
+    {
+        for (client, is_tenant) in [(&api, false), (&tenant, true)] {
+            assert_eq!(client.get(path).await.status, 200);
+            let queries = api.node.take_stats_queries();
+            assert_eq!(queries[0].for_tenant, is_tenant, "{path}");
+            assert_eq!(queries[0].connections && queries[0].channels, path == "channels", "{path}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -97,7 +97,7 @@ impl Queue {
         merge(sources)
     }
 
-    /// Spares a queue with thousands of idle consumers their sources, which allocate.
+    /// Skips idle consumers, because each source allocates and a queue can have thousands.
     fn consumers_with_messages(&self) -> impl Iterator<Item = &Consumer> {
         let all = self.consumers.iter();
         all.filter(|it| !it.unsettled.is_empty() || !it.credit.waiting().is_empty())
