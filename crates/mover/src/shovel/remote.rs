@@ -9,6 +9,7 @@ use std::time::Duration;
 use admin_api::shovels::{EndpointUri, QueueTarget, RemoteUri};
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk};
+use amq_protocol_types::FieldTable;
 use amqp_client::{Client, Error, Options};
 use gateway::SHOVEL_NAME_PREFIX;
 use model::refusal::code;
@@ -106,6 +107,10 @@ fn look_up(queue: &str) -> Declare {
     Declare { queue: queue.into(), passive: true, ..Declare::default() }
 }
 
+fn durable_queue(queue: &str, arguments: FieldTable) -> Declare {
+    Declare { queue: queue.into(), durable: true, arguments, ..Declare::default() }
+}
+
 async fn declare(client: &mut Client, declare: Declare) -> Result<DeclareOk, Error> {
     match client.call(AMQPClass::Queue(Queue::Declare(declare))).await? {
         AMQPClass::Queue(Queue::DeclareOk(declared)) => Ok(declared),
@@ -118,10 +123,27 @@ async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<Declar
     match (declare(client, look_up(&queue.name)).await, queue.arguments.clone()) {
         (Err(Error::Closed { code: code::NOT_FOUND, .. }), Some(arguments)) => {
             client.reopen_channel().await?;
-            let durable =
-                Declare { passive: false, durable: true, arguments, ..look_up(&queue.name) };
-            declare(client, durable).await
+            declare(client, durable_queue(&queue.name, arguments)).await
         }
         (found, _) => found,
+    }
+}
+
+/// Whether an existing queue is known to be auto-delete, transient or server-named.
+///
+/// AMQP reveals the flags of a queue only by refusing a declaration that differs from them.
+async fn is_temporary(client: &mut Client, queue: &QueueTarget) -> Result<bool, Error> {
+    if queue.name.starts_with("amq.gen-") {
+        return Ok(true);
+    }
+    let Some(arguments) = queue.arguments.clone() else { return Ok(false) };
+    match declare(client, durable_queue(&queue.name, arguments)).await {
+        Err(Error::Closed {
+            code: code::PRECONDITION_FAILED | code::ACCESS_REFUSED, text, ..
+        }) => {
+            client.reopen_channel().await?;
+            Ok(text.contains("arg 'auto_delete'") || text.contains("arg 'durable'"))
+        }
+        result => result.map(|_| false),
     }
 }

@@ -1,5 +1,6 @@
 //! Messages that a shovel cannot forward, and connections that keep failing.
 
+use e2e::client::topology::AUTO_DELETE;
 use e2e::proxy::Proxy;
 
 use super::*;
@@ -35,6 +36,34 @@ fn unforwardable_messages_stay_in_the_source_and_the_others_pass() {
         until_equal("the source keeps them", &2, || ready(&mut large_client, "source"));
         large_client.purge(1, "source").unwrap();
         small_client.purge(1, "destination").unwrap();
+    }
+}
+
+#[test]
+fn pause_does_not_delete_an_auto_delete_source() {
+    let (small, _, mut receiver) =
+        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
+        client.declare_queue(1, "temporary", DURABLE | AUTO_DELETE, &table! {}).unwrap();
+        // Each large message takes the whole prefetch, so the shovel pauses to raise it.
+        for range in [0..10, 10..20] {
+            client.publish_to_queue(1, "temporary", vec![0; 2000]).unwrap();
+            client.round_trip(1).unwrap();
+            publish(node.amqp, ("", "temporary"), &Properties::persistent(), range);
+        }
+        let overrides = json!({
+            "src-uri": uri, "src-queue": "temporary", "src-prefetch-count": 1,
+            "dest-uri": remote_uri(small.amqp),
+        });
+        put_shovel(&api, &overrides);
+        take_distinct(&mut receiver, 20);
+        until_equal("one consumer remains", &1, || {
+            client.inspect_queue(1, "temporary").unwrap().consumers
+        });
+        assert_success(&api.delete(PARAMETER));
+        until("the queue is deleted", || api.get("queues/%2F/temporary").status == 404);
+        receiver.purge(1, "destination").unwrap();
     }
 }
 

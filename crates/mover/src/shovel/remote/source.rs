@@ -1,4 +1,7 @@
 //! Consumes from another broker.
+//!
+//! Cancelling the last consumer deletes an auto-delete queue with its messages. During a pause, such
+//! a queue therefore has a placeholder consumer, which holds one message without storing it.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -15,11 +18,12 @@ use amqp_codec::table;
 use model::message::Message;
 use tokio::time::Instant;
 
-use super::{declare, ensure_queue, look_up};
+use super::{declare, ensure_queue, is_temporary, look_up};
 use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
     MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
+use crate::shovel::stream::Position;
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
 const MAX_PROPERTIES_BYTES: usize = 1 << 20;
@@ -29,6 +33,7 @@ const MAX_UNSETTLED: usize = 20_000;
 const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+const PLACEHOLDER_TAG: &str = "leveret-paused-shovel";
 
 /// Runs a source; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn serve(
@@ -37,8 +42,11 @@ pub(in crate::shovel) async fn serve(
     budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> Result<(), Error> {
-    let declared = match &spec.origin {
-        Origin::Queue(queue) => ensure_queue(&mut client, queue).await?,
+    let (declared, needs_placeholder) = match &spec.origin {
+        Origin::Queue(queue) => {
+            let declared = ensure_queue(&mut client, queue).await?;
+            (declared, !spec.is_stream() && is_temporary(&mut client, queue).await?)
+        }
         Origin::Exchange { name, binding_key } => {
             let declared =
                 declare(&mut client, Declare { exclusive: true, ..Declare::default() }).await?;
@@ -46,7 +54,7 @@ pub(in crate::shovel) async fn serve(
             let bind =
                 Bind { queue: declared.queue.clone(), exchange, routing_key, ..Bind::default() };
             client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
-            declared
+            (declared, false)
         }
     };
     channels.emit(SourceEvent::Opened { ready: declared.message_count.into(), stream_id: None });
@@ -58,6 +66,8 @@ pub(in crate::shovel) async fn serve(
         queue: declared.queue.to_string(),
         consumer: Consumer::None,
         has_consumed: false,
+        needs_placeholder,
+        has_placeholder: false,
         memory: MemoryRequest::default(),
         incoming: None,
         unsettled: BTreeSet::new(),
@@ -70,6 +80,11 @@ enum Consumer {
     Active,
     /// Deliveries are skipped. After `basic.cancel-ok`, all but these are requeued.
     Cancelling {
+        keep: BTreeSet<u64>,
+    },
+    /// Only the placeholder is subscribed. Deliveries are skipped, and the next subscription
+    /// requeues all but these.
+    Paused {
         keep: BTreeSet<u64>,
     },
 }
@@ -97,6 +112,9 @@ struct Source<'a> {
     queue: String,
     consumer: Consumer,
     has_consumed: bool,
+    /// Whether the queue may be auto-delete, and the source is not closing.
+    needs_placeholder: bool,
+    has_placeholder: bool,
     memory: MemoryRequest,
     incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
@@ -114,6 +132,7 @@ impl Source<'_> {
                     if is_open =>
                 {
                     is_open = count > 0;
+                    self.needs_placeholder &= is_open;
                     commands.extend((!is_open).then_some(SourceCommand::Pause { keep: Vec::new() }));
                     self.execute(take(&mut commands));
                 }
@@ -133,25 +152,24 @@ impl Source<'_> {
     }
 
     fn execute(&mut self, commands: Vec<SourceCommand>) {
-        let consumer_tag = || self.spec.consumer_tag.as_str().into();
+        let consumer_tag = &self.spec.consumer_tag;
         let mut acks = BTreeSet::new();
         for command in commands {
             match command {
                 SourceCommand::Ack(tag) => drop(acks.insert(tag)),
                 SourceCommand::Subscribe(start, prefetch_count) => {
-                    let qos = Qos { prefetch_count, global: false };
-                    self.client.send(&AMQPClass::Basic(Basic::Qos(qos)));
-                    // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that
-                    // only another queue type supports, and the type of the queue is unknown.
-                    let arguments = start.consumer_arguments(&self.spec.consumer_arguments);
-                    let (queue, consumer_tag) = (self.queue.as_str().into(), consumer_tag());
-                    let consume = Consume { queue, consumer_tag, arguments, ..Consume::default() };
-                    self.client.send(&AMQPClass::Basic(Basic::Consume(consume)));
+                    if let Consumer::Paused { keep } = &self.consumer {
+                        self.settle(&self.unsettled - keep, requeue);
+                    }
+                    self.consume(consumer_tag, start, prefetch_count);
+                    self.set_placeholder(false);
                     self.consumer = Consumer::Active;
                 }
                 SourceCommand::Pause { keep } => {
+                    self.set_placeholder(self.needs_placeholder);
                     // A broker also confirms the cancellation of an unknown consumer.
-                    let cancel = Cancel { consumer_tag: consumer_tag(), nowait: false };
+                    let cancel =
+                        Cancel { consumer_tag: consumer_tag.as_str().into(), nowait: false };
                     self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
                     self.consumer = Consumer::Cancelling { keep: keep.into_iter().collect() };
                     (self.incoming, self.memory) = (None, MemoryRequest::default());
@@ -159,6 +177,26 @@ impl Source<'_> {
             }
         }
         self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
+    }
+
+    fn consume(&mut self, consumer_tag: &str, start: Position, prefetch_count: u16) {
+        self.client.send(&AMQPClass::Basic(Basic::Qos(Qos { prefetch_count, global: false })));
+        // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that only another
+        // queue type supports, and the type of the queue is unknown.
+        let arguments = start.consumer_arguments(&self.spec.consumer_arguments);
+        let (queue, consumer_tag) = (self.queue.as_str().into(), consumer_tag.into());
+        let consume = Consume { queue, consumer_tag, arguments, ..Consume::default() };
+        self.client.send(&AMQPClass::Basic(Basic::Consume(consume)));
+    }
+
+    fn set_placeholder(&mut self, is_needed: bool) {
+        if is_needed && !self.has_placeholder {
+            self.consume(PLACEHOLDER_TAG, Position::Initial, 1);
+        } else if !is_needed && self.has_placeholder {
+            let cancel = Cancel { consumer_tag: PLACEHOLDER_TAG.into(), nowait: true };
+            self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
+        }
+        self.has_placeholder = is_needed;
     }
 
     fn settle(&mut self, tags: BTreeSet<u64>, settlement: impl Fn(u64, bool) -> Settlement) {
@@ -224,9 +262,10 @@ impl Source<'_> {
                 Event::Method(AMQPClass::Basic(Basic::CancelOk(_))),
                 Consumer::Cancelling { keep },
             ) => {
-                let tags = &self.unsettled - &*keep;
-                self.settle(tags, requeue);
-                self.consumer = Consumer::None;
+                let keep = take(keep);
+                self.settle(&self.unsettled - &keep, requeue);
+                self.consumer =
+                    if self.has_placeholder { Consumer::Paused { keep } } else { Consumer::None };
                 self.channels.emit(SourceEvent::Paused);
             }
             (Event::Method(_) | Event::Confirm(_) | Event::Blocked, _) => {}
@@ -319,7 +358,6 @@ mod tests {
     use super::*;
     use crate::shovel::budget::NodeBudget;
     use crate::shovel::endpoint::Channels;
-    use crate::shovel::stream::Position;
 
     /// Runs a source on a broker that sends `count` messages of `size` bytes, whatever it is asked.
     /// Returns the error, and the number of deliveries that the source has passed on.
@@ -331,6 +369,7 @@ mod tests {
         }
         for method in [
             AMQPClass::Channel(Channel::OpenOk(<_>::default())),
+            AMQPClass::Queue(Queue::DeclareOk(<_>::default())),
             AMQPClass::Queue(Queue::DeclareOk(<_>::default())),
             AMQPClass::Basic(Basic::ConsumeOk(<_>::default())),
         ] {
