@@ -50,13 +50,13 @@ pub struct WorkloadSpec {
 }
 
 impl WorkloadSpec {
-    /// Returns a spec for 100-byte messages, published as fast as they are confirmed.
+    /// Returns a spec for 5,000 messages of 100 bytes per second.
     pub fn new(queue: &str, publisher: &[SocketAddr], consumer: &[SocketAddr]) -> Self {
         Self {
             queue: queue.to_owned(),
             publisher: publisher.to_vec(),
             consumer: consumer.to_vec(),
-            rate: 1_000_000,
+            rate: 5000,
             burst: 0,
             size: 100,
             timeout: Duration::from_secs(30),
@@ -462,9 +462,10 @@ fn publish_session(
         if !delay.is_zero() {
             client.flush()?;
             thread::sleep(delay);
+            // This blocks for a timer tick, which would cap the rate of a publisher that is behind.
+            client.read_available();
         }
         if sent.is_multiple_of(WINDOW / 4) || !delay.is_zero() {
-            client.read_available();
             client.take_confirms(1, confirms);
             if sent > WINDOW {
                 client.await_confirms(1, confirms, sent - WINDOW)?;

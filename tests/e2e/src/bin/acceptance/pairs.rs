@@ -105,7 +105,7 @@ impl std::fmt::Display for Throughput {
 /// Publishes to the first node as fast as possible for `duration`.
 fn run_unthrottled(cluster: &mut Cluster, duration: Duration) -> (Throughput, WorkloadReport) {
     let spec = WorkloadSpec::new("q", &[cluster.amqp(0)], &[]);
-    let load = spec.start();
+    let load = WorkloadSpec { rate: u32::MAX, ..spec }.start();
     load.await_more_confirms(1000);
     let cpu_times = |cluster: &mut Cluster| [0, 1].map(|node| cluster.node(node).cpu_time());
     let (before, first, started) = (cpu_times(cluster), load.confirmed(), Instant::now());
