@@ -3,7 +3,9 @@
 # Usage: python.sh [PACKAGE==VERSION]... The additional packages get a virtualenv named after the first.
 set -euo pipefail
 pika=1.4.4
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika${1:+-${1/==/-}}
+# By default, the other clients of `make test`. `make deps` installs them, so that no test times out doing so.
+[ $# -gt 0 ] || set -- paho-mqtt==2.2.0 stomp.py==9.0.0 websocket-client==1.9.2
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika-${1/==/-}
 if [ ! -x "$cache/ready" ]; then
   mkdir -p "$cache"
   exec 9>"$cache/lock"

@@ -31,8 +31,8 @@ pub fn binary() -> PathBuf {
     std::env::var_os("LEVERET_BIN").map_or_else(|| BUILT.clone(), PathBuf::from)
 }
 
-/// Returns a Python interpreter with pika: `E2E_PYTHON` if set, otherwise a cached virtual
-/// environment, which is created on first use.
+/// Returns a Python interpreter with the client libraries: `E2E_PYTHON` if set, otherwise a cached
+/// virtual environment, which is created on first use.
 pub fn python() -> std::ffi::OsString {
     std::env::var_os("E2E_PYTHON").unwrap_or_else(|| {
         run_in_workspace(Command::new("bash").arg("crates/xtask/scripts/python.sh")).trim().into()

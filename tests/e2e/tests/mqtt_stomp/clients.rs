@@ -12,8 +12,6 @@ use crate::tls::{issue_certificate, openssl};
 
 const LISTENERS: [&str; 8] =
     ["mqtt", "mqtts", "web_mqtt", "web_mqtts", "stomp", "stomps", "web_stomp", "web_stomps"];
-const PYTHON_PACKAGES: [&str; 3] =
-    ["paho-mqtt==2.2.0", "stomp.py==9.0.0", "websocket-client==1.9.2"];
 const PYTHON_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/mqtt_stomp.py");
 const NODE_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/web-clients.cjs");
 
@@ -120,9 +118,8 @@ fn mosquitto_clients() {
 
 #[test]
 fn paho_stomp_py_and_pika_exchange_messages_with_properties() {
-    let python = node::python_with(&PYTHON_PACKAGES);
     let Some(fixture) = Fixture::start(NodeBuilder::new()) else { return };
-    fixture.run_script(python, PYTHON_SCRIPT, &[]);
+    fixture.run_script(node::python(), PYTHON_SCRIPT, &[]);
 }
 
 #[test]
