@@ -42,6 +42,8 @@ pub enum Event<'a> {
 pub struct Start<'a> {
     /// `None` for a message that the broker returns as unroutable.
     pub delivery: Option<Delivery>,
+    /// The consumer that receives the delivery. Meaningless for a returned message.
+    pub consumer_tag: &'a str,
     /// The exchange and the routing key as two short strings, which need not be UTF-8.
     pub route: &'a [u8],
     pub properties_len: usize,
@@ -78,6 +80,7 @@ pub struct Decoder {
     start: usize,
     end: usize,
     expected: Expected,
+    consumer_tag: String,
     route: Vec<u8>,
     last_tag: u64,
     blocked: Option<String>,
@@ -87,8 +90,8 @@ impl Decoder {
     /// Creates a decoder that buffers `capacity` bytes, or 16 KiB if that is more.
     pub fn new(capacity: usize) -> Self {
         let buffer = vec![0; capacity.max(2 * MAX_METHOD_BYTES as usize)].into();
-        let (expected, route) = (Expected::Method, Vec::new());
-        Self { buffer, start: 0, end: 0, expected, route, last_tag: 0, blocked: None }
+        let (expected, consumer_tag, route) = (Expected::Method, String::new(), Vec::new());
+        Self { buffer, start: 0, end: 0, expected, consumer_tag, route, last_tag: 0, blocked: None }
     }
 
     /// The reason from `connection.blocked`, while the connection is blocked.
@@ -158,7 +161,8 @@ impl Decoder {
                         left: properties_len,
                         body_left: body_len,
                     };
-                    let start = Start { delivery, route: &self.route, properties_len, body_len };
+                    let Self { consumer_tag, route, .. } = self;
+                    let start = Start { delivery, consumer_tag, route, properties_len, body_len };
                     return Ok(Some(Event::Start(start)));
                 }
                 (Some(FrameKind::Body), CHANNEL, Expected::Body { left })
@@ -207,6 +211,7 @@ impl Decoder {
                 if deliver.delivery_tag != self.last_tag {
                     return Err(Error::Protocol("a delivery tag out of sequence"));
                 }
+                deliver.consumer_tag.clone_into(&mut self.consumer_tag);
                 (Some(Delivery { tag: self.last_tag, redelivered: deliver.redelivered }), route)
             }
             (CHANNEL, deliver::RETURN) => (None, deliver::parse_return(payload).ok_or(MALFORMED)?),

@@ -70,6 +70,7 @@ pub(super) fn shovel_parameter(
         "src-uri": source_uri,
         "src-queue": queue,
         "src-predeclared": true,
+        "src-auto-delete": false,
         "src-delivery-limit": source.delivery_limit().map_or(json!(without_limit), Value::from),
         "dest-uri": format!("amqp:///{}", encode_segment(vhost)),
         "dest-queue": queue,

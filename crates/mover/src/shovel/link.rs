@@ -198,6 +198,7 @@ impl Link {
 
     pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent) {
         match event {
+            SourceEvent::Temporary => self.cursor.on_ordinary_queue(),
             SourceEvent::Opened { ready, stream_id } => {
                 self.source = End { connection: Connection::Open, error: None };
                 self.cursor.on_opened(ready, stream_id);

@@ -129,21 +129,24 @@ async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<Declar
     }
 }
 
-/// Whether an existing queue is known to be auto-delete, transient or server-named.
+/// Whether an existing queue is auto-delete, transient or server-named, or `None` if unknown.
 ///
 /// AMQP reveals the flags of a queue only by refusing a declaration that differs from them.
-async fn is_temporary(client: &mut Client, queue: &QueueTarget) -> Result<bool, Error> {
+/// RabbitMQ and Leveret name the first difference, in the order durable, auto-delete, arguments.
+async fn is_temporary(client: &mut Client, queue: &QueueTarget) -> Result<Option<bool>, Error> {
     if queue.name.starts_with("amq.gen-") {
-        return Ok(true);
+        return Ok(Some(true));
     }
-    let Some(arguments) = queue.arguments.clone() else { return Ok(false) };
+    let Some(arguments) = queue.arguments.clone() else { return Ok(None) };
     match declare(client, durable_queue(&queue.name, arguments)).await {
         Err(Error::Closed {
             code: code::PRECONDITION_FAILED | code::ACCESS_REFUSED, text, ..
         }) => {
             client.reopen_channel().await?;
-            Ok(text.contains("arg 'auto_delete'") || text.contains("arg 'durable'"))
+            let differs = |name| text.contains(&format!("inequivalent arg '{name}"));
+            let is_temporary = differs("auto_delete") || differs("durable");
+            Ok((is_temporary || differs("x-")).then_some(is_temporary))
         }
-        result => result.map(|_| false),
+        result => result.map(|_| Some(false)),
     }
 }

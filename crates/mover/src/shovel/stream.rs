@@ -221,7 +221,7 @@ impl StreamCursor {
         Verdict::Forward
     }
 
-    fn on_ordinary_queue(&mut self) {
+    pub(super) fn on_ordinary_queue(&mut self) {
         if !self.has_configured_offset {
             (self.phase, self.next) = (Phase::Queue, StreamPosition::default());
             (self.last_confirmed, self.first_unforwardable) = (None, None);

@@ -44,17 +44,27 @@ fn pause_does_not_delete_an_auto_delete_source() {
     let (small, _, mut receiver) =
         start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
     let (node, api, mut client) = start_node(NodeBuilder::new());
-    for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
+    assert_success(&api.put("users/reader", &json!({ "password": "secret", "tags": "" })));
+    let permissions = json!({ "configure": "", "write": "", "read": ".*" });
+    assert_success(&api.put("permissions/%2F/reader", &permissions));
+    let plain = Properties::persistent();
+    let from_stream = Properties::with_headers(table! { "x-stream-offset" => 7_i64 });
+    for (uri, is_predeclared, properties) in [
+        (LOCAL.to_owned(), false, &from_stream),
+        (remote_uri(node.amqp), false, &from_stream),
+        (remote_uri(node.amqp), true, &plain),
+        (format!("amqp://reader:secret@{}/%2F", node.amqp), false, &plain),
+    ] {
         client.declare_queue(1, "temporary", DURABLE | AUTO_DELETE, &table! {}).unwrap();
         // Each large message takes the whole prefetch, so the shovel pauses to raise it.
         for range in [0..10, 10..20] {
-            client.publish_to_queue(1, "temporary", vec![0; 2000]).unwrap();
+            client.publish(1, "", "temporary", properties, vec![0; 2000]).unwrap();
             client.round_trip(1).unwrap();
-            publish(node.amqp, ("", "temporary"), &Properties::persistent(), range);
+            publish(node.amqp, ("", "temporary"), properties, range);
         }
         let overrides = json!({
             "src-uri": uri, "src-queue": "temporary", "src-prefetch-count": 1,
-            "dest-uri": remote_uri(small.amqp),
+            "src-predeclared": is_predeclared, "dest-uri": remote_uri(small.amqp),
         });
         put_shovel(&api, &overrides);
         take_distinct(&mut receiver, 20);

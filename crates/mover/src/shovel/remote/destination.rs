@@ -177,7 +177,8 @@ mod tests {
             }
         };
         publish(&mut unconfirmed, before);
-        let start = Start { delivery: None, route: b"r", properties_len: 2, body_len: 1 };
+        let start =
+            Start { delivery: None, consumer_tag: "", route: b"r", properties_len: 2, body_len: 1 };
         for event in [Event::Start(start), Event::Body(&[returned]), Event::End] {
             unconfirmed.on_event(&event, |_| unreachable!()).unwrap();
         }

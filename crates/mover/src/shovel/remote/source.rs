@@ -34,6 +34,8 @@ const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 const PLACEHOLDER_TAG: &str = "leveret-paused-shovel";
+/// A lower delivery limit leaves no room for the placeholder's requeues, which some brokers count.
+const MIN_PLACEHOLDER_LIMIT: u64 = 20;
 
 /// Runs a source; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn serve(
@@ -45,7 +47,16 @@ pub(in crate::shovel) async fn serve(
     let (declared, needs_placeholder) = match &spec.origin {
         Origin::Queue(queue) => {
             let declared = ensure_queue(&mut client, queue).await?;
-            (declared, !spec.is_stream() && is_temporary(&mut client, queue).await?)
+            let is_temporary = match spec.is_auto_delete {
+                _ if spec.is_stream() => Some(false),
+                None => is_temporary(&mut client, queue).await?,
+                known => known,
+            };
+            if is_temporary == Some(true) {
+                channels.emit(SourceEvent::Temporary);
+            }
+            let is_safe = spec.delivery_limit.is_none_or(|limit| limit >= MIN_PLACEHOLDER_LIMIT);
+            (declared, is_temporary.unwrap_or(is_safe))
         }
         Origin::Exchange { name, binding_key } => {
             let declared =
@@ -161,6 +172,8 @@ impl Source<'_> {
                     if let Consumer::Paused { keep } = &self.consumer {
                         self.settle(&self.unsettled - keep, requeue);
                     }
+                    // Only a stream accepts an offset, and a stream is never auto-delete.
+                    self.needs_placeholder &= start == Position::Initial;
                     self.consume(consumer_tag, start, prefetch_count);
                     self.set_placeholder(false);
                     self.consumer = Consumer::Active;
@@ -232,7 +245,9 @@ impl Source<'_> {
             (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
                 if self.has_consumed =>
             {
-                if matches!(consumer, Consumer::None) {
+                // In a stream, the placeholder has read at another position than the shovel.
+                let is_stray = !self.needs_placeholder && start.consumer_tag == PLACEHOLDER_TAG;
+                if is_stray || matches!(consumer, Consumer::None) {
                     ack::write(self.client.output.tail(), CHANNEL, requeue(delivery.tag, false));
                 } else {
                     self.unsettled.insert(delivery.tag);
@@ -242,7 +257,7 @@ impl Source<'_> {
                 {
                     return Err(Error::Protocol("more messages than the prefetch count allows"));
                 }
-                self.incoming = matches!(consumer, Consumer::Active)
+                self.incoming = (!is_stray && matches!(consumer, Consumer::Active))
                     .then(|| Incoming::new(delivery, start, self.budget));
             }
             (Event::Start(_), _) => return Err(Error::UNSOLICITED),
@@ -344,6 +359,8 @@ fn settle(unsettled: &mut BTreeSet<u64>, tags: BTreeSet<u64>) -> Vec<(u64, bool)
 
 #[cfg(test)]
 mod tests {
+    use std::ops::RangeInclusive;
+
     use admin_api::shovels::ShovelSpec;
     use amq_protocol::protocol::channel::AMQPMethod as Channel;
     use amq_protocol::protocol::connection::AMQPMethod as Connection;
@@ -352,16 +369,41 @@ mod tests {
     use amqp_codec::method::write_method;
     use amqp_codec::output::OutputBuffer;
     use runtime::memory::Pool;
-    use tokio::io::AsyncWriteExt as _;
+    use tokio::io::{AsyncWriteExt as _, DuplexStream};
     use tokio::sync::mpsc;
+    use tokio::task::JoinHandle;
 
     use super::*;
     use crate::shovel::budget::NodeBudget;
     use crate::shovel::endpoint::Channels;
 
-    /// Runs a source on a broker that sends `count` messages of `size` bytes, whatever it is asked.
-    /// Returns the error, and the number of deliveries that the source has passed on.
-    async fn flood(subscribes: bool, count: u64, size: usize) -> (String, usize) {
+    /// A source whose broker has accepted the first subscription, and ignores what it is asked.
+    struct Fixture {
+        broker: DuplexStream,
+        source: JoinHandle<Result<(), Error>>,
+        commands: mpsc::UnboundedSender<SourceCommand>,
+        events: mpsc::UnboundedReceiver<SourceEvent>,
+    }
+
+    impl Fixture {
+        async fn reply(&mut self, method: Basic) {
+            let mut script = OutputBuffer::new();
+            write_method(script.tail(), CHANNEL, &AMQPClass::Basic(method));
+            self.broker.write_all_buf(&mut script).await.unwrap();
+        }
+
+        async fn deliver(&mut self, consumer_tag: &str, tags: RangeInclusive<u64>, size: usize) {
+            let mut script = OutputBuffer::new();
+            let message = Message::from_parts("", "q", &[0, 0], &vec![0; size]);
+            for delivery_tag in tags {
+                let deliver = Deliver { consumer_tag, delivery_tag, redelivered: false };
+                deliver::write_deliver(&mut script, CHANNEL, &deliver, &message, 4096);
+            }
+            self.broker.write_all_buf(&mut script).await.unwrap();
+        }
+    }
+
+    async fn start(subscribes: bool) -> Fixture {
         let mut script = OutputBuffer::new();
         let start = [Connection::Start(<_>::default()), Connection::Tune(<_>::default())];
         for method in start.into_iter().chain([Connection::OpenOk(<_>::default())]) {
@@ -370,17 +412,11 @@ mod tests {
         for method in [
             AMQPClass::Channel(Channel::OpenOk(<_>::default())),
             AMQPClass::Queue(Queue::DeclareOk(<_>::default())),
-            AMQPClass::Queue(Queue::DeclareOk(<_>::default())),
             AMQPClass::Basic(Basic::ConsumeOk(<_>::default())),
         ] {
             write_method(script.tail(), CHANNEL, &method);
         }
-        let message = Message::from_parts("", "q", &[0, 0], &vec![0; size]);
-        for delivery_tag in 1..=count {
-            let deliver = Deliver { consumer_tag: "c", delivery_tag, redelivered: false };
-            deliver::write_deliver(&mut script, CHANNEL, &deliver, &message, 4096);
-        }
-        let (mut broker, socket) = tokio::io::duplex(script.len());
+        let (mut broker, socket) = tokio::io::duplex(64 << 20);
         broker.write_all_buf(&mut script).await.unwrap();
 
         let options = Options {
@@ -392,8 +428,9 @@ mod tests {
             tick: TOUCH_INTERVAL,
         };
         let client = Client::open(Box::new(socket), options).await.unwrap();
-        let keys =
-            serde_json::json!({"src-uri": "amqp://far", "src-queue": "q", "dest-uri": "amqp://"});
+        let keys = serde_json::json!({
+            "src-uri": "amqp://far", "src-queue": "q", "src-predeclared": true, "dest-uri": "amqp://",
+        });
         let spec = ShovelSpec::parse("s", &keys).unwrap().source;
         let mut node = NodeBudget::new(Pool::new(64 << 20), <_>::default(), 1 << 20);
         let budget = node.for_shovel(&"/".into());
@@ -402,12 +439,38 @@ mod tests {
         if subscribes {
             command_tx.send(SourceCommand::Subscribe(Position::Initial, 1)).unwrap();
         }
-        let source = serve(client, &spec, &budget, Channels { commands, events });
-        let error = match tokio::time::timeout(60 * TOUCH_INTERVAL, source).await {
-            Ok(result) => result.unwrap_err().to_string(),
+        let channels = Channels { commands, events };
+        let source = tokio::spawn(async move { serve(client, &spec, &budget, channels).await });
+        Fixture { broker, source, commands: command_tx, events: event_rx }
+    }
+
+    /// Sends `count` messages of `size` bytes. Returns the error of the source, and the number of
+    /// deliveries that it has passed on.
+    async fn flood(subscribes: bool, count: u64, size: usize) -> (String, usize) {
+        let mut fixture = start(subscribes).await;
+        fixture.deliver("shovel", 1..=count, size).await;
+        let error = match tokio::time::timeout(60 * TOUCH_INTERVAL, fixture.source).await {
+            Ok(result) => result.unwrap().unwrap_err().to_string(),
             Err(_) => "waiting".to_owned(),
         };
-        (error, event_rx.len() - 1)
+        (error, fixture.events.len() - 1)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_delivery_to_the_placeholder_is_forwarded_unless_the_source_is_a_stream() {
+        for (position, first_tag) in [(Position::Initial, 1), (Position::Offset(7), 2)] {
+            let mut fixture = start(true).await;
+            fixture.commands.send(SourceCommand::Pause { keep: Vec::new() }).unwrap();
+            fixture.reply(Basic::ConsumeOk(<_>::default())).await;
+            fixture.reply(Basic::CancelOk(<_>::default())).await;
+            while !matches!(fixture.events.recv().await.unwrap(), SourceEvent::Paused) {}
+
+            fixture.commands.send(SourceCommand::Subscribe(position, 1)).unwrap();
+            fixture.deliver(PLACEHOLDER_TAG, 1..=1, 0).await;
+            fixture.deliver("shovel", 2..=2, 0).await;
+            let event = fixture.events.recv().await.unwrap();
+            assert!(matches!(event, SourceEvent::Delivery { held, .. } if held.tag == first_tag));
+        }
     }
 
     #[tokio::test(start_paused = true)]
