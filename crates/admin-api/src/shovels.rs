@@ -64,8 +64,8 @@ pub struct SourceSpec {
     /// The delivery limit that a remote queue is assumed to have: 20 by default, or `None` if it
     /// does not count deliveries.
     pub delivery_limit: Option<u64>,
-    /// Whether a remote queue is auto-delete. By default, the shovel tries to find out.
-    pub is_auto_delete: Option<bool>,
+    /// Whether a remote queue may be auto-delete, so that the shovel must check; true by default.
+    pub may_be_auto_delete: bool,
     /// `shovel` by default, and never empty.
     pub consumer_tag: String,
     pub consumer_arguments: FieldTable,

@@ -24,13 +24,14 @@ pub(crate) fn check_removal(queue: &Queue, method: &str) -> Result<(), Error> {
     Err(Error::not_implemented(format!("{method} not supported by stream queues {object}")))
 }
 
-/// Refuses a stream offset for another type of queue with 406, as RabbitMQ does. A shovel tells a
-/// remote queue from a stream by this error.
+/// Refuses a stream offset for another type of queue with 406, as RabbitMQ does. A shovel learns the
+/// type of a remote queue from this error.
 pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Error> {
     if !consume.arguments.contains_key(OFFSET) {
         return Ok(());
     }
-    let text = format!("invalid arg '{OFFSET}' for {}: it is not a stream", describe(queue));
+    let (object, kind) = (describe(queue), queue.kind);
+    let text = format!("invalid arg '{OFFSET}' for {object} of queue type rabbit_{kind}_queue");
     Err(Error::precondition(text))
 }
 

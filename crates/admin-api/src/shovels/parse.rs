@@ -160,7 +160,7 @@ impl Fields<'_> {
                 .take_aliased("src", "prefetch-count", prefetch)?
                 .unwrap_or(DEFAULT_PREFETCH),
             delivery_limit: delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT).try_into().ok(),
-            is_auto_delete: self.take("src-auto-delete", boolean)?,
+            may_be_auto_delete: self.take("src-auto-delete", boolean)? != Some(false),
             consumer_tag: consumer_tag
                 .filter(|tag| !tag.is_empty())
                 .unwrap_or_else(|| "shovel".into()),

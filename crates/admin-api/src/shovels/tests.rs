@@ -33,7 +33,7 @@ fn defaults() -> ShovelSpec {
             origin: Origin::Queue(queue("a")),
             prefetch: 1000,
             delivery_limit: Some(20),
-            is_auto_delete: None,
+            may_be_auto_delete: true,
             consumer_tag: String::from("shovel"),
             consumer_arguments: FieldTable::default(),
             delete_after: DeleteAfter::Never,
@@ -81,7 +81,7 @@ fn keys_and_aliases_change_the_defaults() {
             spec.source.consumer_tag = String::from("t");
             spec.source.consumer_arguments = table(&json!({"x-priority": 1}));
         }),
-        (json!({"src-auto-delete": false}), |spec| spec.source.is_auto_delete = Some(false)),
+        (json!({"src-auto-delete": false}), |spec| spec.source.may_be_auto_delete = false),
         (json!({"src-predeclared": true}), |spec| {
             spec.source.origin = Origin::Queue(QueueTarget { arguments: None, ..queue("a") });
         }),

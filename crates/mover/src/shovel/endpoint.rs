@@ -58,8 +58,8 @@ pub(super) enum SourceCommand {
 /// A notification from a source.
 #[derive(Debug)]
 pub(super) enum SourceEvent {
-    /// Precedes `Opened` if a remote queue is known to be temporary, which a stream never is.
-    Temporary,
+    /// Precedes `Opened` if a remote queue has refused a stream offset.
+    NotStream,
     /// The queue exists and has `ready` messages. A stream of this cluster has a `stream_id`.
     Opened { ready: u64, stream_id: Option<u64> },
     /// A delivery that is too large has a `refusal`, and lacks the parts that are.

@@ -198,7 +198,7 @@ impl Link {
 
     pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent) {
         match event {
-            SourceEvent::Temporary => self.cursor.on_ordinary_queue(),
+            SourceEvent::NotStream => self.cursor.on_ordinary_queue(),
             SourceEvent::Opened { ready, stream_id } => {
                 self.source = End { connection: Connection::Open, error: None };
                 self.cursor.on_opened(ready, stream_id);
@@ -461,7 +461,7 @@ impl Link {
             && !self.is_stalled
             && let Some(start) = self.cursor.subscribe(now)
         {
-            // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
+            // A broker may charge the messages of the earlier consumer to this one.
             // A stream may deliver an unforwardable message again.
             let kept = self.unforwardable_tags.len().max((self.unforwardable_count > 0).into());
             let prefetch = self.prefetch + u16::try_from(kept).unwrap_or(0);

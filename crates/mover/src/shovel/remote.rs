@@ -129,24 +129,20 @@ async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<Declar
     }
 }
 
-/// Whether an existing queue is auto-delete, transient or server-named, or `None` if unknown.
+/// Whether an existing queue is known not to be auto-delete.
 ///
 /// AMQP reveals the flags of a queue only by refusing a declaration that differs from them.
-/// RabbitMQ and Leveret name the first difference, in the order durable, auto-delete, arguments.
-async fn is_temporary(client: &mut Client, queue: &QueueTarget) -> Result<Option<bool>, Error> {
-    if queue.name.starts_with("amq.gen-") {
-        return Ok(Some(true));
-    }
-    let Some(arguments) = queue.arguments.clone() else { return Ok(None) };
+/// RabbitMQ and Leveret name the first difference, and compare the arguments after the flags.
+async fn is_permanent(client: &mut Client, queue: &QueueTarget) -> Result<bool, Error> {
+    let arguments = queue.arguments.clone().filter(|_| !queue.name.starts_with("amq.gen-"));
+    let Some(arguments) = arguments else { return Ok(false) };
     match declare(client, durable_queue(&queue.name, arguments)).await {
         Err(Error::Closed {
             code: code::PRECONDITION_FAILED | code::ACCESS_REFUSED, text, ..
         }) => {
             client.reopen_channel().await?;
-            let differs = |name| text.contains(&format!("inequivalent arg '{name}"));
-            let is_temporary = differs("auto_delete") || differs("durable");
-            Ok((is_temporary || differs("x-")).then_some(is_temporary))
+            Ok(text.contains("inequivalent arg 'x-"))
         }
-        result => result.map(|_| Some(false)),
+        result => result.map(|_| true),
     }
 }

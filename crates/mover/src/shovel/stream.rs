@@ -20,6 +20,8 @@ use stream_core::log::messages_between;
 /// How long the known message may take to arrive before the status reports it.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Only a stream accepts an offset. RabbitMQ and Leveret refuse it with this text.
+pub(super) const OFFSET_REFUSED: &str = "invalid arg 'x-stream-offset'";
 const REPLACED: &str = "the source stream was declared again; starting with its first message";
 
 /// The offset in the header of a delivery.
@@ -250,8 +252,7 @@ impl StreamCursor {
     pub(super) fn on_source_failed(&mut self, error: &str) {
         (self.next, self.phase) = (self.resume_position(), self.first_phase);
         (self.unconfirmed, self.last_confirmed) = (BTreeMap::new(), None);
-        // Only a stream accepts an offset. RabbitMQ and Leveret refuse it with this text.
-        if error.contains("invalid arg 'x-stream-offset'") {
+        if error.contains(OFFSET_REFUSED) {
             self.on_ordinary_queue();
         }
     }

@@ -47,20 +47,20 @@ fn pause_does_not_delete_an_auto_delete_source() {
     assert_success(&api.put("users/reader", &json!({ "password": "secret", "tags": "" })));
     let permissions = json!({ "configure": "", "write": "", "read": ".*" });
     assert_success(&api.put("permissions/%2F/reader", &permissions));
-    let plain = Properties::persistent();
-    let from_stream = Properties::with_headers(table! { "x-stream-offset" => 7_i64 });
-    for (uri, is_predeclared, properties) in [
-        (LOCAL.to_owned(), false, &from_stream),
-        (remote_uri(node.amqp), false, &from_stream),
-        (remote_uri(node.amqp), true, &plain),
-        (format!("amqp://reader:secret@{}/%2F", node.amqp), false, &plain),
+    // This header must not make the shovel take the queue for a stream.
+    let properties = Properties::with_headers(table! { "x-stream-offset" => 7_i64 });
+    for (uri, is_predeclared) in [
+        (LOCAL.to_owned(), false),
+        (remote_uri(node.amqp), false),
+        (remote_uri(node.amqp), true),
+        (format!("amqp://reader:secret@{}/%2F", node.amqp), false),
     ] {
         client.declare_queue(1, "temporary", DURABLE | AUTO_DELETE, &table! {}).unwrap();
         // Each large message takes the whole prefetch, so the shovel pauses to raise it.
         for range in [0..10, 10..20] {
-            client.publish(1, "", "temporary", properties, vec![0; 2000]).unwrap();
+            client.publish(1, "", "temporary", &properties, vec![0; 2000]).unwrap();
             client.round_trip(1).unwrap();
-            publish(node.amqp, ("", "temporary"), properties, range);
+            publish(node.amqp, ("", "temporary"), &properties, range);
         }
         let overrides = json!({
             "src-uri": uri, "src-queue": "temporary", "src-prefetch-count": 1,
@@ -75,6 +75,25 @@ fn pause_does_not_delete_an_auto_delete_source() {
         until("the queue is deleted", || api.get("queues/%2F/temporary").status == 404);
         receiver.purge(1, "destination").unwrap();
     }
+}
+
+#[test]
+fn single_active_consumer_resumes_with_a_new_tag() {
+    let (small, _, mut receiver) =
+        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let arguments = table! { "x-queue-type" => "quorum", "x-single-active-consumer" => true };
+    client.declare_queue(1, "ordered", DURABLE, &arguments).unwrap();
+    client.publish_to_queue(1, "ordered", vec![0; 2000]).unwrap();
+    until_equal("the large message is first", &1, || ready(&mut client, "ordered"));
+    publish(node.amqp, ("", "ordered"), &Properties::persistent(), 0..10);
+    let overrides = json!({
+        "src-uri": remote_uri(node.amqp), "src-queue": "ordered", "src-prefetch-count": 1,
+        "src-predeclared": true, "dest-uri": remote_uri(small.amqp),
+    });
+    put_shovel(&api, &overrides);
+    take_exactly(&mut receiver, "destination", 0..10);
+    until("the tag is new", || api.get("consumers").json()[0]["consumer_tag"] == "shovel-1");
 }
 
 #[test]

@@ -7,23 +7,25 @@ use std::collections::BTreeSet;
 use std::mem::take;
 use std::sync::Arc;
 
-use admin_api::shovels::{Origin, SourceSpec};
+use admin_api::shovels::{Origin, STREAM_OFFSET, SourceSpec};
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel, Consume, Qos};
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare};
+use amq_protocol_types::AMQPValue;
 use amqp_client::{CHANNEL, Client, Delivery, Error, Event, Start};
 use amqp_codec::ack::{self, Settlement};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
 use model::message::Message;
+use model::refusal::code;
 use tokio::time::Instant;
 
-use super::{declare, ensure_queue, is_temporary, look_up};
+use super::{declare, ensure_queue, is_permanent, look_up};
 use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
     MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
-use crate::shovel::stream::Position;
+use crate::shovel::stream::{OFFSET_REFUSED, Position};
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
 const MAX_PROPERTIES_BYTES: usize = 1 << 20;
@@ -34,8 +36,6 @@ const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 const PLACEHOLDER_TAG: &str = "leveret-paused-shovel";
-/// A lower delivery limit leaves no room for the placeholder's requeues, which some brokers count.
-const MIN_PLACEHOLDER_LIMIT: u64 = 20;
 
 /// Runs a source; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn serve(
@@ -47,16 +47,8 @@ pub(in crate::shovel) async fn serve(
     let (declared, needs_placeholder) = match &spec.origin {
         Origin::Queue(queue) => {
             let declared = ensure_queue(&mut client, queue).await?;
-            let is_temporary = match spec.is_auto_delete {
-                _ if spec.is_stream() => Some(false),
-                None => is_temporary(&mut client, queue).await?,
-                known => known,
-            };
-            if is_temporary == Some(true) {
-                channels.emit(SourceEvent::Temporary);
-            }
-            let is_safe = spec.delivery_limit.is_none_or(|limit| limit >= MIN_PLACEHOLDER_LIMIT);
-            (declared, is_temporary.unwrap_or(is_safe))
+            let needs_check = spec.may_be_auto_delete && !spec.is_stream();
+            (declared, needs_check && !is_permanent(&mut client, queue).await?)
         }
         Origin::Exchange { name, binding_key } => {
             let declared =
@@ -68,21 +60,28 @@ pub(in crate::shovel) async fn serve(
             (declared, false)
         }
     };
-    channels.emit(SourceEvent::Opened { ready: declared.message_count.into(), stream_id: None });
-    let source = Source {
+    let mut source = Source {
         client,
         spec,
         budget,
         channels,
         queue: declared.queue.to_string(),
         consumer: Consumer::None,
+        consumer_tag: spec.consumer_tag.clone(),
+        start: Position::Initial,
+        pauses: 0,
         has_consumed: false,
         needs_placeholder,
-        has_placeholder: false,
+        placeholder: None,
         memory: MemoryRequest::default(),
         incoming: None,
         unsettled: BTreeSet::new(),
     };
+    if needs_placeholder {
+        source.detect_type().await?;
+    }
+    let ready = declared.message_count.into();
+    source.channels.emit(SourceEvent::Opened { ready, stream_id: None });
     source.run().await
 }
 
@@ -122,10 +121,15 @@ struct Source<'a> {
     channels: SourceChannels,
     queue: String,
     consumer: Consumer,
+    consumer_tag: String,
+    /// Where the last subscription started.
+    start: Position,
+    pauses: u32,
     has_consumed: bool,
     /// Whether the queue may be auto-delete, and the source is not closing.
     needs_placeholder: bool,
-    has_placeholder: bool,
+    /// The tag of the placeholder, while it is subscribed.
+    placeholder: Option<String>,
     memory: MemoryRequest,
     incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
@@ -133,6 +137,30 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
+    /// Subscribes the placeholder with a stream offset, because the refusal names the queue type.
+    /// It also closes the channel, which is harmless only before the first subscription.
+    async fn detect_type(&mut self) -> Result<(), Error> {
+        let qos = Qos { prefetch_count: 1, global: false };
+        self.client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
+        let (queue, consumer_tag) = (self.queue.as_str().into(), PLACEHOLDER_TAG.into());
+        let mut consume = Consume { queue, consumer_tag, ..Consume::default() };
+        consume.arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("next".into()));
+        match self.client.call(AMQPClass::Basic(Basic::Consume(consume))).await {
+            Err(Error::Closed { code: code::PRECONDITION_FAILED, text, .. }) => {
+                if text.contains(OFFSET_REFUSED) {
+                    self.channels.emit(SourceEvent::NotStream);
+                }
+                self.needs_placeholder = !text.ends_with("rabbit_quorum_queue");
+                self.client.reopen_channel().await
+            }
+            // This is a stream, or a broker that ignores the offset and so needs the placeholder.
+            result => result.map(|_| {
+                self.placeholder = Some(PLACEHOLDER_TAG.to_owned());
+                self.consumer = Consumer::Paused { keep: BTreeSet::new() };
+            }),
+        }
+    }
+
     async fn run(mut self) -> Result<(), Error> {
         let (mut commands, mut is_open) = (Vec::new(), true);
         let mut touch_at = Instant::now() + TOUCH_INTERVAL;
@@ -163,7 +191,6 @@ impl Source<'_> {
     }
 
     fn execute(&mut self, commands: Vec<SourceCommand>) {
-        let consumer_tag = &self.spec.consumer_tag;
         let mut acks = BTreeSet::new();
         for command in commands {
             match command {
@@ -172,17 +199,21 @@ impl Source<'_> {
                     if let Consumer::Paused { keep } = &self.consumer {
                         self.settle(&self.unsettled - keep, requeue);
                     }
-                    // Only a stream accepts an offset, and a stream is never auto-delete.
-                    self.needs_placeholder &= start == Position::Initial;
-                    self.consume(consumer_tag, start, prefetch_count);
+                    self.start = start;
+                    let name = &self.spec.consumer_tag;
+                    let is_reused = self.pauses > 0 && start == Position::Initial;
+                    let tag = if is_reused { self.new_tag(name) } else { name.clone() };
+                    self.consume(&tag, start, prefetch_count);
+                    self.consumer_tag = tag;
                     self.set_placeholder(false);
                     self.consumer = Consumer::Active;
                 }
                 SourceCommand::Pause { keep } => {
+                    self.pauses = self.pauses.wrapping_add(1);
                     self.set_placeholder(self.needs_placeholder);
                     // A broker also confirms the cancellation of an unknown consumer.
                     let cancel =
-                        Cancel { consumer_tag: consumer_tag.as_str().into(), nowait: false };
+                        Cancel { consumer_tag: self.consumer_tag.as_str().into(), nowait: false };
                     self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
                     self.consumer = Consumer::Cancelling { keep: keep.into_iter().collect() };
                     (self.incoming, self.memory) = (None, MemoryRequest::default());
@@ -202,14 +233,22 @@ impl Source<'_> {
         self.client.send(&AMQPClass::Basic(Basic::Consume(consume)));
     }
 
+    /// If another consumer has become the single active one meanwhile, RabbitMQ's quorum queues
+    /// never deliver to a reused tag that still has unacknowledged messages.
+    fn new_tag(&self, name: &str) -> String {
+        // Sixty characters and the suffix fit into a short string.
+        format!("{name:.60}-{}", self.pauses)
+    }
+
     fn set_placeholder(&mut self, is_needed: bool) {
-        if is_needed && !self.has_placeholder {
-            self.consume(PLACEHOLDER_TAG, Position::Initial, 1);
-        } else if !is_needed && self.has_placeholder {
-            let cancel = Cancel { consumer_tag: PLACEHOLDER_TAG.into(), nowait: true };
+        if is_needed && self.placeholder.is_none() {
+            let tag = self.new_tag(PLACEHOLDER_TAG);
+            self.consume(&tag, Position::Initial, 1);
+            self.placeholder = Some(tag);
+        } else if let Some(tag) = self.placeholder.take_if(|_| !is_needed) {
+            let cancel = Cancel { consumer_tag: tag.into(), nowait: true };
             self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
         }
-        self.has_placeholder = is_needed;
     }
 
     fn settle(&mut self, tags: BTreeSet<u64>, settlement: impl Fn(u64, bool) -> Settlement) {
@@ -243,10 +282,13 @@ impl Source<'_> {
                 Consumer::Active | Consumer::Cancelling { .. },
             ) => self.has_consumed = true,
             (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
-                if self.has_consumed =>
+                if self.has_consumed || start.consumer_tag == PLACEHOLDER_TAG =>
             {
-                // In a stream, the placeholder has read at another position than the shovel.
-                let is_stray = !self.needs_placeholder && start.consumer_tag == PLACEHOLDER_TAG;
+                // In a stream, a placeholder reads at another position than the shovel. The one
+                // without a suffix is from `detect_type`, so its offset was accepted.
+                let is_stray = matches!(consumer, Consumer::Active)
+                    && start.consumer_tag != self.consumer_tag
+                    && (self.start != Position::Initial || start.consumer_tag == PLACEHOLDER_TAG);
                 if is_stray || matches!(consumer, Consumer::None) {
                     ack::write(self.client.output.tail(), CHANNEL, requeue(delivery.tag, false));
                 } else {
@@ -279,8 +321,11 @@ impl Source<'_> {
             ) => {
                 let keep = take(keep);
                 self.settle(&self.unsettled - &keep, requeue);
-                self.consumer =
-                    if self.has_placeholder { Consumer::Paused { keep } } else { Consumer::None };
+                self.consumer = if self.placeholder.is_some() {
+                    Consumer::Paused { keep }
+                } else {
+                    Consumer::None
+                };
                 self.channels.emit(SourceEvent::Paused);
             }
             (Event::Method(_) | Event::Confirm(_) | Event::Blocked, _) => {}
@@ -386,12 +431,6 @@ mod tests {
     }
 
     impl Fixture {
-        async fn reply(&mut self, method: Basic) {
-            let mut script = OutputBuffer::new();
-            write_method(script.tail(), CHANNEL, &AMQPClass::Basic(method));
-            self.broker.write_all_buf(&mut script).await.unwrap();
-        }
-
         async fn deliver(&mut self, consumer_tag: &str, tags: RangeInclusive<u64>, size: usize) {
             let mut script = OutputBuffer::new();
             let message = Message::from_parts("", "q", &[0, 0], &vec![0; size]);
@@ -403,7 +442,7 @@ mod tests {
         }
     }
 
-    async fn start(subscribes: bool) -> Fixture {
+    async fn start() -> Fixture {
         let mut script = OutputBuffer::new();
         let start = [Connection::Start(<_>::default()), Connection::Tune(<_>::default())];
         for method in start.into_iter().chain([Connection::OpenOk(<_>::default())]) {
@@ -429,16 +468,13 @@ mod tests {
         };
         let client = Client::open(Box::new(socket), options).await.unwrap();
         let keys = serde_json::json!({
-            "src-uri": "amqp://far", "src-queue": "q", "src-predeclared": true, "dest-uri": "amqp://",
+            "src-uri": "amqp://far", "src-queue": "q", "src-auto-delete": false, "dest-uri": "amqp://",
         });
         let spec = ShovelSpec::parse("s", &keys).unwrap().source;
         let mut node = NodeBudget::new(Pool::new(64 << 20), <_>::default(), 1 << 20);
         let budget = node.for_shovel(&"/".into());
         let (command_tx, commands) = mpsc::unbounded_channel();
         let (events, event_rx) = mpsc::unbounded_channel();
-        if subscribes {
-            command_tx.send(SourceCommand::Subscribe(Position::Initial, 1)).unwrap();
-        }
         let channels = Channels { commands, events };
         let source = tokio::spawn(async move { serve(client, &spec, &budget, channels).await });
         Fixture { broker, source, commands: command_tx, events: event_rx }
@@ -447,7 +483,10 @@ mod tests {
     /// Sends `count` messages of `size` bytes. Returns the error of the source, and the number of
     /// deliveries that it has passed on.
     async fn flood(subscribes: bool, count: u64, size: usize) -> (String, usize) {
-        let mut fixture = start(subscribes).await;
+        let mut fixture = start().await;
+        if subscribes {
+            fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 1)).unwrap();
+        }
         fixture.deliver("shovel", 1..=count, size).await;
         let error = match tokio::time::timeout(60 * TOUCH_INTERVAL, fixture.source).await {
             Ok(result) => result.unwrap().unwrap_err().to_string(),
@@ -458,15 +497,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn late_delivery_to_the_placeholder_is_forwarded_unless_the_source_is_a_stream() {
-        for (position, first_tag) in [(Position::Initial, 1), (Position::Offset(7), 2)] {
-            let mut fixture = start(true).await;
-            fixture.commands.send(SourceCommand::Pause { keep: Vec::new() }).unwrap();
-            fixture.reply(Basic::ConsumeOk(<_>::default())).await;
-            fixture.reply(Basic::CancelOk(<_>::default())).await;
-            while !matches!(fixture.events.recv().await.unwrap(), SourceEvent::Paused) {}
-
+        for (suffix, position, first_tag) in [
+            ("-1", Position::Initial, 1),
+            ("-1", Position::Offset(7), 2),
+            ("", Position::Initial, 2),
+        ] {
+            let mut fixture = start().await;
             fixture.commands.send(SourceCommand::Subscribe(position, 1)).unwrap();
-            fixture.deliver(PLACEHOLDER_TAG, 1..=1, 0).await;
+            assert!(matches!(fixture.events.recv().await, Some(SourceEvent::Opened { .. })));
+            fixture.deliver(&format!("{PLACEHOLDER_TAG}{suffix}"), 1..=1, 0).await;
             fixture.deliver("shovel", 2..=2, 0).await;
             let event = fixture.events.recv().await.unwrap();
             assert!(matches!(event, SourceEvent::Delivery { held, .. } if held.tag == first_tag));
