@@ -58,8 +58,11 @@ pub(super) enum SourceCommand {
 /// A notification from a source.
 #[derive(Debug)]
 pub(super) enum SourceEvent {
-    /// Precedes `Opened` if a remote queue has refused a stream offset.
+    /// Precedes the first delivery if a remote queue has refused a stream offset.
     NotStream,
+    /// Precedes the first delivery if a pause does not cancel the consumer. `Subscribe` then
+    /// requeues instead, and except in a stream, the prefetch count remains the configured one.
+    KeepsConsumer,
     /// The queue exists and has `ready` messages. A stream of this cluster has a `stream_id`.
     Opened { ready: u64, stream_id: Option<u64> },
     /// A delivery that is too large has a `refusal`, and lacks the parts that are.

@@ -165,6 +165,8 @@ pub(super) struct Link {
     unforwardable_tags: Vec<u64>,
     /// The unforwardable messages that count against the prefetch of the current consumer.
     blocked_slots: u16,
+    /// See [`SourceEvent::KeepsConsumer`].
+    keeps_consumer: bool,
     unforwardable: Vec<UnforwardableMessage>,
     unforwardable_count: u64,
     /// The destination is about to fail because of a message, so it can reconnect at once.
@@ -199,7 +201,11 @@ impl Link {
     pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent) {
         match event {
             SourceEvent::NotStream => self.cursor.on_ordinary_queue(),
+            SourceEvent::KeepsConsumer => {
+                (self.keeps_consumer, self.prefetch) = (true, self.max_prefetch);
+            }
             SourceEvent::Opened { ready, stream_id } => {
+                self.keeps_consumer = false;
                 self.source = End { connection: Connection::Open, error: None };
                 self.cursor.on_opened(ready, stream_id);
                 if self.delete_after == DeleteAfter::QueueLength {
@@ -233,7 +239,9 @@ impl Link {
             SourceEvent::Redelivery { tag, count } => self.counts.on_count(tag, count),
             SourceEvent::ConsumerRefused => self.counts = DeliveryCounts::default(),
             SourceEvent::Paused => {
-                self.counts.retain(&self.held_tags());
+                if !self.keeps_consumer {
+                    self.counts.retain(&self.held_tags());
+                }
                 let before = std::mem::replace(&mut self.subscription, Subscription::Paused);
                 if matches!(before, Subscription::Pausing { is_outdated: true }) {
                     self.pause();
@@ -449,8 +457,7 @@ impl Link {
                 self.pause();
             }
         } else if self.subscription == Subscription::Active
-            && (self.blocked_slots >= self.prefetch
-                && self.unforwardable_tags.len() < MAX_UNFORWARDABLE
+            && (self.blocked_slots >= self.prefetch && self.can_raise_prefetch()
                 || self.cursor.is_overdue(now))
         {
             self.pause();
@@ -461,13 +468,17 @@ impl Link {
             && !self.is_stalled
             && let Some(start) = self.cursor.subscribe(now)
         {
+            if self.keeps_consumer {
+                self.counts.retain(&self.held_tags());
+            }
             // A broker may charge the messages of the earlier consumer to this one.
             // A stream may deliver an unforwardable message again.
             let kept = self.unforwardable_tags.len().max((self.unforwardable_count > 0).into());
-            let prefetch = self.prefetch + u16::try_from(kept).unwrap_or(0);
+            let kept = u16::try_from(kept).unwrap_or(0);
+            self.blocked_slots = if self.has_fixed_prefetch() { kept } else { 0 };
+            let prefetch = self.prefetch + kept;
             self.actions.push(Action::Source(SourceCommand::Subscribe(start, prefetch)));
-            (self.subscription, self.blocked_slots, self.progress_at) =
-                (Subscription::Active, 0, now);
+            (self.subscription, self.progress_at) = (Subscription::Active, now);
         }
         if self.subscription == Subscription::Active && self.resubscribe_at.is_none() {
             let lowered = (self.prefetch < self.max_prefetch).then_some(BACKOFF_PERIOD);
@@ -475,6 +486,14 @@ impl Link {
                 lowered.or(self.has_unforwardable().then_some(UNFORWARDABLE_RETRY_INTERVAL));
             self.resubscribe_at = delay.map(|delay| now + delay);
         }
+    }
+
+    fn has_fixed_prefetch(&self) -> bool {
+        self.keeps_consumer && !self.cursor.is_stream()
+    }
+
+    fn can_raise_prefetch(&self) -> bool {
+        !self.has_fixed_prefetch() && self.unforwardable_tags.len() < MAX_UNFORWARDABLE
     }
 
     /// Some brokers count a requeue as a failed delivery.
@@ -605,8 +624,7 @@ impl Link {
             is_halted: [&self.source, &self.destination]
                 .iter()
                 .any(|end| end.connection == Connection::Closed(None))
-                || (self.blocked_slots >= self.prefetch
-                    && self.unforwardable_tags.len() >= MAX_UNFORWARDABLE),
+                || (self.blocked_slots >= self.prefetch && !self.can_raise_prefetch()),
             unforwardable_count: self.unforwardable_count,
             unforwardable: self.unforwardable.clone(),
         }

@@ -41,40 +41,67 @@ fn unforwardable_messages_stay_in_the_source_and_the_others_pass() {
 
 #[test]
 fn pause_does_not_delete_an_auto_delete_source() {
-    let (small, _, mut receiver) =
-        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let (node, api, mut client) =
+        start_node(NodeBuilder::new().set("limits.consumers_per_channel", "1"));
     assert_success(&api.put("users/reader", &json!({ "password": "secret", "tags": "" })));
     let permissions = json!({ "configure": "", "write": "", "read": ".*" });
     assert_success(&api.put("permissions/%2F/reader", &permissions));
     // This header must not make the shovel take the queue for a stream.
     let properties = Properties::with_headers(table! { "x-stream-offset" => 7_i64 });
-    for (uri, is_predeclared) in [
-        (LOCAL.to_owned(), false),
-        (remote_uri(node.amqp), false),
-        (remote_uri(node.amqp), true),
-        (format!("amqp://reader:secret@{}/%2F", node.amqp), false),
-    ] {
-        client.declare_queue(1, "temporary", DURABLE | AUTO_DELETE, &table! {}).unwrap();
-        // Each large message takes the whole prefetch, so the shovel pauses to raise it.
-        for range in [0..10, 10..20] {
-            client.publish(1, "", "temporary", &properties, vec![0; 2000]).unwrap();
-            client.round_trip(1).unwrap();
-            publish(node.amqp, ("", "temporary"), &properties, range);
-        }
-        let overrides = json!({
-            "src-uri": uri, "src-queue": "temporary", "src-prefetch-count": 1,
-            "src-predeclared": is_predeclared, "dest-uri": remote_uri(small.amqp),
-        });
-        put_shovel(&api, &overrides);
-        take_distinct(&mut receiver, 20);
-        until_equal("one consumer remains", &1, || {
-            client.inspect_queue(1, "temporary").unwrap().consumers
-        });
-        assert_success(&api.delete(PARAMETER));
-        until("the queue is deleted", || api.get("queues/%2F/temporary").status == 404);
-        receiver.purge(1, "destination").unwrap();
+    let sources = [
+        ("local", LOCAL.to_owned()),
+        ("remote", remote_uri(node.amqp)),
+        ("predeclared", remote_uri(node.amqp)),
+        ("read-only", format!("amqp://reader:secret@{}/%2F", node.amqp)),
+    ];
+    for (name, uri) in &sources {
+        client.declare_queue(1, name, DURABLE | AUTO_DELETE, &table! {}).unwrap();
+        publish(node.amqp, ("", name), &properties, 0..20);
+        let value = definition(&json!({
+            "src-uri": uri, "src-queue": name, "src-prefetch-count": 5,
+            "src-predeclared": *name == "predeclared",
+            "dest-queue": null, "dest-exchange": "amq.direct", "dest-exchange-key": name,
+        }));
+        assert_success(
+            &api.put(&format!("parameters/shovel/%2F/{name}"), &json!({ "value": value })),
+        );
     }
+    for (what, pending) in [("the shovels are blocked", 5), ("the shovels pause", 1)] {
+        until(what, || {
+            let shovels = api.get_json("shovels");
+            (0..sources.len()).all(|index| shovels[index]["pending"] == pending)
+        });
+    }
+    for (name, _) in &sources {
+        declare(&mut client, &format!("{name}.out"));
+        let path = format!("bindings/%2F/e/amq.direct/q/{name}.out");
+        assert_success(&api.post(&path, &json!({ "routing_key": name })));
+    }
+    for (name, _) in &sources {
+        until_equal("all messages arrive", &20, || ready(&mut client, &format!("{name}.out")));
+        assert_success(&api.delete(&format!("parameters/shovel/%2F/{name}")));
+        until("the queue is deleted", || api.get(&format!("queues/%2F/{name}")).status == 404);
+    }
+}
+
+#[test]
+fn shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch() {
+    let (_small, api, mut receiver) =
+        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
+    let (node, _, mut client) = start_node(NodeBuilder::new());
+    for range in [0..10, 10..20] {
+        client.publish_to_queue(1, "source", vec![0; 2000]).unwrap();
+        client.round_trip(1).unwrap();
+        fill_source(node.amqp, range);
+    }
+    let mut overrides = json!({ "src-uri": remote_uri(node.amqp), "src-predeclared": true, "src-prefetch-count": 2 });
+    put_shovel(&api, &overrides);
+    await_status(&api, |status| status["is_halted"] == true && status["unforwardable_count"] == 2);
+    take_exactly(&mut receiver, "destination", 0..10);
+
+    overrides["src-auto-delete"] = false.into();
+    put_shovel(&api, &overrides);
+    take_exactly(&mut receiver, "destination", 10..20);
 }
 
 #[test]

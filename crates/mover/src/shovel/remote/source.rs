@@ -1,10 +1,10 @@
 //! Consumes from another broker.
 //!
-//! Cancelling the last consumer deletes an auto-delete queue with its messages. During a pause, such
-//! a queue therefore has a placeholder consumer, which holds one message without storing it.
+//! Cancelling the last consumer deletes an auto-delete queue with its messages. A queue that may be
+//! one therefore keeps its consumer during a pause, and its deliveries are skipped.
 
 use std::collections::BTreeSet;
-use std::mem::take;
+use std::mem::{replace, take};
 use std::sync::Arc;
 
 use admin_api::shovels::{Origin, STREAM_OFFSET, SourceSpec};
@@ -35,7 +35,6 @@ const MAX_UNSETTLED: usize = 20_000;
 const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
-const PLACEHOLDER_TAG: &str = "leveret-paused-shovel";
 
 /// Runs a source; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn serve(
@@ -44,7 +43,7 @@ pub(in crate::shovel) async fn serve(
     budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> Result<(), Error> {
-    let (declared, needs_placeholder) = match &spec.origin {
+    let (declared, may_be_auto_delete) = match &spec.origin {
         Origin::Queue(queue) => {
             let declared = ensure_queue(&mut client, queue).await?;
             let needs_check = spec.may_be_auto_delete && !spec.is_stream();
@@ -60,7 +59,7 @@ pub(in crate::shovel) async fn serve(
             (declared, false)
         }
     };
-    let mut source = Source {
+    let source = Source {
         client,
         spec,
         budget,
@@ -68,18 +67,13 @@ pub(in crate::shovel) async fn serve(
         queue: declared.queue.to_string(),
         consumer: Consumer::None,
         consumer_tag: spec.consumer_tag.clone(),
-        start: Position::Initial,
         pauses: 0,
         has_consumed: false,
-        needs_placeholder,
-        placeholder: None,
+        may_be_auto_delete,
         memory: MemoryRequest::default(),
         incoming: None,
         unsettled: BTreeSet::new(),
     };
-    if needs_placeholder {
-        source.detect_type().await?;
-    }
     let ready = declared.message_count.into();
     source.channels.emit(SourceEvent::Opened { ready, stream_id: None });
     source.run().await
@@ -87,12 +81,18 @@ pub(in crate::shovel) async fn serve(
 
 enum Consumer {
     None,
+    /// The first subscription has a stream offset, because the refusal names the queue type. It
+    /// also closes the channel, which is harmless only at this point. Commands wait meanwhile.
+    Probing {
+        start: Position,
+        prefetch_count: u16,
+    },
     Active,
     /// Deliveries are skipped. After `basic.cancel-ok`, all but these are requeued.
     Cancelling {
         keep: BTreeSet<u64>,
     },
-    /// Only the placeholder is subscribed. Deliveries are skipped, and the next subscription
+    /// The consumer remains subscribed. Deliveries are skipped, and the next subscription
     /// requeues all but these.
     Paused {
         keep: BTreeSet<u64>,
@@ -122,14 +122,10 @@ struct Source<'a> {
     queue: String,
     consumer: Consumer,
     consumer_tag: String,
-    /// Where the last subscription started.
-    start: Position,
     pauses: u32,
     has_consumed: bool,
     /// Whether the queue may be auto-delete, and the source is not closing.
-    needs_placeholder: bool,
-    /// The tag of the placeholder, while it is subscribed.
-    placeholder: Option<String>,
+    may_be_auto_delete: bool,
     memory: MemoryRequest,
     incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
@@ -137,48 +133,31 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// Subscribes the placeholder with a stream offset, because the refusal names the queue type.
-    /// It also closes the channel, which is harmless only before the first subscription.
-    async fn detect_type(&mut self) -> Result<(), Error> {
-        let qos = Qos { prefetch_count: 1, global: false };
-        self.client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
-        let (queue, consumer_tag) = (self.queue.as_str().into(), PLACEHOLDER_TAG.into());
-        let mut consume = Consume { queue, consumer_tag, ..Consume::default() };
-        consume.arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("next".into()));
-        match self.client.call(AMQPClass::Basic(Basic::Consume(consume))).await {
-            Err(Error::Closed { code: code::PRECONDITION_FAILED, text, .. }) => {
-                if text.contains(OFFSET_REFUSED) {
-                    self.channels.emit(SourceEvent::NotStream);
-                }
-                self.needs_placeholder = !text.ends_with("rabbit_quorum_queue");
-                self.client.reopen_channel().await
-            }
-            // This is a stream, or a broker that ignores the offset and so needs the placeholder.
-            result => result.map(|_| {
-                self.placeholder = Some(PLACEHOLDER_TAG.to_owned());
-                self.consumer = Consumer::Paused { keep: BTreeSet::new() };
-            }),
-        }
-    }
-
     async fn run(mut self) -> Result<(), Error> {
         let (mut commands, mut is_open) = (Vec::new(), true);
         let mut touch_at = Instant::now() + TOUCH_INTERVAL;
         while is_open || !matches!(self.consumer, Consumer::None) {
+            let limit = if self.has_consumed { MAX_COMMANDS_PER_BATCH } else { 1 };
             tokio::select! {
                 biased;
-                count = self.channels.commands.recv_many(&mut commands, MAX_COMMANDS_PER_BATCH),
-                    if is_open =>
+                count = self.channels.commands.recv_many(&mut commands, limit),
+                    if is_open && !matches!(self.consumer, Consumer::Probing { .. }) =>
                 {
                     is_open = count > 0;
-                    self.needs_placeholder &= is_open;
+                    self.may_be_auto_delete &= is_open;
                     commands.extend((!is_open).then_some(SourceCommand::Pause { keep: Vec::new() }));
                     self.execute(take(&mut commands));
                 }
                 () = self.memory.wait() => {}
                 result = self.client.drive_io() => result?,
             }
-            while self.has_memory() && self.read_event()? {}
+            while self.has_memory() {
+                match self.read_event() {
+                    Ok(true) => {}
+                    Ok(false) => break,
+                    Err(error) => self.on_error(error).await?,
+                }
+            }
             if matches!(self.consumer, Consumer::None)
                 && self.client.output.is_empty()
                 && touch_at <= Instant::now()
@@ -195,60 +174,87 @@ impl Source<'_> {
         for command in commands {
             match command {
                 SourceCommand::Ack(tag) => drop(acks.insert(tag)),
-                SourceCommand::Subscribe(start, prefetch_count) => {
-                    if let Consumer::Paused { keep } = &self.consumer {
-                        self.settle(&self.unsettled - keep, requeue);
-                    }
-                    self.start = start;
-                    let name = &self.spec.consumer_tag;
-                    let is_reused = self.pauses > 0 && start == Position::Initial;
-                    let tag = if is_reused { self.new_tag(name) } else { name.clone() };
-                    self.consume(&tag, start, prefetch_count);
-                    self.consumer_tag = tag;
-                    self.set_placeholder(false);
-                    self.consumer = Consumer::Active;
-                }
-                SourceCommand::Pause { keep } => {
-                    self.pauses = self.pauses.wrapping_add(1);
-                    self.set_placeholder(self.needs_placeholder);
-                    // A broker also confirms the cancellation of an unknown consumer.
-                    let cancel =
-                        Cancel { consumer_tag: self.consumer_tag.as_str().into(), nowait: false };
-                    self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
-                    self.consumer = Consumer::Cancelling { keep: keep.into_iter().collect() };
-                    (self.incoming, self.memory) = (None, MemoryRequest::default());
-                }
+                SourceCommand::Subscribe(start, prefetch) => self.subscribe(start, prefetch),
+                SourceCommand::Pause { keep } => self.pause(keep.into_iter().collect()),
             }
         }
         self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
     }
 
-    fn consume(&mut self, consumer_tag: &str, start: Position, prefetch_count: u16) {
+    fn subscribe(&mut self, start: Position, prefetch_count: u16) {
+        let name = &self.spec.consumer_tag;
+        // Sixty characters and the suffix fit into a short string.
+        let new_tag = format!("{name:.60}-{}", self.pauses);
+        if let Consumer::Paused { keep } = replace(&mut self.consumer, Consumer::Active) {
+            if start != Position::Initial {
+                // The consumers overlap, because the broker may only have ignored the offset.
+                let consumer_tag = replace(&mut self.consumer_tag, new_tag).into();
+                self.consume(start, prefetch_count);
+                let cancel = Cancel { consumer_tag, nowait: true };
+                self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
+            }
+            return self.settle(&self.unsettled - &keep, requeue);
+        }
+        // If another consumer has become the single active one meanwhile, RabbitMQ's quorum queues
+        // never deliver to a reused tag that still has unacknowledged messages.
+        let is_reused = self.pauses > 0 && start == Position::Initial;
+        self.consumer_tag = if is_reused { new_tag } else { name.clone() };
+        if self.may_be_auto_delete {
+            self.consumer = Consumer::Probing { start, prefetch_count };
+        }
+        self.consume(start, prefetch_count);
+    }
+
+    fn consume(&mut self, start: Position, mut prefetch_count: u16) {
+        if self.may_be_auto_delete {
+            // A lowered count could not be raised again.
+            prefetch_count = prefetch_count.max(self.spec.prefetch);
+        }
         self.client.send(&AMQPClass::Basic(Basic::Qos(Qos { prefetch_count, global: false })));
         // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that only another
         // queue type supports, and the type of the queue is unknown.
-        let arguments = start.consumer_arguments(&self.spec.consumer_arguments);
-        let (queue, consumer_tag) = (self.queue.as_str().into(), consumer_tag.into());
+        let mut arguments = start.consumer_arguments(&self.spec.consumer_arguments);
+        if let Consumer::Probing { start: Position::Initial, .. } = self.consumer {
+            // A stream also starts here by default.
+            arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("next".into()));
+        }
+        let (queue, consumer_tag) = (self.queue.as_str().into(), self.consumer_tag.as_str().into());
         let consume = Consume { queue, consumer_tag, arguments, ..Consume::default() };
         self.client.send(&AMQPClass::Basic(Basic::Consume(consume)));
     }
 
-    /// If another consumer has become the single active one meanwhile, RabbitMQ's quorum queues
-    /// never deliver to a reused tag that still has unacknowledged messages.
-    fn new_tag(&self, name: &str) -> String {
-        // Sixty characters and the suffix fit into a short string.
-        format!("{name:.60}-{}", self.pauses)
+    fn pause(&mut self, keep: BTreeSet<u64>) {
+        self.pauses = self.pauses.wrapping_add(1);
+        (self.incoming, self.memory) = (None, MemoryRequest::default());
+        if self.may_be_auto_delete && !matches!(self.consumer, Consumer::None) {
+            self.consumer = Consumer::Paused { keep };
+            return self.channels.emit(SourceEvent::Paused);
+        }
+        // A broker also confirms the cancellation of an unknown consumer.
+        let cancel = Cancel { consumer_tag: self.consumer_tag.as_str().into(), nowait: false };
+        self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
+        self.consumer = Consumer::Cancelling { keep };
     }
 
-    fn set_placeholder(&mut self, is_needed: bool) {
-        if is_needed && self.placeholder.is_none() {
-            let tag = self.new_tag(PLACEHOLDER_TAG);
-            self.consume(&tag, Position::Initial, 1);
-            self.placeholder = Some(tag);
-        } else if let Some(tag) = self.placeholder.take_if(|_| !is_needed) {
-            let cancel = Cancel { consumer_tag: tag.into(), nowait: true };
-            self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
+    /// Subscribes again if the broker has refused the probe, and otherwise returns the error.
+    async fn on_error(&mut self, error: Error) -> Result<(), Error> {
+        if let Error::Closed { code: code::PRECONDITION_FAILED, text, .. } = &error
+            && let Consumer::Probing { mut start, prefetch_count } = self.consumer
+        {
+            if text.contains(OFFSET_REFUSED) {
+                start = Position::Initial;
+                self.channels.emit(SourceEvent::NotStream);
+            }
+            self.may_be_auto_delete = !text.ends_with("rabbit_quorum_queue");
+            self.client.reopen_channel().await?;
+            self.consumer = Consumer::Active;
+            self.consume(start, prefetch_count);
+            return Ok(());
         }
+        if matches!(error, Error::Closed { .. }) && !self.has_consumed {
+            self.channels.emit(SourceEvent::ConsumerRefused);
+        }
+        Err(error)
     }
 
     fn settle(&mut self, tags: BTreeSet<u64>, settlement: impl Fn(u64, bool) -> Settlement) {
@@ -270,25 +276,24 @@ impl Source<'_> {
 
     /// Handles one event. Returns `false` if there is none.
     fn read_event(&mut self) -> Result<bool, Error> {
-        let event = self.client.input.next_event().inspect_err(|error| {
-            if matches!(error, Error::Closed { .. }) && !self.has_consumed {
-                self.channels.emit(SourceEvent::ConsumerRefused);
-            }
-        });
-        let Some(event) = event? else { return Ok(false) };
+        let Some(event) = self.client.input.next_event()? else { return Ok(false) };
         match (event, &mut self.consumer) {
-            (
-                Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_))),
-                Consumer::Active | Consumer::Cancelling { .. },
-            ) => self.has_consumed = true,
-            (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
-                if self.has_consumed || start.consumer_tag == PLACEHOLDER_TAG =>
+            (Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_))), consumer)
+                if !self.has_consumed && !matches!(consumer, Consumer::None) =>
             {
-                // In a stream, a placeholder reads at another position than the shovel. The one
-                // without a suffix is from `detect_type`, so its offset was accepted.
-                let is_stray = matches!(consumer, Consumer::Active)
-                    && start.consumer_tag != self.consumer_tag
-                    && (self.start != Position::Initial || start.consumer_tag == PLACEHOLDER_TAG);
+                self.has_consumed = true;
+                if matches!(consumer, Consumer::Probing { .. }) {
+                    *consumer = Consumer::Active;
+                }
+                if self.may_be_auto_delete {
+                    self.channels.emit(SourceEvent::KeepsConsumer);
+                }
+            }
+            (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
+                if self.has_consumed =>
+            {
+                // The previous consumer of a stream has read at another position.
+                let is_stray = self.may_be_auto_delete && start.consumer_tag != self.consumer_tag;
                 if is_stray || matches!(consumer, Consumer::None) {
                     ack::write(self.client.output.tail(), CHANNEL, requeue(delivery.tag, false));
                 } else {
@@ -319,13 +324,9 @@ impl Source<'_> {
                 Event::Method(AMQPClass::Basic(Basic::CancelOk(_))),
                 Consumer::Cancelling { keep },
             ) => {
-                let keep = take(keep);
-                self.settle(&self.unsettled - &keep, requeue);
-                self.consumer = if self.placeholder.is_some() {
-                    Consumer::Paused { keep }
-                } else {
-                    Consumer::None
-                };
+                let tags = &self.unsettled - keep;
+                self.settle(tags, requeue);
+                self.consumer = Consumer::None;
                 self.channels.emit(SourceEvent::Paused);
             }
             (Event::Method(_) | Event::Confirm(_) | Event::Blocked, _) => {}
@@ -411,10 +412,11 @@ mod tests {
     use amq_protocol::protocol::connection::AMQPMethod as Connection;
     use amqp_client::Options;
     use amqp_codec::deliver::{self, Deliver};
-    use amqp_codec::method::write_method;
+    use amqp_codec::frame;
+    use amqp_codec::method::{self, write_method};
     use amqp_codec::output::OutputBuffer;
     use runtime::memory::Pool;
-    use tokio::io::{AsyncWriteExt as _, DuplexStream};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
     use tokio::sync::mpsc;
     use tokio::task::JoinHandle;
 
@@ -431,6 +433,25 @@ mod tests {
     }
 
     impl Fixture {
+        /// Returns the subscriptions, cancellations and requeues that were sent since the last call.
+        async fn sent(&mut self) -> Vec<String> {
+            let (mut bytes, mut sent) = (Vec::new(), Vec::new());
+            let read = self.broker.read_to_end(&mut bytes);
+            tokio::time::timeout(TOUCH_INTERVAL, read).await.unwrap_err();
+            let mut rest = bytes.strip_prefix(&frame::PROTOCOL_HEADER).unwrap_or(&bytes);
+            while let Some(frame) = frame::peek(rest, 0).unwrap() {
+                let method = method::parse(&rest[frame::HEADER_LEN..frame.len() - 1]).unwrap();
+                rest = &rest[frame.len()..];
+                sent.push(match method {
+                    AMQPClass::Basic(Basic::Consume(it)) => format!("consume {}", it.consumer_tag),
+                    AMQPClass::Basic(Basic::Cancel(it)) => format!("cancel {}", it.consumer_tag),
+                    AMQPClass::Basic(Basic::Nack(it)) => format!("requeue {}", it.delivery_tag),
+                    _ => continue,
+                });
+            }
+            sent
+        }
+
         async fn deliver(&mut self, consumer_tag: &str, tags: RangeInclusive<u64>, size: usize) {
             let mut script = OutputBuffer::new();
             let message = Message::from_parts("", "q", &[0, 0], &vec![0; size]);
@@ -442,7 +463,7 @@ mod tests {
         }
     }
 
-    async fn start() -> Fixture {
+    async fn start(may_be_auto_delete: bool) -> Fixture {
         let mut script = OutputBuffer::new();
         let start = [Connection::Start(<_>::default()), Connection::Tune(<_>::default())];
         for method in start.into_iter().chain([Connection::OpenOk(<_>::default())]) {
@@ -468,7 +489,8 @@ mod tests {
         };
         let client = Client::open(Box::new(socket), options).await.unwrap();
         let keys = serde_json::json!({
-            "src-uri": "amqp://far", "src-queue": "q", "src-auto-delete": false, "dest-uri": "amqp://",
+            "src-uri": "amqp://far", "src-queue": "q", "src-predeclared": true,
+            "src-auto-delete": may_be_auto_delete, "dest-uri": "amqp://",
         });
         let spec = ShovelSpec::parse("s", &keys).unwrap().source;
         let mut node = NodeBudget::new(Pool::new(64 << 20), <_>::default(), 1 << 20);
@@ -483,7 +505,7 @@ mod tests {
     /// Sends `count` messages of `size` bytes. Returns the error of the source, and the number of
     /// deliveries that it has passed on.
     async fn flood(subscribes: bool, count: u64, size: usize) -> (String, usize) {
-        let mut fixture = start().await;
+        let mut fixture = start(false).await;
         if subscribes {
             fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 1)).unwrap();
         }
@@ -496,19 +518,28 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_delivery_to_the_placeholder_is_forwarded_unless_the_source_is_a_stream() {
-        for (suffix, position, first_tag) in [
-            ("-1", Position::Initial, 1),
-            ("-1", Position::Offset(7), 2),
-            ("", Position::Initial, 2),
-        ] {
-            let mut fixture = start().await;
-            fixture.commands.send(SourceCommand::Subscribe(position, 1)).unwrap();
-            assert!(matches!(fixture.events.recv().await, Some(SourceEvent::Opened { .. })));
-            fixture.deliver(&format!("{PLACEHOLDER_TAG}{suffix}"), 1..=1, 0).await;
-            fixture.deliver("shovel", 2..=2, 0).await;
-            let event = fixture.events.recv().await.unwrap();
-            assert!(matches!(event, SourceEvent::Delivery { held, .. } if held.tag == first_tag));
+    async fn source_does_not_consume_before_its_destination_is_open() {
+        assert_eq!(start(true).await.sent().await, [""; 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn kept_consumer_is_replaced_only_for_a_new_stream_position() {
+        let replacement = ["consume shovel-1", "cancel shovel", "requeue 2", "requeue 3"];
+        for (position, expected) in
+            [(Position::Initial, &["requeue 2"][..]), (Position::Offset(7), &replacement)]
+        {
+            let mut fixture = start(true).await;
+            fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 2)).unwrap();
+            fixture.commands.send(SourceCommand::Pause { keep: vec![1] }).unwrap();
+            fixture.deliver("shovel", 1..=2, 0).await;
+            assert_eq!(fixture.sent().await, ["consume shovel"]);
+            while fixture.events.try_recv().is_ok() {}
+
+            fixture.commands.send(SourceCommand::Subscribe(position, 2)).unwrap();
+            fixture.deliver("shovel", 3..=3, 0).await;
+            assert_eq!(fixture.sent().await, expected);
+            let is_forwarded = fixture.events.try_recv().is_ok();
+            assert_eq!(is_forwarded, position == Position::Initial);
         }
     }
 
