@@ -4,7 +4,7 @@ use std::any::Any;
 use std::pin::Pin;
 
 use model::cancel::CancelReason;
-use model::id::QueueId;
+use model::id::{ConsumerId, QueueId};
 
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
@@ -70,7 +70,7 @@ pub trait ClientSession: Send {
     fn on_channel_failure(&mut self, _: &MethodFailure) {}
 
     /// Reports that the broker has cancelled a consumer, once per consumer.
-    fn on_consumer_cancelled(&mut self, _queue: &str, _tag: &str, _: CancelReason) {}
+    fn on_consumer_cancelled(&mut self, _: ConsumerId, _queue: &str, _tag: &str, _: CancelReason) {}
 
     /// Called before the session processes a delivery. Resulting work may be buffered until
     /// [`ClientSession::end_of_batch`].

@@ -396,7 +396,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         if let Some((channel, id, reason)) = event.cancellation()
             && let Some((queue, tag)) = self.session.describe_consumer(channel, id)
         {
-            self.broker.on_consumer_cancelled(queue, tag, reason);
+            self.broker.on_consumer_cancelled(id, queue, tag, reason);
         }
         self.session.on_event(event);
     }

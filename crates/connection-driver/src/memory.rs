@@ -205,8 +205,7 @@ impl ConnectionMemory {
 
     /// Takes the size limit for the get that is about to be performed.
     pub(crate) fn take_get_limit(&mut self, session: &dyn Session) -> u64 {
-        let free = UNRESERVED_BYTES.max(self.output.pool.capacity() / 1024);
-        let free = free.saturating_sub(session.core().outbox.retained_bytes());
+        let free = UNRESERVED_BYTES.saturating_sub(session.core().outbox.retained_bytes());
         match self.pending_get.take() {
             Some(PendingGet::Granted(bytes)) => bytes.max(free),
             _ => free,

@@ -4,25 +4,34 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_api::request::{
-    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
+    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request, Unsettled,
 };
+use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
 use model::refusal::code;
 use model::time::Millis;
-use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Forwarding};
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
+use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
 use runtime::memory::{Pool, Reservation};
+use tokio::time::Instant;
 
-use crate::{Gateway, VhostSession, reply_to, stream};
+use crate::connections::ConsumerRecord;
+use crate::{Gateway, ShardReply, VhostSession, reply_to, revocation, stream, timeout_error};
 
 /// How long a purge or deletion waits for dead letters. It covers an election of the metadata leader.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A larger message is requested only from a queue that has answered the connection before. Small
+/// gets reserve no memory, so clients that abandon them and reconnect could otherwise add to the
+/// backlog of a congested link without limit.
+const FIRST_GET_BYTES: u64 = 1024;
 
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
@@ -73,7 +82,9 @@ impl Gateway {
             }
             Request::Consume(consume) => self.consume(consume).await,
             Request::Cancel { channel, consumer, queue } => {
-                self.cancel(channel, consumer, queue).await.map(|()| Reply::Done)
+                self.cancel(channel, consumer, queue).await?;
+                self.record.remove_consumer(consumer);
+                Ok(Reply::Done)
             }
             Request::Get { channel, queue, no_ack, max_bytes } => {
                 self.get(channel, &queue, no_ack, max_bytes).await
@@ -107,8 +118,11 @@ impl Gateway {
             return Err(self.outdated_error());
         }
         self.refresh_metadata();
-        let id = self.check_removable(queue, "queue.purge").await?.id;
-        self.wait_for_dead_letters(id).await;
+        let record = self.check_removable(queue, "queue.purge").await?;
+        if !self.wait_for_dead_letters(&record).await? {
+            return Err(timeout_error(&record));
+        }
+        let id = record.id;
         let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
             return Err(self.queue_not_found_error(queue));
         };
@@ -117,22 +131,40 @@ impl Gateway {
 
     /// Lets a queue forward the dead letters that only wait for their turn, because a purge or deletion
     /// drops those that remain. Letters whose targets are full or unavailable are not waited for.
-    pub(super) async fn wait_for_dead_letters(&mut self, id: QueueId) {
-        let state = self.cx.router.state();
-        let settings = state.queue_by_id(id).map(|queue| state.effective_queue(queue));
-        if settings.is_none_or(|settings| settings.dead_letter_exchange.is_none()) {
-            return;
+    /// Returns `false` if the queue does not respond.
+    ///
+    /// # Errors
+    /// Fails if letters remain that the queue's node was not allowed to forward.
+    pub(super) async fn wait_for_dead_letters(&mut self, queue: &Queue) -> Result<bool, Error> {
+        if self.check_lease()
+            && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
+        {
+            return Ok(true);
         }
         self.flush_all().await;
-        let forwarded = async {
-            while let Ok(QueueReply::Counted(counts)) =
-                self.cx.shards.request(id, QueueCommand::Count).await
-                && counts.is_forwarding
-            {
-                tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
+        let (mut deadline, mut was_suspended) = (None, false);
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            let request = self.cx.shards.request(queue.id, QueueCommand::Count);
+            match tokio::time::timeout(self.cx.config.request_timeout, request).await {
+                Ok(Ok(QueueReply::Counted(counts))) => match counts.forwarding {
+                    Forwarding::CaughtUp => return Ok(true),
+                    Forwarding::Behind => {}
+                    Forwarding::Suspended => was_suspended = true,
+                },
+                _ if was_suspended => break,
+                reply => return Ok(reply.is_ok()),
             }
-        };
-        drop(tokio::time::timeout(FORWARDING_TIMEOUT, forwarded).await);
+            deadline.get_or_insert(Instant::now() + FORWARDING_TIMEOUT);
+            tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
+        }
+        if was_suspended {
+            return Err(Error::unavailable(format!(
+                "queue '{}' in vhost '{}' cannot forward its dead letters first, because its node \
+                 was cut off from the majority of the cluster; try again",
+                queue.name, queue.vhost
+            )));
+        }
+        Ok(true)
     }
 
     /// The 404 error for a queue that its shard cannot find: either the queue was deleted after
@@ -154,6 +186,13 @@ impl Gateway {
         let id = self.id();
         let session @ VhostSession { state, vhost, .. } = self.session()?;
         session.authorize(|access| state.check_use_queue(vhost, queue, Some(id), access)).await
+    }
+
+    /// Repeats the permission check after a request has waited for its queue.
+    async fn check_still_readable(&mut self, queue: &str) -> Result<(), Error> {
+        self.refresh_metadata();
+        let VhostSession { principal, access, .. } = self.session()?;
+        principal.reauthorize(access, |it: &Access| it.check_queue(Right::Read, queue)).await
     }
 
     /// Like [`Self::check_readable`], for a `method` that removes messages.
@@ -184,13 +223,28 @@ impl Gateway {
         self.unanswered_get = None;
         let record = self.check_removable(queue, "basic.get").await?;
         let id = record.id;
+        let is_first = !self.used_queues.contains(&id);
         self.track_use(id);
-        let get = QueueCommand::get(self.id(), ack_mode(&record, no_ack), max_bytes);
+        let connection = self.id();
+        let get = |max_bytes| QueueCommand::get(connection, ack_mode(&record, no_ack), max_bytes);
+        let limit = if is_first { max_bytes.min(FIRST_GET_BYTES) } else { max_bytes };
         self.unanswered_get = Some(id);
-        let reply = self.call_shard(id, get).await?;
+        let mut reply = self.call_shard(id, get(limit)).await?;
+        if matches!(reply, QueueReply::TooLarge(bytes) if bytes <= max_bytes) {
+            self.check_still_readable(queue).await?;
+            reply = self.call_shard(id, get(max_bytes)).await?;
+        }
         self.unanswered_get = None;
         match reply {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
+                // With `no_ack`, the queue has removed the message, so it cannot be returned.
+                if !no_ack && let Err(error) = self.check_still_readable(queue).await {
+                    self.settle(
+                        vec![Unsettled { queue: id, seq, consumer: None }],
+                        Outcome::Return,
+                    );
+                    return Err(error);
+                }
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -309,8 +363,7 @@ impl Gateway {
         };
         let subscribe =
             |reply_to| Command::consume(id, ConsumeRequest { spec, connection, credit, reply_to });
-        self.track_use(id);
-        match self.try_call_shard(id, subscribe).await?.into_result()? {
+        match self.subscribe(consume.channel, id, consumer, subscribe).await? {
             QueueReply::Consumed(ConsumeResult::Subscribed) => {
                 let timeout =
                     timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);
@@ -327,6 +380,27 @@ impl Gateway {
         }
     }
 
+    /// Sends the request for a consumer, which a revocation can find from now on.
+    async fn subscribe(
+        &mut self,
+        channel: ChannelId,
+        queue: QueueId,
+        id: ConsumerId,
+        request: impl FnOnce(ReplyTo) -> Command,
+    ) -> Result<QueueReply, Error> {
+        self.track_use(queue);
+        let consumer = ConsumerRecord { channel, queue, is_subscribed: false };
+        self.record.add_consumer(id, consumer);
+        let reply = self.try_call_shard(queue, request).await.and_then(ShardReply::into_result);
+        if !matches!(reply, Ok(QueueReply::Consumed(ConsumeResult::Subscribed))) {
+            self.record.remove_consumer(id);
+        } else if !self.record.on_subscribed(id) {
+            let (cx, record) = (Arc::clone(&self.cx), Arc::clone(&self.record));
+            runtime::task::spawn(revocation::cancel(cx, record, id, consumer));
+        }
+        reply
+    }
+
     /// Registers a direct reply-to consumer. Each channel can have at most one.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
         let access = &self.session()?.access;
@@ -341,7 +415,9 @@ impl Gateway {
         let consumer = self.cx.next_consumer_id();
         let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);
         self.reply_consumers.insert(consume.channel, (consumer, name));
-        Ok(Reply::Consuming { consumer, queue: reply_to::PSEUDO_QUEUE_ID, timeout: None })
+        let (channel, queue) = (consume.channel, reply_to::PSEUDO_QUEUE_ID);
+        self.record.add_consumer(consumer, ConsumerRecord { channel, queue, is_subscribed: true });
+        Ok(Reply::Consuming { consumer, queue, timeout: None })
     }
 
     async fn cancel(

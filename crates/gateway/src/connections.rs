@@ -7,12 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use auth::Principal;
 use client_api::mailbox::Mailbox;
-use client_api::request::{Error, Event};
+use client_api::request::{ChannelId, Error, Event};
 use client_api::status::ClientProtocol;
 use cluster::resource_alarms::Blocked;
 use metadata::access::Access;
 use metadata::state::State;
-use model::id::ConnectionId;
+use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
@@ -33,6 +33,17 @@ pub struct ConnectionRecord {
     /// Whether the broker, rather than the client, closed the connection.
     pub(crate) force_closed: AtomicBool,
     login: Mutex<LoginState>,
+    /// The session knows these too, but does not answer while one of its requests waits.
+    consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
+}
+
+/// What a revocation needs to know of a consumer.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ConsumerRecord {
+    pub(crate) channel: ChannelId,
+    pub(crate) queue: QueueId,
+    /// Whether the queue has accepted the consumer. An earlier cancellation could overtake it.
+    pub(crate) is_subscribed: bool,
 }
 
 /// The results of authentication and `connection.open`.
@@ -55,6 +66,23 @@ impl ConnectionRecord {
 
     pub(crate) fn set_user(&self, user: Principal) {
         self.login.lock().user = Some(user);
+    }
+
+    pub(crate) fn consumers(&self) -> BTreeMap<ConsumerId, ConsumerRecord> {
+        self.consumers.lock().clone()
+    }
+
+    pub(crate) fn add_consumer(&self, id: ConsumerId, consumer: ConsumerRecord) {
+        self.consumers.lock().insert(id, consumer);
+    }
+
+    /// Returns `false` if a revocation has removed the consumer.
+    pub(crate) fn on_subscribed(&self, id: ConsumerId) -> bool {
+        self.consumers.lock().get_mut(&id).map(|consumer| consumer.is_subscribed = true).is_some()
+    }
+
+    pub(crate) fn remove_consumer(&self, id: ConsumerId) -> Option<ConsumerRecord> {
+        self.consumers.lock().remove(&id)
     }
 
     fn alarm_reason(&self, blocked: &Blocked) -> Option<&'static str> {
@@ -126,6 +154,7 @@ impl Connections {
             connected_at_ms: clock::system_time_ms(),
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
+            consumers: Mutex::default(),
         });
         let mut open = self.open.lock();
         if open.blocked.all.is_some() {
@@ -170,6 +199,7 @@ impl Connections {
             connected_at_ms: 0,
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
+            consumers: Mutex::default(),
         }
     }
 

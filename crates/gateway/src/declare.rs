@@ -21,8 +21,9 @@ use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResu
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 
+use crate::context::GatewayContext;
 use crate::deletion::delete_command;
-use crate::{Gateway, ShardReply, VhostSession, reply_to};
+use crate::{Gateway, ShardReply, VhostSession, reply_to, timeout_error};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
@@ -316,21 +317,24 @@ impl Gateway {
             return Ok(Reply::Count(0));
         }
         let id = queue.id;
-        // A classic queue keeps forwarding after its deletion.
-        if queue.has_raft_group() {
-            self.wait_for_dead_letters(id).await;
+        let is_conditional = if_unused || if_empty;
+        // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
+        let is_forced = !is_conditional && queue.has_raft_group();
+        let check_forced = |cx: &GatewayContext| {
+            if is_forced { cx.check_stopped(&queue) } else { Err(timeout_error(&queue)) }
+        };
+        if !self.wait_for_dead_letters(&queue).await? {
+            check_forced(&self.cx)?;
+            self.change_metadata(delete_command(&queue, None)).await?;
+            return Ok(Reply::Count(0));
         }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let is_conditional = if_unused || if_empty;
         let delete =
             |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
         let reply = match self.try_call_shard(id, delete).await? {
             ShardReply::Received(reply) => reply,
-            ShardReply::TimedOut(reply_rx, error) => {
-                // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-                let is_forced = !is_conditional && queue.has_raft_group();
-                let checked = if is_forced { self.cx.check_stopped(&queue) } else { Err(error) };
-                if let Err(error) = checked {
+            ShardReply::TimedOut(reply_rx, _) => {
+                if let Err(error) = check_forced(&self.cx) {
                     runtime::task::spawn(
                         Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx),
                     );

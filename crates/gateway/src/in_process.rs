@@ -2,7 +2,7 @@
 //!
 //! They take the same steps as an AMQP connection, so they are listed, limited, closed and notified
 //! like one. [`LocalConnection`] does what the connection driver otherwise does for the node: it reports
-//! the status of the connection, from which revocation learns its consumers.
+//! the status of the connection and its cancelled consumers.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -174,7 +174,7 @@ impl LocalConnection {
         }
         for (_, id, reason) in events.iter().filter_map(Event::cancellation) {
             for consumer in self.channel.consumers.extract_if(.., |consumer| consumer.id == id) {
-                self.gateway.on_consumer_cancelled(&consumer.queue_name, &consumer.tag, reason);
+                self.gateway.on_consumer_cancelled(id, &consumer.queue_name, &consumer.tag, reason);
             }
         }
         for request in requests {

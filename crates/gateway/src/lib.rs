@@ -449,6 +449,7 @@ impl Gateway {
         }
         self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
+            self.record.remove_consumer(consumer);
             if queue != reply_to::PSEUDO_QUEUE_ID {
                 self.unsubscribed.insert(queue);
                 self.detached.entry(queue).or_default().consumers.insert(consumer);
@@ -540,18 +541,7 @@ impl Gateway {
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
             let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
-                let (name, vhost) = (&queue.name, &queue.vhost);
-                let text = match queue.location() {
-                    Location::Pair(journal) => format!(
-                        "queue '{name}' in vhost '{vhost}': timed out waiting for a node to \
-                         serve its journal '{journal}'"
-                    ),
-                    _ => format!(
-                        "queue '{name}' in vhost '{vhost}': no majority of its members responded \
-                         in time"
-                    ),
-                };
-                return Ok(ShardReply::TimedOut(reply_rx, Error::new(code::INTERNAL_ERROR, text)));
+                return Ok(ShardReply::TimedOut(reply_rx, timeout_error(queue)));
             };
             reply
         } else {
@@ -641,6 +631,19 @@ impl Gateway {
     }
 }
 
+/// The error for a queue that has not replied within the request timeout.
+fn timeout_error(queue: &Queue) -> Error {
+    let cause = match queue.location() {
+        Location::Node(_) => "its node did not respond in time",
+        Location::Pair(journal) => {
+            &format!("timed out waiting for a node to serve its journal '{journal}'")
+        }
+        Location::RaftGroup => "no majority of its members responded in time",
+    };
+    let (name, vhost) = (&queue.name, &queue.vhost);
+    Error::new(code::INTERNAL_ERROR, format!("queue '{name}' in vhost '{vhost}': {cause}"))
+}
+
 impl ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
@@ -704,6 +707,7 @@ impl ClientSession for Gateway {
                 self.stage(queue, QueueCommand::Grant { consumer, count });
             }
             Request::ConsumerEnded { consumer, queue } => {
+                self.record.remove_consumer(consumer);
                 let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
                 self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
             }
@@ -737,7 +741,14 @@ impl ClientSession for Gateway {
         );
     }
 
-    fn on_consumer_cancelled(&mut self, queue: &str, tag: &str, reason: CancelReason) {
+    fn on_consumer_cancelled(
+        &mut self,
+        id: ConsumerId,
+        queue: &str,
+        tag: &str,
+        reason: CancelReason,
+    ) {
+        self.record.remove_consumer(id);
         self.cx.totals.discards.add_cancelled_consumer(reason);
         tracing::warn!(
             peer = %self.record.peer.remote,

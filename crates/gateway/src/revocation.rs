@@ -10,21 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use auth::Principal;
-use client_api::mailbox::Mailbox;
-use client_api::request::{ChannelId, Error, Event, STOMP_SUBSCRIPTION_PREFIX};
-use client_api::status::{ChannelStatus, ClientProtocol, ConsumerStatus};
+use client_api::request::{Error, Event, STOMP_SUBSCRIPTION_PREFIX};
+use client_api::status::ClientProtocol;
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use metadata::access::{Access, Right};
 use metadata::objects::binding::Destination;
 use model::cancel::CancelReason;
-use model::id::{ConsumerId, QueueId};
+use model::id::ConsumerId;
 use queue_shard::command::DeleteConditions;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 use runtime::task::AbortOnDrop;
 
-use crate::connections::{ConnectionRecord, LoginState};
+use crate::connections::{ConnectionRecord, ConsumerRecord, LoginState};
 use crate::context::GatewayContext;
 use crate::{mqtt, reply_to};
 
@@ -42,10 +41,24 @@ pub async fn run(cx: Arc<GatewayContext>) {
                 record.close(&reason);
             } else if record.refresh_access(&cx.router.state()) {
                 // A busy connection must not delay the others.
-                runtime::task::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record));
+                runtime::task::spawn(on_permissions_changed(Arc::clone(&cx), record));
             }
         }
     }
+}
+
+/// Checks the consumers at once, and again after the request in progress. That may be a subscription
+/// which was authorised just before the change.
+async fn on_permissions_changed(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) {
+    let check = || cancel_forbidden_consumers(Arc::clone(&cx), Arc::clone(&record));
+    tokio::join!(check(), async {
+        // The session answers between requests.
+        if let Some(mailbox) = record.handle.sink.mailbox()
+            && mailbox.request_status().await.is_ok()
+        {
+            check().await;
+        }
+    });
 }
 
 /// Returns the reason to close a connection if its user or vhost has been deleted.
@@ -110,9 +123,8 @@ pub(crate) async fn cancel_forbidden_consumers(
     record: Arc<ConnectionRecord>,
 ) {
     let Some(mailbox) = record.handle.sink.mailbox() else { return };
-    // The session answers between requests, so this includes a `basic.consume` that was authorised
-    // just before the change.
-    let Ok(status) = mailbox.request_status().await else { return };
+    // Read first, so that the permissions are no older than any of them.
+    let consumers = record.consumers();
     let LoginState { user: Some(user), access: Some(mut access) } = record.login() else { return };
     let state = cx.router.state();
     access.refresh(&state);
@@ -133,20 +145,21 @@ pub(crate) async fn cancel_forbidden_consumers(
     }
     let is_stomp = record.peer.protocol == ClientProtocol::Stomp;
     let mut checks = Vec::new();
-    for ChannelStatus { number: channel, consumers, .. } in status.session.channels {
-        for ConsumerStatus { id, queue, queue_name, .. } in consumers {
-            if queue != reply_to::PSEUDO_QUEUE_ID {
-                checks.push((channel, queue, id, queue_name));
-            } else if let Err(refusal) = access.check_not_revoked() {
-                // No shard knows a direct reply-to consumer; it ends with its channel.
-                let error = Error::new(refusal.code, refusal.text);
-                mailbox.post_one(Event::CloseChannel { channel, error });
-            }
+    for (id, consumer) in consumers {
+        if consumer.queue != reply_to::PSEUDO_QUEUE_ID {
+            let name = state.queue_by_id(consumer.queue).map(|queue| Arc::clone(&queue.name));
+            checks.extend(name.map(|name| (id, name)));
+        } else if let Err(refusal) = access.check_not_revoked()
+            && record.remove_consumer(id).is_some()
+        {
+            // No shard knows a direct reply-to consumer; it ends with its channel.
+            let error = Error::new(refusal.code, refusal.text);
+            mailbox.post_one(Event::CloseChannel { channel: consumer.channel, error });
         }
     }
-    let checks = checks.into_iter().map(|(channel, queue, id, name)| async move {
+    let checks = checks.into_iter().map(|(id, name)| async move {
         // The binding of a STOMP subscription belongs to it as well.
-        let destination = Destination::Queue(name.as_str().into());
+        let destination = Destination::Queue(Arc::clone(&name));
         let is_subscription = is_stomp && name.starts_with(STOMP_SUBSCRIPTION_PREFIX);
         let check = |access: &Access| {
             let mut bindings =
@@ -154,14 +167,20 @@ pub(crate) async fn cancel_forbidden_consumers(
             access.check_queue(Right::Read, &name)?;
             bindings.try_for_each(|binding| mqtt::check_subscription(state, access, binding))
         };
-        user.reauthorize(access, check).await.is_err().then_some((channel, queue, id))
+        user.reauthorize(access, check).await.is_err().then_some(id)
     });
     let mut cancellations = Vec::new();
     let mut results = stream::iter(checks).buffer_unordered(MAX_CONCURRENT_CHECKS);
     while let Some(result) = results.next().await {
-        if let Some((channel, queue, id)) = result {
+        let Some((id, consumer)) = result.zip(result.and_then(|id| record.remove_consumer(id)))
+        else {
+            continue;
+        };
+        // In a one-way partition, the queue keeps delivering without receiving the cancellation.
+        mailbox.post_one(Event::ConsumerRevoked { channel: consumer.channel, consumer: id });
+        if consumer.is_subscribed {
             // In a task of its own, which completes even if this check is aborted.
-            let cancellation = cancel(Arc::clone(&cx), mailbox.clone(), channel, queue, id);
+            let cancellation = cancel(Arc::clone(&cx), Arc::clone(&record), id, consumer);
             cancellations.push(runtime::task::spawn(cancellation));
         }
     }
@@ -169,18 +188,15 @@ pub(crate) async fn cancel_forbidden_consumers(
 }
 
 /// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
-async fn cancel(
+pub(crate) async fn cancel(
     cx: Arc<GatewayContext>,
-    mailbox: Mailbox,
-    channel: ChannelId,
-    queue: QueueId,
+    record: Arc<ConnectionRecord>,
     consumer: ConsumerId,
+    ConsumerRecord { channel, queue, .. }: ConsumerRecord,
 ) {
-    // In a one-way partition, the queue keeps delivering without receiving the cancellation.
-    mailbox.post_one(Event::ConsumerRevoked { channel, consumer });
     let reply = cx.shards.request(queue, QueueCommand::Cancel { consumer }).await;
     let reason = CancelReason::AccessRevoked;
-    mailbox.post_one(Event::ConsumerCancelled { channel, consumer, reason });
+    record.handle.sink.post_one(Event::ConsumerCancelled { channel, consumer, reason });
     if let Ok(Reply::Cancelled(true)) = reply {
         cx.delete_unused(queue, DeleteConditions::UNUSED).await;
     }

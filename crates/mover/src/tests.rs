@@ -11,7 +11,9 @@ use metadata::objects::user::{HashingAlgorithm, User};
 use model::cursor::{Cursor, SeqRange};
 use model::id::{NodeId, Seq};
 use model::message::Message;
-use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
+use queue_shard::command::{
+    ConfirmTarget, Enqueue, Forwarding, MoveCommand, MoveStep, QueueCounts, QueueOp,
+};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 use runtime::memory::MemoryBudget;
@@ -109,7 +111,7 @@ impl MoveHost for Mutex<Queues> {
                         ready,
                         consumers: 0,
                         is_draining: false,
-                        is_forwarding: false,
+                        forwarding: Forwarding::CaughtUp,
                     };
                     reply_to.send(Reply::Counted(counts));
                 }

@@ -402,8 +402,9 @@ impl Protocol for Session {
         }
     }
 
+    /// Retained messages must not be sent if the connection was closed while they were read.
     fn wants_events_before_reply(&self) -> bool {
-        false
+        self.actions.is_empty()
     }
 
     fn handle_event(&mut self, event: Event) {

@@ -195,7 +195,7 @@ impl ClassicQueues {
                 ready: queue.ready(),
                 consumers: queue.consumers.len() as u64,
                 is_draining: queue.state_machine.is_draining(),
-                is_forwarding: !queue.forwarder.is_caught_up(),
+                forwarding: queue.forwarder.state(cx),
             })),
             // The other commands are for queues with a Raft group, or have their own entry points.
             _ => {}

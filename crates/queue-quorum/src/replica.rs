@@ -619,7 +619,7 @@ impl Replica {
                     } else if let (Reply::Counted(counts), Some(leader)) =
                         (&mut reply, &self.leader)
                     {
-                        counts.is_forwarding = !leader.forwarder.is_caught_up();
+                        counts.forwarding = leader.forwarder.state(cx);
                     }
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }

@@ -40,7 +40,9 @@ use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
 use queue_core::queue::browse::HolderId;
 use queue_core::settings::{Semantics, Settings};
-use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
+use queue_shard::command::{
+    ConsumeResult, DeleteConditions, DeleteResult, Forwarding, QueueCounts,
+};
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::ForwardProgress;
 use queue_shard::rpc::command::{
@@ -659,7 +661,12 @@ impl QueueStateMachine {
         let is_draining = self.queue().is_some_and(Queue::is_draining);
         let ready = self.store.ready_count();
         // Only the leader forwards, and it completes the reply.
-        Reply::Counted(QueueCounts { ready, consumers, is_draining, is_forwarding: false })
+        Reply::Counted(QueueCounts {
+            ready,
+            consumers,
+            is_draining,
+            forwarding: Forwarding::CaughtUp,
+        })
     }
 
     fn detach(&mut self, cx: &mut Context<'_>, detach: &Detach) {

@@ -364,6 +364,14 @@ pub struct QueueCounts {
     ///
     /// [`Queue::is_draining`]: queue_core::queue::Queue::is_draining
     pub is_draining: bool,
-    /// Whether dead letters wait to be routed. A purge or deletion could drop them.
-    pub is_forwarding: bool,
+    pub forwarding: Forwarding,
+}
+
+/// Whether dead letters wait to be routed. A purge or deletion could drop them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Forwarding {
+    CaughtUp,
+    Behind,
+    /// They wait until the queue's node has a read lease.
+    Suspended,
 }

@@ -38,7 +38,7 @@ pub use self::admission::Admission;
 use self::lane::Lane;
 use self::route::{Restrictions, RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
-use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
+use crate::command::{Batch, Command, ConfirmTarget, Enqueue, Forwarding, QueueOp, send_reply};
 use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
@@ -326,6 +326,16 @@ impl Forwarder {
     /// Whether every dead letter has been routed.
     pub fn is_caught_up(&self) -> bool {
         self.unrouted.is_empty()
+    }
+
+    pub fn state(&self, cx: &ShardContext) -> Forwarding {
+        if cx.is_outdated && !self.is_idle() {
+            Forwarding::Suspended
+        } else if self.is_caught_up() {
+            Forwarding::CaughtUp
+        } else {
+            Forwarding::Behind
+        }
     }
 
     /// Since when the slowest target with waiting dead letters has confirmed none.

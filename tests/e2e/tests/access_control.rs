@@ -8,6 +8,7 @@ use e2e::client::basic::NO_ACK;
 use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, PASSIVE};
 use e2e::client::{Client, ClientResult};
+use e2e::codec::Writer;
 use e2e::content::Properties;
 use e2e::http::Api;
 use e2e::wait::{until, until_some};
@@ -122,6 +123,41 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
     assert_eq!(client.await_cancel(1).unwrap(), "allowed");
     assert_eq!(api.delete("users/tenant").status, 204);
     assert_eq!(client.await_close().reply().unwrap().0, 320);
+}
+
+#[test]
+fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
+    let mut cluster = cluster::ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let far = (near + 1) % 3;
+    grant(&cluster.api(near), ".*");
+    let mut owner = cluster.channel(far);
+    owner.declare_queue(1, "far", DURABLE, &table! {}).unwrap();
+    for _ in 0..2 {
+        owner.publish_to_queue(1, "far", "secret").unwrap();
+    }
+    owner.round_trip(1).unwrap();
+    let mut owner = cluster.channel(near);
+    owner.declare_queue(1, "near", DURABLE, &table! {}).unwrap();
+    let [mut getter, mut consumer] =
+        [(); 2].map(|()| connect_as_tenant(cluster.amqp(near)).unwrap());
+    getter.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
+    cluster.pause(far);
+    getter.send(1, &Writer::method(60, 70).u16(0).short_str("far").u8(0)).unwrap();
+    getter.flush().unwrap();
+    let consume = Writer::method(60, 20).u16(0).short_str("far").short_str("pending").u8(0).u32(0);
+    consumer.send(1, &consume).unwrap();
+    consumer.flush().unwrap();
+
+    // Its first change waits for the paused node's lease, so the requests precede the second.
+    grant(&cluster.api(near), "^$");
+
+    until("the consumer is cancelled", || owner.inspect_queue(1, "near").unwrap().consumers == 0);
+    cluster.resume(far);
+    assert_eq!(getter.await_failure(1).reply().unwrap().0, 403);
+    assert_eq!(consumer.await_cancel(1).unwrap(), "pending");
+    assert!(consumer.take_delivery(1).is_none());
+    cluster.await_depth(near, "far", 2);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::table;
 use e2e::wait::{until, until_equal, until_some};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 #[test]
 fn any_start_order_forms_the_same_cluster() {
@@ -127,6 +127,47 @@ fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
     });
     assert!(matches!(flood, Err(ClientError::Timeout)), "{flood:?}");
     assert!(unwritten_bytes(&cluster, leader) >= 1 << 20);
+
+    // The storage limit bounds the total, also for connections that have closed.
+    let api = cluster.api(leader);
+    let limit = json!({ "value": 1_000_000 });
+    assert!(api.put("vhost-limits/%2F/max-storage-bytes", &limit).status < 300);
+    until("the replies raise the storage alarm", || {
+        let mut server = cluster.channel(leader);
+        server.publish(1, "", &address, &Properties::default(), vec![0; 1 << 20]).unwrap();
+        server.flush().unwrap();
+        cluster.nodes[leader].log().contains("has reached max-storage-bytes")
+    });
+}
+
+#[test]
+fn abandoned_gets_do_not_pile_up_on_a_link() {
+    let cluster = ClusterBuilder::new()
+        .proxied()
+        .set("cluster.silence_timeout", "60s")
+        .set("quorum_queue.publish_timeout", "2s")
+        .start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let far = (near + 1) % 3;
+    let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
+    let mut client = cluster.channel(far);
+    client.declare_queue(1, "q", DURABLE, &sole_member).unwrap();
+    (0..20).for_each(|_| client.publish_to_queue(1, "q", vec![0; 100_000]).unwrap());
+    client.flush().unwrap();
+    cluster.await_depth(near, "q", 20);
+    let before = cluster.peer_bytes();
+
+    cluster.cut(far, near, true);
+    std::thread::scope(|scope| {
+        for mut client in (0..20).map(|_| cluster.channel(near)) {
+            scope.spawn(move || client.get(1, "q", false).unwrap_err());
+        }
+    });
+    cluster.cut(far, near, false);
+
+    cluster.await_depth(near, "q", 20);
+    let sent = cluster.peer_bytes() - before;
+    assert!(sent < 1_000_000, "{sent} bytes");
 }
 
 #[test]

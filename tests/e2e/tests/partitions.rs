@@ -8,7 +8,7 @@ use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::table;
-use e2e::wait::until;
+use e2e::wait::{until, until_some};
 use e2e::workload::WorkloadSpec;
 use serde_json::json;
 
@@ -473,6 +473,56 @@ fn a_cut_off_node_discards_nothing_until_it_knows_the_policies() {
     client.delete_queue(1, "q").unwrap();
 
     cluster.await_depth(1, "dead", 2 * COUNT);
+}
+
+#[test]
+fn suspended_dead_letters_are_not_purged_or_deleted_through_another_node() {
+    const COUNT: u32 = 1000;
+    let cluster = ClusterBuilder::new().size(5).proxied().start();
+    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let [home, via, a, b] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
+    let classic = table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead" };
+    let sole_member = table! {
+        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
+        "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1,
+    };
+    let mut client = cluster.channel(home);
+    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
+    for (queue, arguments) in [("c", classic), ("q", sole_member)] {
+        client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
+        (0..COUNT).for_each(|_| client.publish_to_queue(1, queue, "kept").unwrap());
+        client.consume(1, queue, queue).unwrap();
+    }
+    let deliveries = client.await_deliveries(1, 2 * COUNT as usize).unwrap();
+    let cut = |cluster: &Cluster, node, peers: &[usize], is_cut| {
+        for &peer in peers {
+            cluster.cut(node, peer, is_cut);
+            cluster.cut(peer, node, is_cut);
+        }
+    };
+    // With all its links, `via` would take over as the metadata leader and grant the lease.
+    cut(&cluster, via, &[a], true);
+    cluster.await_down(via, a);
+    cut(&cluster, home, &[leader, a, b], true);
+    // This change waits until the lease of `home` has ended.
+    assert!(cluster.api(leader).put("vhosts/barrier", &json!({})).status < 300);
+    client.nack(1, deliveries.last().unwrap().tag, true, false).unwrap();
+    for queue in ["c", "q"] {
+        client.inspect_queue(1, queue).unwrap();
+    }
+
+    let api = &cluster.api(via);
+    std::thread::scope(|scope| {
+        for path in ["c/contents", "q/contents", "c", "q"] {
+            scope.spawn(move || {
+                let text = api.delete(&format!("queues/%2F/{path}")).text();
+                assert!(text.contains("cannot forward its dead letters"), "{path}: {text}");
+            });
+        }
+    });
+
+    cut(&cluster, home, &[leader, a, b], false);
+    cluster.await_depth(via, "dead", 2 * COUNT);
 }
 
 #[test]

@@ -118,7 +118,7 @@ impl ClientSession for EchoBroker {
         Ok(())
     }
 
-    fn on_consumer_cancelled(&mut self, queue: &str, _: &str, reason: CancelReason) {
+    fn on_consumer_cancelled(&mut self, _: ConsumerId, queue: &str, _: &str, reason: CancelReason) {
         self.shared.record(format!("cancelled {queue} {}", reason.label()));
     }
 

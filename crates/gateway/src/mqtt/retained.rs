@@ -7,6 +7,7 @@ use client_api::request::{Error, Publish, Reply};
 use futures_util::future::BoxFuture;
 use metadata::access::{Access, Right};
 use metadata::command::{Command, DeclareQueue};
+use metadata::state::State;
 use model::id::QueueId;
 use model::mqtt::{self, RETAINED_QUEUE, TopicCursor};
 
@@ -63,8 +64,14 @@ impl Gateway {
             return Ok(Reply::Retained { messages: Vec::new(), next: None });
         };
         let (exchange, key) = (&self.cx.config.mqtt_exchange, mqtt::routing_key(&cursor.filter));
-        let check = |access: &Access| state.check_routing_key(access, Right::Read, exchange, &key);
-        principal.authorize(access, check).await?;
-        self.cx.retained_reader.read(store.id, cursor, max_bytes).await
+        let check = |state: &State, access: &Access| {
+            state.check_routing_key(access, Right::Read, exchange, &key)
+        };
+        principal.authorize(access, |access| check(state, access)).await?;
+        let page = self.cx.retained_reader.read(store.id, cursor, max_bytes).await?;
+        // The read can wait for seconds, and then return messages from after a revocation.
+        let (state, mut access) = (self.cx.router.state(), access.clone());
+        access.refresh(&state);
+        principal.reauthorize(&access, |access| check(&state, access)).await.map(|()| page)
     }
 }

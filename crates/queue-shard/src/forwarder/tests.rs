@@ -152,8 +152,12 @@ impl Fixture {
                     QueueOp::Request(rpc::command::QueueCommand::Count, reply_to),
                 ) => {
                     let is_draining = self.draining.contains(&target);
-                    let counts =
-                        QueueCounts { ready: 0, consumers: 1, is_draining, is_forwarding: false };
+                    let counts = QueueCounts {
+                        ready: 0,
+                        consumers: 1,
+                        is_draining,
+                        forwarding: Forwarding::CaughtUp,
+                    };
                     reply_to.send(rpc::response::Reply::Counted(counts));
                 }
                 other => panic!("{other:?}"),

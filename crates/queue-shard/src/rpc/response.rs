@@ -183,6 +183,7 @@ impl QueueEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::Forwarding;
     use crate::rpc::golden;
 
     #[test]
@@ -271,7 +272,7 @@ mod tests {
                     ready: 5,
                     consumers: 6,
                     is_draining: true,
-                    is_forwarding: false,
+                    forwarding: Forwarding::CaughtUp,
                 })),
                 reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
                 reply(Reply::Empty),

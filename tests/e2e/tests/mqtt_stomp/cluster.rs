@@ -9,7 +9,7 @@ use e2e::mqtt::{
     Client, DisconnectReasonCode as Reason, Options, Packet, Publish, QoS, ack, ack2, message,
     retained, v5, will,
 };
-use e2e::wait::{DEFAULT_TIMEOUT, until_equal};
+use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_some};
 use futures_util::future::select_all;
 use serde_json::json;
 
@@ -184,6 +184,38 @@ async fn consume_any(members: &mut [Client]) -> (usize, String) {
     let message = message.unwrap();
     members[member].acknowledge(&message).await.unwrap();
     (member, text(&message))
+}
+
+#[tokio::test]
+async fn a_revocation_ends_a_read_of_retained_messages() {
+    let mut cluster = ClusterBuilder::new()
+        .listeners(&["mqtt"])
+        .set("cluster.silence_timeout", "60s")
+        .set("quorum_queue.initial_group_size", "1")
+        .start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let (far, api) = ((near + 1) % 3, cluster.api(near));
+    retain(&mut connect(&on(&cluster, far, "publisher")).await, "secret", "value").await;
+    let mut client = subscriber(&on(&cluster, near, "reader"), "public").await;
+    client.ping().await.unwrap();
+    cluster.pause(far);
+
+    let revocation = std::thread::spawn(move || {
+        until("the binding exists", || api.get("bindings").text().contains("secret"));
+        // Like the binding, this change waits for the lease of the paused node.
+        assert!(api.put("vhosts/barrier", &json!({})).status < 300);
+        let rule = json!({ "exchange": "amq.topic", "write": "", "read": "^public" });
+        assert!(api.put("topic-permissions/%2F/guest", &rule).status < 300);
+        cluster.resume(far);
+        cluster
+    });
+
+    client.subscribe("secret", QoS::AtLeastOnce).await.unwrap();
+    let _cluster = revocation.join().unwrap();
+    let packet = client.receive().await.unwrap();
+    let is_refusal =
+        matches!(&packet, Packet::Disconnect(it) if it.reason_code == Reason::NotAuthorized);
+    assert!(is_refusal, "{packet:?}");
 }
 
 #[tokio::test]

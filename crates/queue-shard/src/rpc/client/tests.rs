@@ -9,7 +9,7 @@ use runtime::memory::Pool;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
+use crate::command::{DeleteConditions, DeleteResult, Forwarding, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
 use crate::rpc::command::PublishedMessage;
@@ -367,7 +367,7 @@ fn consume_and_count_complete_after_lost_replies() {
         ready: 3,
         consumers: 1,
         is_draining: false,
-        is_forwarding: false,
+        forwarding: Forwarding::CaughtUp,
     });
     fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
@@ -512,7 +512,12 @@ fn publish_timeout_does_not_expire_requests() {
         "a publish expires only once"
     );
     fixture.client.set_leader(NOW, Some(LEADER));
-    let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false, is_forwarding: false };
+    let counts = QueueCounts {
+        ready: 3,
+        consumers: 1,
+        is_draining: false,
+        forwarding: Forwarding::CaughtUp,
+    };
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
