@@ -644,8 +644,11 @@ impl Link {
             None if self.unforwardable.is_empty() => self.cursor.blocked_reason()?,
             None => {
                 let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
+                let is_full = self.has_fixed_prefetch() && self.blocked_slots >= self.prefetch;
+                let effect =
+                    if is_full { "; they fill src-prefetch-count and stop the shovel" } else { "" };
                 return Some(format!(
-                    "the source keeps {} unforwardable message(s), such as the one with {message}: {reason}",
+                    "the source keeps {} unforwardable message(s), such as the one with {message}: {reason}{effect}",
                     self.unforwardable_count
                 ));
             }

@@ -73,6 +73,7 @@ pub(in crate::shovel) async fn serve(
         memory: MemoryRequest::default(),
         incoming: None,
         unsettled: BTreeSet::new(),
+        acks: BTreeSet::new(),
     };
     let ready = declared.message_count.into();
     source.channels.emit(SourceEvent::Opened { ready, stream_id: None });
@@ -130,6 +131,8 @@ struct Source<'a> {
     incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
     unsettled: BTreeSet<u64>,
+    /// Those among them whose acknowledgement is due.
+    acks: BTreeSet<u64>,
 }
 
 impl Source<'_> {
@@ -170,15 +173,18 @@ impl Source<'_> {
     }
 
     fn execute(&mut self, commands: Vec<SourceCommand>) {
-        let mut acks = BTreeSet::new();
         for command in commands {
             match command {
-                SourceCommand::Ack(tag) => drop(acks.insert(tag)),
+                SourceCommand::Ack(tag) => drop(self.acks.insert(tag)),
                 SourceCommand::Subscribe(start, prefetch) => self.subscribe(start, prefetch),
                 SourceCommand::Pause { keep } => self.pause(keep.into_iter().collect()),
             }
         }
-        self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
+        // The free slots would let later messages overtake those that are yet to be requeued.
+        if !matches!(self.consumer, Consumer::Paused { .. }) {
+            let acks = take(&mut self.acks);
+            self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
+        }
     }
 
     fn subscribe(&mut self, start: Position, prefetch_count: u16) {
@@ -193,7 +199,7 @@ impl Source<'_> {
                 let cancel = Cancel { consumer_tag, nowait: true };
                 self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
             }
-            return self.settle(&self.unsettled - &keep, requeue);
+            return self.settle(&self.unsettled - &(&keep | &self.acks), requeue);
         }
         // If another consumer has become the single active one meanwhile, RabbitMQ's quorum queues
         // never deliver to a reused tag that still has unacknowledged messages.
@@ -433,7 +439,7 @@ mod tests {
     }
 
     impl Fixture {
-        /// Returns the subscriptions, cancellations and requeues that were sent since the last call.
+        /// Returns the subscriptions, cancellations and settlements that were sent since the last call.
         async fn sent(&mut self) -> Vec<String> {
             let (mut bytes, mut sent) = (Vec::new(), Vec::new());
             let read = self.broker.read_to_end(&mut bytes);
@@ -446,6 +452,7 @@ mod tests {
                     AMQPClass::Basic(Basic::Consume(it)) => format!("consume {}", it.consumer_tag),
                     AMQPClass::Basic(Basic::Cancel(it)) => format!("cancel {}", it.consumer_tag),
                     AMQPClass::Basic(Basic::Nack(it)) => format!("requeue {}", it.delivery_tag),
+                    AMQPClass::Basic(Basic::Ack(it)) => format!("ack {}", it.delivery_tag),
                     _ => continue,
                 });
             }
@@ -524,13 +531,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn kept_consumer_is_replaced_only_for_a_new_stream_position() {
-        let replacement = ["consume shovel-1", "cancel shovel", "requeue 2", "requeue 3"];
+        let replacement = ["consume shovel-1", "cancel shovel", "requeue 2", "ack 1", "requeue 3"];
         for (position, expected) in
-            [(Position::Initial, &["requeue 2"][..]), (Position::Offset(7), &replacement)]
+            [(Position::Initial, &["requeue 2", "ack 1"][..]), (Position::Offset(7), &replacement)]
         {
             let mut fixture = start(true).await;
             fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 2)).unwrap();
             fixture.commands.send(SourceCommand::Pause { keep: vec![1] }).unwrap();
+            fixture.commands.send(SourceCommand::Ack(1)).unwrap();
             fixture.deliver("shovel", 1..=2, 0).await;
             assert_eq!(fixture.sent().await, ["consume shovel"]);
             while fixture.events.try_recv().is_ok() {}
