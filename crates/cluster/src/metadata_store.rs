@@ -46,7 +46,7 @@ use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
-use crate::read_lease::{ReadLease, Table};
+use crate::read_lease::{ReadLease, Table, changes_access};
 use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
@@ -309,7 +309,11 @@ impl MetadataStore {
             || outcome.exchanges_deleted.iter().any(|exchange| exchange.durable);
         let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
         if needs_propagation(&command) {
-            self.read_lease.wait_propagated(self.read_lease.last_change()).await;
+            let change = self.read_lease.last_change();
+            self.read_lease.wait_propagated(change).await;
+            if changes_access(&command) {
+                self.read_lease.wait_for_lagging_nodes(change).await;
+            }
         }
         Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
     }

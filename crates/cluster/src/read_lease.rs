@@ -103,7 +103,7 @@ impl ReadLease {
             if table.is_propagated(change.index) {
                 return;
             }
-            table.has_absent_member
+            table.absent_members > 0
         };
         let mut table = self.table.subscribe();
         while lease_clock::now() < change.applied_at + LEASE {
@@ -114,6 +114,24 @@ impl ReadLease {
             if timeout(RETRY_INTERVAL, propagated).await.is_ok() {
                 return;
             }
+        }
+    }
+
+    /// Gives a node that has just lost its lease time to apply a propagated `change`. Its consumers
+    /// keep running, and behind one broken link they still receive new messages.
+    pub(crate) async fn wait_for_lagging_nodes(&self, change: Change) {
+        let lost_at = {
+            let table = self.table.borrow();
+            if table.is_propagated(change.index) {
+                table.lease_lost_at
+            } else {
+                Some(change.applied_at + LEASE)
+            }
+        };
+        let left = lost_at.and_then(|at| (at + CLIENT_TIMEOUT).0.checked_sub(lease_clock::now().0));
+        if let Some(left) = left {
+            let applied = self.wait_for(|table| table.is_applied_everywhere(change.index));
+            drop(timeout(Duration::from_millis(left), applied).await);
         }
     }
 
@@ -280,7 +298,7 @@ impl Cluster {
             grant = request => grant?,
             () = lease.wait_for(|table| table.leader() != Some(leader)) => return None,
         };
-        lease.update(|table, _| table.on_grant(&grant));
+        lease.update(|table, now| table.on_grant(&grant, now));
         Some((renewal, grant.read_index))
     }
 
@@ -316,7 +334,7 @@ fn contains(proposal: Bytes, is_relevant: fn(&Command) -> bool) -> bool {
     commands.iter().any(|command| Command::decode(command).as_ref().is_ok_and(is_relevant))
 }
 
-fn changes_access(command: &Command) -> bool {
+pub(crate) fn changes_access(command: &Command) -> bool {
     matches!(
         command,
         Command::PutUser(_)

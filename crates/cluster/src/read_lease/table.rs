@@ -54,8 +54,12 @@ pub(crate) struct Table {
     is_stopped: bool,
     /// For each other node, an index that it applies before it next counts as current.
     propagated: BTreeMap<NodeId, u64>,
-    /// Whether a member held no lease at the last grant. It will not report what it applies.
-    pub(super) has_absent_member: bool,
+    /// The index that each other node has itself reported as applied.
+    reported: BTreeMap<NodeId, u64>,
+    /// The members that held no lease at the last grant. They may not report what they apply.
+    pub(super) absent_members: usize,
+    /// When that number last grew.
+    pub(super) lease_lost_at: Option<Millis>,
     /// On the leader: the end of each lease that was requested in this term.
     granted_until: BTreeMap<NodeId, Millis>,
     /// On the leader: the end of the leases that earlier leaders may have granted.
@@ -75,7 +79,9 @@ impl Table {
             keeps_up: false,
             is_stopped: false,
             propagated: BTreeMap::new(),
-            has_absent_member: false,
+            reported: BTreeMap::new(),
+            absent_members: 0,
+            lease_lost_at: None,
             granted_until: BTreeMap::new(),
             inherited_until: Millis(0),
         }
@@ -104,6 +110,7 @@ impl Table {
 
     pub(crate) fn on_members_changed(&mut self, members: Vec<NodeId>, now: Millis) {
         self.propagated.retain(|node, _| members.contains(node));
+        self.reported.retain(|node, _| members.contains(node));
         self.members = members;
         self.update_sole_lease(now);
     }
@@ -131,12 +138,17 @@ impl Table {
 
     /// Records that the state at `index` is visible on `node`.
     pub(crate) fn on_applied(&mut self, node: NodeId, index: u64) {
-        let known = if node == self.local_id {
-            &mut self.applied
+        if node == self.local_id {
+            self.applied = index.max(self.applied);
         } else {
-            self.propagated.entry(node).or_default()
-        };
-        *known = index.max(*known);
+            raise(&mut self.propagated, node, index);
+            raise(&mut self.reported, node, index);
+        }
+    }
+
+    /// Whether even the nodes without a lease have applied `index`.
+    pub(super) fn is_applied_everywhere(&self, index: u64) -> bool {
+        self.other_members().all(|node| self.reported.get(&node) >= Some(&index))
     }
 
     pub(super) fn is_propagated(&self, index: u64) -> bool {
@@ -187,12 +199,15 @@ impl Table {
         !self.has_sole_lease() && self.valid_until > Millis(0)
     }
 
-    pub(super) fn on_grant(&mut self, grant: &Grant) {
-        self.has_absent_member = grant.members.iter().any(|(_, applied)| applied.is_none());
+    pub(super) fn on_grant(&mut self, grant: &Grant, now: Millis) {
+        let absent = grant.members.iter().filter(|(_, applied)| applied.is_none()).count();
+        if std::mem::replace(&mut self.absent_members, absent) < absent {
+            self.lease_lost_at = Some(now);
+        }
         for &(node, applied) in &grant.members {
             if node != self.local_id {
                 // A node without a lease must apply at least this read index to obtain one.
-                self.on_applied(node, applied.unwrap_or(grant.read_index));
+                raise(&mut self.propagated, node, applied.unwrap_or(grant.read_index));
             }
         }
     }
@@ -224,4 +239,9 @@ impl Table {
         let members = self.members.iter().map(member).collect();
         (self.leader == Some((term, self.local_id))).then_some(Grant { read_index, members })
     }
+}
+
+fn raise(indexes: &mut BTreeMap<NodeId, u64>, node: NodeId, index: u64) {
+    let known = indexes.entry(node).or_default();
+    *known = index.max(*known);
 }

@@ -65,7 +65,7 @@ impl Model {
                 Round::Granted(sent, at, self.table(to).grant(term, index, now)?)
             }
             Round::Granted(sent, at, grant) => {
-                self.table(node).on_grant(&grant);
+                self.table(node).on_grant(&grant, now);
                 if self.table(node).applied < grant.read_index {
                     return Some(Round::Granted(sent, at, grant));
                 }
@@ -131,7 +131,7 @@ fn changes_wait_for_a_silent_node_only_until_its_lease_ends() {
     let mut table = table(leader, &[leader, silent], leader);
     table.accept(silent, Renewal { applied: 4, wants_lease: true }, Millis(100));
     for (now, is_propagated) in [(Millis(99) + LEASE, false), (Millis(100) + LEASE, true)] {
-        table.on_grant(&table.grant(1, 5, now).unwrap());
+        table.on_grant(&table.grant(1, 5, now).unwrap(), now);
         assert_eq!(table.is_propagated(5), is_propagated);
     }
 }
@@ -181,7 +181,7 @@ fn changes_wait_for_a_node_that_extends_its_own_lease() {
     assert!(following.renewal().is_some_and(|(_, renewal)| renewal.wants_lease));
     leading.assume_lease(other, now);
     let grant = leading.grant(1, 7, following.valid_until).unwrap();
-    leading.on_grant(&grant);
+    leading.on_grant(&grant, Millis(0));
     assert!(now < following.valid_until && !leading.is_propagated(7));
 }
 
