@@ -328,6 +328,10 @@ impl Gateway {
             self.change_metadata(delete_command(&queue, None)).await?;
             return Ok(Reply::Count(0));
         }
+        // The majority may have been lost during that wait.
+        if !self.cx.metadata_store.wait_available().await {
+            return Err(no_majority());
+        }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
         let delete =
             |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);

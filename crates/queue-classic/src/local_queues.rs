@@ -189,7 +189,14 @@ impl ClassicQueues {
                 queue.get(cx, connection, acks.no_ack(), max_bytes, reply_to);
             }
             QueueCommand::Move(step) => queue.apply_move(cx, step, reply_to),
-            QueueCommand::Purge => reply_to.send(Reply::Purged(queue.purge(cx))),
+            QueueCommand::Purge => {
+                let reply = Reply::Purged(queue.purge(cx));
+                if queue.spec.durable && queue.in_journal {
+                    cx.batch_replies.push((reply_to, reply));
+                } else {
+                    reply_to.send(reply);
+                }
+            }
             QueueCommand::Touch => queue.touch(cx),
             QueueCommand::Count => reply_to.send(Reply::Counted(QueueCounts {
                 ready: queue.ready(),

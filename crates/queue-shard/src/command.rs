@@ -367,7 +367,7 @@ pub struct QueueCounts {
     pub forwarding: Forwarding,
 }
 
-/// Whether dead letters wait to be routed. A purge or deletion could drop them.
+/// Whether dead letters wait to be routed or confirmed. A purge or deletion could drop them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Forwarding {
     CaughtUp,

@@ -21,6 +21,8 @@ use crate::inbox::Inbox;
 use crate::memory::ShardMemory;
 use crate::outboxes::Outboxes;
 use crate::router::Router;
+use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::response::Reply;
 use crate::shards::Shards;
 use crate::storage::ShardStorage;
 use crate::time_budget::TimeBudget;
@@ -75,6 +77,8 @@ pub struct ShardContext {
     pub totals: Arc<Totals>,
     /// The confirms of the current batch, each with whether it must wait for a journal sync.
     pub batch_confirms: Vec<(PendingConfirms, bool)>,
+    /// The replies that wait until the current batch and all earlier ones are durable.
+    pub batch_replies: Vec<(ReplyTo, Reply)>,
     /// The durable watermark up to which confirms have been sent.
     pub durable_lsn: Lsn,
     /// Whether bodies were read from the journal, which may have overfilled the cache.
@@ -137,6 +141,7 @@ impl ShardContext {
             delete_requests: config.delete_requests,
             totals: config.totals,
             batch_confirms: Vec::new(),
+            batch_replies: Vec::new(),
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
             time_budget: TimeBudget::default(),

@@ -331,7 +331,7 @@ impl Forwarder {
     pub fn state(&self, cx: &ShardContext) -> Forwarding {
         if cx.is_outdated && !self.is_idle() {
             Forwarding::Suspended
-        } else if self.is_caught_up() {
+        } else if self.is_caught_up() && self.lanes.values().all(|lane| lane.is_refused) {
             Forwarding::CaughtUp
         } else {
             Forwarding::Behind
@@ -402,6 +402,7 @@ impl Forwarder {
         if !lane.on_result(cx.now, seq, retry) {
             return;
         }
+        lane.is_refused = retry && refusal.is_some();
         if retry {
             // A message that can never fit must not block the smaller ones behind it.
             if let Some(limit) = refusal.and_then(|target| target.max_bytes)

@@ -20,6 +20,7 @@ use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::response::Reply;
 use crate::scheduler::Scheduler;
 use crate::spec::QueueSpec;
 use crate::view::ShardView;
@@ -45,6 +46,9 @@ pub struct Shard {
     /// The index in `types` of each queue that is not of the local type.
     type_indexes: HashMap<QueueId, usize>,
     confirms: ConfirmQueue,
+    /// Each waits until its LSN is durable; see [`ShardContext::batch_replies`].
+    replies: VecDeque<(Lsn, (ReplyTo, Reply))>,
+    submitted_lsn: Lsn,
     has_stored_settings: bool,
     stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
@@ -58,6 +62,8 @@ impl Shard {
             types: vec![Box::new(local_type)],
             type_indexes: HashMap::new(),
             confirms: ConfirmQueue::default(),
+            replies: VecDeque::new(),
+            submitted_lsn: Lsn::default(),
             has_stored_settings: false,
             stop_reply: None,
         }
@@ -117,16 +123,18 @@ impl Shard {
             if !batches.is_empty() || !scheduler.is_empty() {
                 continue;
             }
-            if !self.confirms.is_empty() || self.cx.should_evict() {
+            if !self.confirms.is_empty() || !self.replies.is_empty() || self.cx.should_evict() {
                 inbox.wake_on_next_sync();
                 if self.cx.journal.durable() != self.cx.durable_lsn {
                     continue;
                 }
             }
-            // Setting a timer can cost a system call, so an earlier one is left to expire.
-            let lease_check = self.cx.is_outdated.then(|| self.cx.now + METADATA_POLL_INTERVAL);
+            // Neither the return of the lease nor an alarm wakes the shard.
+            let poll_at = (self.cx.is_outdated || !self.replies.is_empty())
+                .then(|| self.cx.now + METADATA_POLL_INTERVAL);
             let first = self.cx.deadlines.first().map(|(deadline, _)| *deadline);
-            if let Some(deadline) = first.into_iter().chain(lease_check).min()
+            // Setting a timer can cost a system call, so an earlier one is left to expire.
+            if let Some(deadline) = first.into_iter().chain(poll_at).min()
                 && timer_at.is_none_or(|at| deadline < at || at <= self.cx.now)
             {
                 let wait = deadline.0.saturating_sub(self.cx.journal.now().0);
@@ -368,7 +376,9 @@ impl Shard {
             tracing::trace!(target: "message_path", "journal");
             let next = Vec::with_capacity(self.cx.ops.len().min(1024));
             lsn = self.cx.journal.submit(std::mem::replace(&mut self.cx.ops, next));
+            self.submitted_lsn = lsn;
         }
+        self.replies.extend(self.cx.batch_replies.drain(..).map(|it| (self.submitted_lsn, it)));
         for id in dirty.drain(..) {
             let index = self.type_index(id);
             self.types[index].on_submitted(&mut self.cx, id, lsn);
@@ -395,6 +405,12 @@ impl Shard {
         if advanced {
             self.cx.durable_lsn = durable;
             self.confirms.on_durable(durable);
+        }
+        // On a full disk, the watermark stays behind the publishes that wait for space.
+        while let Some((_, (reply_to, reply))) =
+            self.replies.pop_front_if(|(lsn, _)| *lsn <= durable || self.cx.cluster.has_alarm())
+        {
+            reply_to.send(reply);
         }
         if (advanced || std::mem::take(&mut self.cx.bodies_loaded)) && self.cx.should_evict() {
             self.evict();

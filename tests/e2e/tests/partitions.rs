@@ -526,6 +526,45 @@ fn suspended_dead_letters_are_not_purged_or_deleted_through_another_node() {
 }
 
 #[test]
+fn a_purge_waits_for_the_election_of_the_dead_letter_target() {
+    const COUNT: u32 = 1000;
+    let mut cluster = ClusterBuilder::new().start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let far = (near + 1) % 3;
+    declare(&cluster, far, "dead");
+    let mut client = cluster.channel(near);
+    let arguments =
+        table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead" };
+    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    (0..COUNT).for_each(|_| client.publish_to_queue(1, "q", "kept").unwrap());
+    client.consume(1, "q", "tag").unwrap();
+    client.await_deliveries(1, COUNT as usize).unwrap();
+
+    cluster.pause(far);
+    client.nack(1, COUNT.into(), true, false).unwrap();
+
+    assert_eq!(client.purge(1, "q").unwrap(), 0);
+    cluster.await_depth(near, "dead", COUNT);
+}
+
+#[test]
+fn a_purge_succeeds_only_if_it_has_reached_the_backup() {
+    let builder = ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "3s");
+    let mut cluster = e2e::pair::start_pair(builder);
+    let mut client = cluster.channel(0);
+    client.confirm_select(1).unwrap();
+    for is_isolated in [false, true] {
+        client.publish(1, "", "q", &Properties::persistent(), "stored").unwrap();
+        assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
+        if is_isolated {
+            cluster.isolate(0);
+        }
+        assert_eq!(client.purge(1, "q").ok(), (!is_isolated).then_some(1));
+    }
+    cluster.await_depth(1, "q", 1);
+}
+
+#[test]
 fn either_of_two_nodes_stays_current_without_the_other() {
     let mut cluster = ClusterBuilder::new().size(2).proxied().start();
     for node in 0..2 {

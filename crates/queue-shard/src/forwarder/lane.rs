@@ -43,6 +43,8 @@ pub(super) struct Lane {
     pub(super) progress_at: Timestamp,
     /// Whether the lane has failed or stalled and has not cleared its backlog since.
     catching_up: bool,
+    /// Whether the target has refused the last dead letter, which waits for a retry.
+    pub(super) is_refused: bool,
     admission: Admission,
 }
 
@@ -60,6 +62,7 @@ impl Lane {
             retry_at: Timestamp(0),
             progress_at: now,
             catching_up: false,
+            is_refused: false,
             admission: Admission::default(),
         }
     }
