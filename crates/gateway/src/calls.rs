@@ -24,7 +24,7 @@ use tokio::time::Instant;
 use crate::connections::ConsumerRecord;
 use crate::{Gateway, ShardReply, VhostSession, reply_to, revocation, stream, timeout_error};
 
-/// How long a purge or deletion waits for dead letters. It covers an election of the metadata leader.
+/// How long a purge or deletion waits for dead letters. It covers an election.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -129,8 +129,8 @@ impl Gateway {
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
-    /// Lets a queue forward the dead letters that only wait for their turn, because a purge or deletion
-    /// drops those that remain. Letters whose targets are full or unavailable are not waited for.
+    /// Lets a queue forward its dead letters, because a purge or deletion drops those that remain.
+    /// Letters that have no target, or whose target refuses them, are not waited for.
     /// Returns `false` if the queue does not respond.
     ///
     /// # Errors
@@ -363,7 +363,9 @@ impl Gateway {
         };
         let subscribe =
             |reply_to| Command::consume(id, ConsumeRequest { spec, connection, credit, reply_to });
-        match self.subscribe(consume.channel, id, consumer, subscribe).await? {
+        let (channel, no_ack) = (consume.channel, consume.no_ack);
+        let record = ConsumerRecord { channel, queue: id, no_ack, is_subscribed: false };
+        match self.subscribe(consumer, record, subscribe).await? {
             QueueReply::Consumed(ConsumeResult::Subscribed) => {
                 let timeout =
                     timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);
@@ -383,13 +385,13 @@ impl Gateway {
     /// Sends the request for a consumer, which a revocation can find from now on.
     async fn subscribe(
         &mut self,
-        channel: ChannelId,
-        queue: QueueId,
         id: ConsumerId,
+        consumer: ConsumerRecord,
         request: impl FnOnce(ReplyTo) -> Command,
     ) -> Result<QueueReply, Error> {
+        let queue = consumer.queue;
         self.track_use(queue);
-        let consumer = ConsumerRecord { channel, queue, is_subscribed: false };
+        self.record.shards.get_or_init(|| Arc::clone(&self.cx.shards));
         self.record.add_consumer(id, consumer);
         let reply = self.try_call_shard(queue, request).await.and_then(ShardReply::into_result);
         if !matches!(reply, Ok(QueueReply::Consumed(ConsumeResult::Subscribed))) {
@@ -416,7 +418,8 @@ impl Gateway {
         let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);
         self.reply_consumers.insert(consume.channel, (consumer, name));
         let (channel, queue) = (consume.channel, reply_to::PSEUDO_QUEUE_ID);
-        self.record.add_consumer(consumer, ConsumerRecord { channel, queue, is_subscribed: true });
+        let record = ConsumerRecord { channel, queue, no_ack: false, is_subscribed: true };
+        self.record.add_consumer(consumer, record);
         Ok(Reply::Consuming { consumer, queue, timeout: None })
     }
 

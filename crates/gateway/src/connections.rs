@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use auth::Principal;
 use client_api::mailbox::Mailbox;
@@ -15,8 +15,12 @@ use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use parking_lot::Mutex;
+use queue_core::command::Detach;
+use queue_shard::command::{Batch, Command};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::shards::Shards;
 use runtime::clock;
 
 use crate::ClientEndpoint;
@@ -35,6 +39,8 @@ pub struct ConnectionRecord {
     login: Mutex<LoginState>,
     /// The session knows these too, but does not answer while one of its requests waits.
     consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
+    /// Set with the first consumer of a queue.
+    pub(crate) shards: OnceLock<Arc<Shards>>,
 }
 
 /// What a revocation needs to know of a consumer.
@@ -42,6 +48,8 @@ pub struct ConnectionRecord {
 pub(crate) struct ConsumerRecord {
     pub(crate) channel: ChannelId,
     pub(crate) queue: QueueId,
+    /// Whether a queue removes each message as it delivers it.
+    pub(crate) no_ack: bool,
     /// Whether the queue has accepted the consumer. An earlier cancellation could overtake it.
     pub(crate) is_subscribed: bool,
 }
@@ -110,6 +118,18 @@ impl ConnectionRecord {
     pub(crate) fn close_with(&self, error: Error) {
         self.force_closed.store(true, Ordering::Relaxed);
         self.handle.sink.post_one(Event::Close(error));
+        // The session may see the event much later, and drops the deliveries that follow it.
+        let Some(shards) = self.shards.get() else { return };
+        let mut by_queue = BTreeMap::<QueueId, Box<Detach>>::new();
+        for (id, consumer) in
+            self.consumers.lock().iter().filter(|(_, it)| it.no_ack && it.is_subscribed)
+        {
+            by_queue.entry(consumer.queue).or_default().consumers.insert(*id);
+        }
+        for (queue, detach) in by_queue {
+            let detach = QueueCommand::Detach { connection: self.id, detach };
+            shards.post(queue, Batch::single(Command::cast(queue, detach)));
+        }
     }
 }
 
@@ -155,6 +175,7 @@ impl Connections {
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
             consumers: Mutex::default(),
+            shards: OnceLock::new(),
         });
         let mut open = self.open.lock();
         if open.blocked.all.is_some() {
@@ -200,6 +221,7 @@ impl Connections {
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
             consumers: Mutex::default(),
+            shards: OnceLock::new(),
         }
     }
 

@@ -133,7 +133,7 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     grant(&cluster.api(near), ".*");
     let mut owner = cluster.channel(far);
     owner.declare_queue(1, "far", DURABLE, &table! {}).unwrap();
-    for _ in 0..2 {
+    for _ in 0..3 {
         owner.publish_to_queue(1, "far", "secret").unwrap();
     }
     owner.round_trip(1).unwrap();
@@ -141,23 +141,48 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     owner.declare_queue(1, "near", DURABLE, &table! {}).unwrap();
     let [mut getter, mut consumer] =
         [(); 2].map(|()| connect_as_tenant(cluster.amqp(near)).unwrap());
+    consumer.qos(1, 1, false).unwrap();
     getter.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
+    put(&cluster.api(near), "users/deleted", &json!({"password": "s3cret", "tags": ""}));
+    let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
+    put(&cluster.api(near), "permissions/%2F/deleted", &all);
+    let mut deleted =
+        ConnectOptions::new(cluster.amqp(near)).login("deleted", "s3cret").connect().unwrap();
+    deleted.open_channel(1).unwrap();
+    deleted.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
     cluster.pause(far);
-    getter.send(1, &Writer::method(60, 70).u16(0).short_str("far").u8(0)).unwrap();
-    getter.flush().unwrap();
+    for client in [&mut getter, &mut deleted] {
+        client.send(1, &Writer::method(60, 70).u16(0).short_str("far").u8(0)).unwrap();
+        client.flush().unwrap();
+    }
     let consume = Writer::method(60, 20).u16(0).short_str("far").short_str("pending").u8(0).u32(0);
     consumer.send(1, &consume).unwrap();
     consumer.flush().unwrap();
 
     // Its first change waits for the paused node's lease, so the requests precede the second.
     grant(&cluster.api(near), "^$");
+    assert_eq!(cluster.api(near).delete("users/deleted").status, 204);
 
-    until("the consumer is cancelled", || owner.inspect_queue(1, "near").unwrap().consumers == 0);
+    until("the consumers have ended", || owner.inspect_queue(1, "near").unwrap().consumers == 0);
     cluster.resume(far);
     assert_eq!(getter.await_failure(1).reply().unwrap().0, 403);
     assert_eq!(consumer.await_cancel(1).unwrap(), "pending");
     assert!(consumer.take_delivery(1).is_none());
-    cluster.await_depth(near, "far", 2);
+    cluster.await_depth(near, "far", 3);
+}
+
+#[test]
+fn a_completed_revocation_applies_behind_a_broken_link() {
+    let cluster = cluster::ClusterBuilder::new().proxied().start();
+    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let (middle, end) = ((leader + 1) % 3, (leader + 2) % 3);
+    grant(&cluster.api(middle), ".*");
+    cluster.channel(middle).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let mut client = connect_as_tenant(cluster.amqp(end)).unwrap();
+    cluster.cut(leader, end, true);
+    cluster.cut(end, leader, true);
+    assert_eq!(cluster.api(middle).delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(reply_code(client.get(1, "q", false)), 403);
 }
 
 #[test]
