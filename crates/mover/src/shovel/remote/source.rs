@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::sync::Arc;
+use std::time::Duration;
 
 use admin_api::shovels::{Origin, STREAM_OFFSET, SourceSpec};
 use amq_protocol::protocol::AMQPClass;
@@ -35,6 +36,8 @@ const MAX_UNSETTLED: usize = 20_000;
 const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+/// How long to wait for requeued messages, which may expire or go to another consumer.
+const REDELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a source; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn serve(
@@ -74,6 +77,7 @@ pub(in crate::shovel) async fn serve(
         incoming: None,
         unsettled: BTreeSet::new(),
         acks: BTreeSet::new(),
+        requeued: None,
     };
     let ready = declared.message_count.into();
     source.channels.emit(SourceEvent::Opened { ready, stream_id: None });
@@ -133,6 +137,8 @@ struct Source<'a> {
     unsettled: BTreeSet<u64>,
     /// Those among them whose acknowledgement is due.
     acks: BTreeSet<u64>,
+    /// How many messages a kept consumer expects again, and until when.
+    requeued: Option<(usize, Instant)>,
 }
 
 impl Source<'_> {
@@ -161,6 +167,7 @@ impl Source<'_> {
                     Err(error) => self.on_error(error).await?,
                 }
             }
+            self.send_acks();
             if matches!(self.consumer, Consumer::None)
                 && self.client.output.is_empty()
                 && touch_at <= Instant::now()
@@ -180,8 +187,14 @@ impl Source<'_> {
                 SourceCommand::Pause { keep } => self.pause(keep.into_iter().collect()),
             }
         }
-        // The free slots would let later messages overtake those that are yet to be requeued.
-        if !matches!(self.consumer, Consumer::Paused { .. }) {
+        self.send_acks();
+    }
+
+    /// A kept consumer first waits for its requeued messages, which later ones would overtake in the
+    /// free slots. Sending the requeues first is not enough, because RabbitMQ prefers acks.
+    fn send_acks(&mut self) {
+        self.requeued.take_if(|(count, deadline)| *count == 0 || *deadline <= Instant::now());
+        if self.requeued.is_none() && !matches!(self.consumer, Consumer::Paused { .. }) {
             let acks = take(&mut self.acks);
             self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
         }
@@ -192,14 +205,17 @@ impl Source<'_> {
         // Sixty characters and the suffix fit into a short string.
         let new_tag = format!("{name:.60}-{}", self.pauses);
         if let Consumer::Paused { keep } = replace(&mut self.consumer, Consumer::Active) {
-            if start != Position::Initial {
+            let tags = &self.unsettled - &(&keep | &self.acks);
+            if start == Position::Initial {
+                self.requeued = Some((tags.len(), Instant::now() + REDELIVERY_TIMEOUT));
+            } else {
                 // The consumers overlap, because the broker may only have ignored the offset.
                 let consumer_tag = replace(&mut self.consumer_tag, new_tag).into();
                 self.consume(start, prefetch_count);
                 let cancel = Cancel { consumer_tag, nowait: true };
                 self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
             }
-            return self.settle(&self.unsettled - &(&keep | &self.acks), requeue);
+            return self.settle(tags, requeue);
         }
         // If another consumer has become the single active one meanwhile, RabbitMQ's quorum queues
         // never deliver to a reused tag that still has unacknowledged messages.
@@ -231,7 +247,7 @@ impl Source<'_> {
 
     fn pause(&mut self, keep: BTreeSet<u64>) {
         self.pauses = self.pauses.wrapping_add(1);
-        (self.incoming, self.memory) = (None, MemoryRequest::default());
+        (self.incoming, self.requeued, self.memory) = (None, None, MemoryRequest::default());
         if self.may_be_auto_delete && !matches!(self.consumer, Consumer::None) {
             self.consumer = Consumer::Paused { keep };
             return self.channels.emit(SourceEvent::Paused);
@@ -298,6 +314,9 @@ impl Source<'_> {
             (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
                 if self.has_consumed =>
             {
+                if let Some((count, _)) = &mut self.requeued {
+                    *count = count.saturating_sub(1);
+                }
                 // The previous consumer of a stream has read at another position.
                 let is_stray = self.may_be_auto_delete && start.consumer_tag != self.consumer_tag;
                 if is_stray || matches!(consumer, Consumer::None) {
@@ -549,6 +568,20 @@ mod tests {
             let is_forwarded = fixture.events.try_recv().is_ok();
             assert_eq!(is_forwarded, position == Position::Initial);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn acks_wait_for_requeued_messages_until_a_timeout() {
+        let mut fixture = start(true).await;
+        fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 2)).unwrap();
+        fixture.commands.send(SourceCommand::Pause { keep: vec![1] }).unwrap();
+        fixture.deliver("shovel", 1..=2, 0).await;
+        fixture.sent().await;
+        fixture.commands.send(SourceCommand::Ack(1)).unwrap();
+        fixture.commands.send(SourceCommand::Subscribe(Position::Initial, 2)).unwrap();
+        assert_eq!(fixture.sent().await, ["requeue 2"]);
+        tokio::time::sleep(REDELIVERY_TIMEOUT).await;
+        assert_eq!(fixture.sent().await, ["ack 1"]);
     }
 
     #[tokio::test(start_paused = true)]
