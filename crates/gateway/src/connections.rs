@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event};
-use client_api::status::ClientProtocol;
+use client_api::status::{AMQP_PROTOCOL, ClientProtocol, ConnectionStatus, SessionStatus};
 use cluster::resource_alarms::Blocked;
 use metadata::access::Access;
 use metadata::state::State;
@@ -41,6 +41,8 @@ pub struct ConnectionRecord {
     consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
     /// Set with the first consumer of a queue.
     pub(crate) shards: OnceLock<Arc<Shards>>,
+    /// The bytes and frames in the last status, so that these counters never decrease.
+    counters: Mutex<[u64; 4]>,
 }
 
 /// What a revocation needs to know of a consumer.
@@ -70,6 +72,38 @@ impl ConnectionRecord {
     /// See [`Principal::user_backend`]. `None` before the login.
     pub fn user_backend(&self) -> Option<String> {
         self.login.lock().user.as_ref().and_then(Principal::user_backend).map(str::to_owned)
+    }
+
+    /// Keeps the counters of `status` for [`Self::busy_status`].
+    pub fn save_counters(&self, status: &ConnectionStatus) {
+        let ConnectionStatus { bytes_in, bytes_out, ref session, .. } = *status;
+        *self.counters.lock() = [bytes_in, bytes_out, session.frames_in, session.frames_out];
+    }
+
+    /// Describes a connection that does not answer while its request waits, so that an operator can
+    /// still find and close it. Returns `None` before `connection.open`.
+    pub fn busy_status(&self) -> Option<ConnectionStatus> {
+        let LoginState { user, access } = self.login();
+        let [bytes_in, bytes_out, frames_in, frames_out] = *self.counters.lock();
+        let session = SessionStatus {
+            protocol: match self.peer.protocol {
+                ClientProtocol::Amqp => AMQP_PROTOCOL.to_owned(),
+                other => other.label().to_uppercase(),
+            },
+            state: if self.force_closed.load(Ordering::Relaxed) { "closing" } else { "running" },
+            user: user?.name.to_string(),
+            vhost: access?.vhost.to_string(),
+            frames_in,
+            frames_out,
+            ..SessionStatus::default()
+        };
+        Some(ConnectionStatus {
+            session,
+            bytes_in,
+            bytes_out,
+            bytes_pending: 0,
+            is_throttled: true,
+        })
     }
 
     pub(crate) fn set_user(&self, user: Principal) {
@@ -176,6 +210,7 @@ impl Connections {
             login: Mutex::default(),
             consumers: Mutex::default(),
             shards: OnceLock::new(),
+            counters: Mutex::default(),
         });
         let mut open = self.open.lock();
         if open.blocked.all.is_some() {
@@ -222,6 +257,7 @@ impl Connections {
             login: Mutex::default(),
             consumers: Mutex::default(),
             shards: OnceLock::new(),
+            counters: Mutex::default(),
         }
     }
 

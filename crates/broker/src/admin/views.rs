@@ -129,7 +129,7 @@ pub(super) fn queue_exchange_counters(node: &Node) -> Vec<QueueExchangeCounter> 
     counters
 }
 
-/// Collects the status of all open connections, omitting those that close or time out.
+/// Collects the status of all open connections, omitting those that close meanwhile.
 async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, ConnectionStatus)> {
     let mut pending = Vec::new();
     for record in node.gateway.connections.all() {
@@ -141,9 +141,11 @@ async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, Connect
     let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
     let mut statuses = Vec::with_capacity(pending.len());
     for (record, reply_rx) in pending {
-        if let Ok(Ok(status)) = tokio::time::timeout_at(deadline, reply_rx).await {
-            statuses.push((record, status));
-        }
+        let status = match tokio::time::timeout_at(deadline, reply_rx).await {
+            Ok(reply) => reply.ok().inspect(|status| record.save_counters(status)),
+            Err(_) => record.busy_status(),
+        };
+        statuses.extend(status.map(|status| (record, status)));
     }
     statuses
 }
