@@ -1,6 +1,7 @@
 //! Dispatches the requests that have a reply, and implements consume, cancel, get and purge.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use client_api::request::{
@@ -122,6 +123,7 @@ impl Gateway {
         if !self.wait_for_dead_letters(&record).await? {
             return Err(timeout_error(&record));
         }
+        self.reauthorize(Right::Read, queue).await?;
         let id = record.id;
         let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
             return Err(self.queue_not_found_error(queue));
@@ -188,11 +190,17 @@ impl Gateway {
         session.authorize(|access| state.check_use_queue(vhost, queue, Some(id), access)).await
     }
 
-    /// Repeats the permission check after a request has waited for its queue.
-    async fn check_still_readable(&mut self, queue: &str) -> Result<(), Error> {
+    /// Checks that a request may continue after it has waited for its queue.
+    pub(super) async fn reauthorize(&mut self, right: Right, queue: &str) -> Result<(), Error> {
+        if self.record.force_closed.load(Ordering::Relaxed) {
+            return Err(Error::new(
+                code::CONNECTION_FORCED,
+                "connection closed during the request",
+            ));
+        }
         self.refresh_metadata();
         let VhostSession { principal, access, .. } = self.session()?;
-        principal.reauthorize(access, |it: &Access| it.check_queue(Right::Read, queue)).await
+        principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await
     }
 
     /// Like [`Self::check_readable`], for a `method` that removes messages.
@@ -231,14 +239,14 @@ impl Gateway {
         self.unanswered_get = Some(id);
         let mut reply = self.call_shard(id, get(limit)).await?;
         if matches!(reply, QueueReply::TooLarge(bytes) if bytes <= max_bytes) {
-            self.check_still_readable(queue).await?;
+            self.reauthorize(Right::Read, queue).await?;
             reply = self.call_shard(id, get(max_bytes)).await?;
         }
         self.unanswered_get = None;
         match reply {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
                 // With `no_ack`, the queue has removed the message, so it cannot be returned.
-                if !no_ack && let Err(error) = self.check_still_readable(queue).await {
+                if !no_ack && let Err(error) = self.reauthorize(Right::Read, queue).await {
                     self.settle(
                         vec![Unsettled { queue: id, seq, consumer: None }],
                         Outcome::Return,

@@ -8,6 +8,7 @@ use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
 use cluster::proposer::no_majority;
+use metadata::access::Right;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -323,7 +324,9 @@ impl Gateway {
         let check_forced = |cx: &GatewayContext| {
             if is_forced { cx.check_stopped(&queue) } else { Err(timeout_error(&queue)) }
         };
-        if !self.wait_for_dead_letters(&queue).await? {
+        let is_responsive = self.wait_for_dead_letters(&queue).await?;
+        self.reauthorize(Right::Configure, &queue.name).await?;
+        if !is_responsive {
             check_forced(&self.cx)?;
             self.change_metadata(delete_command(&queue, None)).await?;
             return Ok(Reply::Count(0));

@@ -10,7 +10,7 @@ use e2e::client::topology::{AUTO_DELETE, DURABLE, PASSIVE};
 use e2e::client::{Client, ClientResult};
 use e2e::codec::Writer;
 use e2e::content::Properties;
-use e2e::http::Api;
+use e2e::http::{Api, encode_segment};
 use e2e::wait::{until, until_some};
 use e2e::{cluster, node, table};
 use serde_json::{Value, json};
@@ -139,36 +139,48 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     owner.round_trip(1).unwrap();
     let mut owner = cluster.channel(near);
     owner.declare_queue(1, "near", DURABLE, &table! {}).unwrap();
-    let [mut getter, mut consumer] =
-        [(); 2].map(|()| connect_as_tenant(cluster.amqp(near)).unwrap());
+    let [mut getter, mut consumer, mut purger] =
+        [(); 3].map(|()| connect_as_tenant(cluster.amqp(near)).unwrap());
     consumer.qos(1, 1, false).unwrap();
     getter.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
-    put(&cluster.api(near), "users/deleted", &json!({"password": "s3cret", "tags": ""}));
-    let all = json!({"configure": ".*", "write": ".*", "read": ".*"});
-    put(&cluster.api(near), "permissions/%2F/deleted", &all);
-    let mut deleted =
-        ConnectOptions::new(cluster.amqp(near)).login("deleted", "s3cret").connect().unwrap();
-    deleted.open_channel(1).unwrap();
-    deleted.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
+    let mut closed = cluster.channel(near);
+    closed.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
+    let arguments = table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "far" };
+    owner.declare_queue(1, "source", DURABLE, &arguments).unwrap();
+    for body in ["rejected", "kept"] {
+        owner.publish_to_queue(1, "source", body).unwrap();
+    }
+    owner.flush().unwrap();
+    let rejected = purger.await_get_unacked(1, "source");
     cluster.pause(far);
-    for client in [&mut getter, &mut deleted] {
+    for client in [&mut getter, &mut closed] {
         client.send(1, &Writer::method(60, 70).u16(0).short_str("far").u8(0)).unwrap();
         client.flush().unwrap();
     }
     let consume = Writer::method(60, 20).u16(0).short_str("far").short_str("pending").u8(0).u32(0);
     consumer.send(1, &consume).unwrap();
     consumer.flush().unwrap();
+    purger.reject(1, rejected.tag, false).unwrap();
+    purger.send(1, &Writer::method(50, 30).u16(0).short_str("source").u8(0)).unwrap();
+    purger.flush().unwrap();
 
-    // Its first change waits for the paused node's lease, so the requests precede the second.
-    grant(&cluster.api(near), "^$");
-    assert_eq!(cluster.api(near).delete("users/deleted").status, 204);
+    // This change waits for the paused node's lease, so the requests precede the revocation.
+    put(&cluster.api(near), "vhosts/barrier", &json!({}));
+    assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
+    let name = format!("{} -> {}", closed.stream().local_addr().unwrap(), cluster.amqp(near));
+    assert_eq!(
+        cluster.api(near).delete(&format!("connections/{}", encode_segment(&name))).status,
+        204
+    );
 
     until("the consumers have ended", || owner.inspect_queue(1, "near").unwrap().consumers == 0);
     cluster.resume(far);
     assert_eq!(getter.await_failure(1).reply().unwrap().0, 403);
     assert_eq!(consumer.await_cancel(1).unwrap(), "pending");
     assert!(consumer.take_delivery(1).is_none());
-    cluster.await_depth(near, "far", 3);
+    assert_eq!(purger.await_failure(1).reply().unwrap().0, 403);
+    cluster.await_depth(near, "source", 1);
+    cluster.await_depth(near, "far", 4);
 }
 
 #[test]

@@ -87,8 +87,16 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
                 reject(&mut client, name, false);
             }
             await_pending(&cluster, 0, name, 1);
-            if purge {
-                client.purge(1, name).unwrap();
+        }
+        if purge {
+            // Each purge first waits for the target.
+            std::thread::scope(|scope| {
+                for (name, _) in &sources {
+                    let mut client = cluster.channel(0);
+                    scope.spawn(move || client.purge(1, name).unwrap());
+                }
+            });
+            for (name, _) in &sources {
                 await_pending(&cluster, 0, name, 0);
             }
         }
