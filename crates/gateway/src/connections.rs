@@ -45,7 +45,7 @@ pub struct ConnectionRecord {
     counters: Mutex<[u64; 4]>,
 }
 
-/// What a revocation needs to know of a consumer.
+/// Identifies the channel and queue of a consumer, so that another task can cancel it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ConsumerRecord {
     pub(crate) channel: ChannelId,
