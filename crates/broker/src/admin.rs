@@ -295,8 +295,8 @@ impl admin_api::AdminApi for AdminBackend {
                         Err(_) => break,
                     }
                 }
-                // Messages that were already taken would be lost with an error.
-                Reply::Refused(error) if messages.is_empty() => return Err(error),
+                // Messages that were already acknowledged would be lost with an error.
+                Reply::Refused(error) if messages.is_empty() || !no_ack => return Err(error),
                 _ => break,
             }
         }

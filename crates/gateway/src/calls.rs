@@ -1,22 +1,26 @@
 //! Dispatches the requests that have a reply, and implements consume, cancel, get and purge.
+//!
+//! A request can wait long for its queue, and cannot be recalled once it is sent. So that a
+//! revocation applies meanwhile, a request that drops messages is sent only after the queue has
+//! answered a harmless one, and the result of a get can be returned to the queue.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use client_api::request::{
-    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request, Unsettled,
+    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request,
 };
+use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
-use model::id::{ConsumerId, QueueId};
+use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
-use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Forwarding};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Forwarding, Settlement};
 use queue_shard::credit::BaseCredit;
-use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
 use runtime::memory::{Pool, Reservation};
@@ -120,8 +124,11 @@ impl Gateway {
         }
         self.refresh_metadata();
         let record = self.check_removable(queue, "queue.purge").await?;
-        if !self.wait_for_dead_letters(&record).await? {
+        if !self.prepare_removal(&record).await? {
             return Err(timeout_error(&record));
+        }
+        if !self.cx.metadata_store.read_lease.wait_valid().await {
+            return Err(self.outdated_error());
         }
         self.reauthorize(Right::Read, queue).await?;
         let id = record.id;
@@ -131,14 +138,15 @@ impl Gateway {
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
-    /// Lets a queue forward its dead letters, because a purge or deletion drops those that remain.
-    /// Letters that have no target, or whose target refuses them, are not waited for.
+    /// Waits until a queue responds and has forwarded its dead letters, which a purge or deletion
+    /// would drop. Letters that have no target, or whose target refuses them, are not waited for.
     /// Returns `false` if the queue does not respond.
     ///
     /// # Errors
     /// Fails if letters remain that the queue's node was not allowed to forward.
-    pub(super) async fn wait_for_dead_letters(&mut self, queue: &Queue) -> Result<bool, Error> {
-        if self.check_lease()
+    pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<bool, Error> {
+        // Such a queue refuses the removal at once, but would make the count wait.
+        if self.cx.lacks_active_node(queue)
             && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
         {
             return Ok(true);
@@ -147,7 +155,9 @@ impl Gateway {
         let (mut deadline, mut was_suspended) = (None, false);
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let request = self.cx.shards.request(queue.id, QueueCommand::Count);
-            match tokio::time::timeout(self.cx.config.request_timeout, request).await {
+            let request = tokio::time::timeout(self.cx.config.request_timeout, request);
+            self.record.check_open()?;
+            match self.record.until_closed(request.map(Ok)).await? {
                 Ok(Ok(QueueReply::Counted(counts))) => match counts.forwarding {
                     Forwarding::CaughtUp => return Ok(true),
                     Forwarding::Behind => {}
@@ -192,21 +202,27 @@ impl Gateway {
 
     /// Checks that a request may continue after it has waited for its queue.
     pub(super) async fn reauthorize(&mut self, right: Right, queue: &str) -> Result<(), Error> {
-        if self.record.force_closed.load(Ordering::Relaxed) {
-            return Err(Error::new(
-                code::CONNECTION_FORCED,
-                "connection closed during the request",
-            ));
-        }
         self.refresh_metadata();
         let VhostSession { principal, access, .. } = self.session()?;
-        principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await
+        principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await?;
+        self.record.check_open()
     }
 
     /// Like [`Self::check_readable`], for a `method` that removes messages.
     async fn check_removable(&mut self, queue: &str, method: &str) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(queue).await?;
         stream::check_removal(&queue, method)?;
+        Ok(queue)
+    }
+
+    /// Like [`Self::check_readable`], after waiting for a queue that would drop messages for a
+    /// consumer that is cancelled at once.
+    async fn check_consumable(&mut self, consume: &Consume) -> Result<Arc<Queue>, Error> {
+        let queue = self.check_readable(&consume.queue).await?;
+        if (consume.no_ack || queue.auto_delete) && !queue.is_local_to(self.cx.cluster.local.node) {
+            self.call_shard(queue.id, QueueCommand::Count).await?;
+            self.reauthorize(Right::Read, &queue.name).await?;
+        }
         Ok(queue)
     }
 
@@ -234,7 +250,8 @@ impl Gateway {
         let is_first = !self.used_queues.contains(&id);
         self.track_use(id);
         let connection = self.id();
-        let get = |max_bytes| QueueCommand::get(connection, ack_mode(&record, no_ack), max_bytes);
+        let acks = if no_ack { AckMode::Node } else { AckMode::Client };
+        let get = |max_bytes| QueueCommand::get(connection, acks, max_bytes);
         let limit = if is_first { max_bytes.min(FIRST_GET_BYTES) } else { max_bytes };
         self.unanswered_get = Some(id);
         let mut reply = self.call_shard(id, get(limit)).await?;
@@ -242,17 +259,14 @@ impl Gateway {
             self.reauthorize(Right::Read, queue).await?;
             reply = self.call_shard(id, get(max_bytes)).await?;
         }
+        let result = match reply {
+            QueueReply::GetOk { seq, .. } => self.accept_fetched(&record, seq, no_ack).await,
+            _ => Ok(()),
+        };
         self.unanswered_get = None;
+        result?;
         match reply {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
-                // With `no_ack`, the queue has removed the message, so it cannot be returned.
-                if !no_ack && let Err(error) = self.reauthorize(Right::Read, queue).await {
-                    self.settle(
-                        vec![Unsettled { queue: id, seq, consumer: None }],
-                        Outcome::Return,
-                    );
-                    return Err(error);
-                }
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -281,11 +295,25 @@ impl Gateway {
         }
     }
 
+    /// Returns a fetched message to its queue if the client may no longer have it. Otherwise
+    /// acknowledges it on behalf of a `no_ack` client.
+    async fn accept_fetched(&mut self, queue: &Queue, seq: Seq, no_ack: bool) -> Result<(), Error> {
+        let result = self.reauthorize(Right::Read, &queue.name).await;
+        let outcome = match result {
+            Ok(()) if no_ack => Settlement::AutoAck,
+            Ok(()) => return result,
+            Err(_) => Settlement::Client(Outcome::Return),
+        };
+        let ranges = vec![SeqRange::single(None, seq)];
+        self.stage(queue.id, QueueCommand::Settle { ranges, outcome });
+        result
+    }
+
     async fn consume(&mut self, mut consume: Consume) -> Result<Reply, Error> {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consume_replies(&consume);
         }
-        let queue = self.check_readable(&consume.queue).await?;
+        let queue = self.check_consumable(&consume).await?;
         let id = queue.id;
         let argument_bytes =
             metadata::limits::check_session_table("the argument table", &consume.arguments)?;
@@ -401,12 +429,18 @@ impl Gateway {
         self.track_use(queue);
         self.record.shards.get_or_init(|| Arc::clone(&self.cx.shards));
         self.record.add_consumer(id, consumer);
-        let reply = self.try_call_shard(queue, request).await.and_then(ShardReply::into_result);
-        if !matches!(reply, Ok(QueueReply::Consumed(ConsumeResult::Subscribed))) {
+        self.record.check_open()?;
+        let record = Arc::clone(&self.record);
+        let reply = record.until_closed(self.try_call_shard(queue, request)).await;
+        let reply = reply.and_then(ShardReply::into_result);
+        if reply.is_err() {
+            // The queue may yet accept the consumer, whose deliveries the session would drop.
+            self.detach_consumer(id, queue);
+            self.flush();
+        } else if !matches!(reply, Ok(QueueReply::Consumed(ConsumeResult::Subscribed))) {
             self.record.remove_consumer(id);
         } else if !self.record.on_subscribed(id) {
-            let (cx, record) = (Arc::clone(&self.cx), Arc::clone(&self.record));
-            runtime::task::spawn(revocation::cancel(cx, record, id, consumer));
+            runtime::task::spawn(revocation::cancel(Arc::clone(&self.cx), record, id, consumer));
         }
         reply
     }
@@ -451,7 +485,7 @@ impl Gateway {
     }
 }
 
-/// How the deliveries of `queue` to a client are acknowledged.
+/// How the deliveries of `queue` to a consumer are acknowledged.
 fn ack_mode(queue: &Queue, no_ack: bool) -> AckMode {
     match no_ack {
         false => AckMode::Client,

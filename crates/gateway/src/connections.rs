@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use auth::Principal;
 use client_api::mailbox::Mailbox;
@@ -22,9 +22,13 @@ use queue_shard::event_sink::EventSink;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
 use runtime::clock;
+use tokio::sync::SetOnce;
 
 use crate::ClientEndpoint;
 use crate::id_generator::IdGenerator;
+
+/// How long a request may still wait after a forced close, so that those to healthy queues complete.
+const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The state of a connection that is visible outside its task.
 #[derive(Debug)]
@@ -34,8 +38,8 @@ pub struct ConnectionRecord {
     pub peer: ClientEndpoint,
     pub handle: Arc<ConnectionHandle>,
     pub connected_at_ms: u64,
-    /// Whether the broker, rather than the client, closed the connection.
-    pub(crate) force_closed: AtomicBool,
+    /// The reason, if the broker rather than the client has closed the connection.
+    forced_close: SetOnce<Error>,
     login: Mutex<LoginState>,
     /// The session knows these too, but does not answer while one of its requests waits.
     consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
@@ -90,7 +94,7 @@ impl ConnectionRecord {
                 ClientProtocol::Amqp => AMQP_PROTOCOL.to_owned(),
                 other => other.label().to_uppercase(),
             },
-            state: if self.force_closed.load(Ordering::Relaxed) { "closing" } else { "running" },
+            state: if self.is_force_closed() { "closing" } else { "running" },
             user: user?.name.to_string(),
             vhost: access?.vhost.to_string(),
             frames_in,
@@ -144,20 +148,46 @@ impl ConnectionRecord {
         !access.has_same_permission(&before)
     }
 
+    pub(crate) fn is_force_closed(&self) -> bool {
+        self.forced_close.initialized()
+    }
+
+    /// Fails with the reason for a forced close.
+    pub(crate) fn check_open(&self) -> Result<(), Error> {
+        self.forced_close.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Drops `request` soon after a forced close, because the session cannot release its consumers,
+    /// messages and exclusive queues while it waits.
+    pub(crate) async fn until_closed<T>(
+        &self,
+        request: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let closed = async {
+            let error = self.forced_close.wait().await;
+            tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
+            error.clone()
+        };
+        tokio::select! {
+            biased;
+            result = request => result,
+            error = closed => Err(error),
+        }
+    }
+
     /// Closes the connection with 320 (`CONNECTION_FORCED`).
     pub fn close(&self, reason: &str) {
         self.close_with(Error::new(code::CONNECTION_FORCED, reason));
     }
 
     pub(crate) fn close_with(&self, error: Error) {
-        self.force_closed.store(true, Ordering::Relaxed);
+        // The first reason stays.
+        drop(self.forced_close.set(error.clone()));
         self.handle.sink.post_one(Event::Close(error));
         // The session may see the event much later, and drops the deliveries that follow it.
         let Some(shards) = self.shards.get() else { return };
         let mut by_queue = BTreeMap::<QueueId, Box<Detach>>::new();
-        for (id, consumer) in
-            self.consumers.lock().iter().filter(|(_, it)| it.no_ack && it.is_subscribed)
-        {
+        for (id, consumer) in self.consumers.lock().iter().filter(|(_, it)| it.no_ack) {
             by_queue.entry(consumer.queue).or_default().consumers.insert(*id);
         }
         for (queue, detach) in by_queue {
@@ -206,7 +236,7 @@ impl Connections {
             peer,
             handle: Arc::new(make_handle(id)),
             connected_at_ms: clock::system_time_ms(),
-            force_closed: AtomicBool::new(false),
+            forced_close: SetOnce::new(),
             login: Mutex::default(),
             consumers: Mutex::default(),
             shards: OnceLock::new(),
@@ -253,7 +283,7 @@ impl Connections {
                 is_shovel: false.into(),
             }),
             connected_at_ms: 0,
-            force_closed: AtomicBool::new(false),
+            forced_close: SetOnce::new(),
             login: Mutex::default(),
             consumers: Mutex::default(),
             shards: OnceLock::new(),

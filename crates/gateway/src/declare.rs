@@ -1,7 +1,6 @@
 //! Declaration and deletion of exchanges, queues and bindings.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use client_api::request::{
@@ -314,26 +313,29 @@ impl Gateway {
         }
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
+            self.reauthorize(Right::Configure, &queue.name).await?;
             self.change_metadata(delete_command(&queue, None)).await?;
             return Ok(Reply::Count(0));
         }
         let id = queue.id;
         let is_conditional = if_unused || if_empty;
         // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-        let is_forced = !is_conditional && queue.has_raft_group();
         let check_forced = |cx: &GatewayContext| {
+            let is_forced =
+                !is_conditional && (queue.has_raft_group() || cx.lacks_active_node(&queue));
             if is_forced { cx.check_stopped(&queue) } else { Err(timeout_error(&queue)) }
         };
-        let is_responsive = self.wait_for_dead_letters(&queue).await?;
+        let is_responsive = self.prepare_removal(&queue).await?;
+        // The majority may have been lost during that wait.
+        if !self.cx.metadata_store.wait_available().await {
+            return Err(no_majority());
+        }
+        self.ensure_current_metadata().await?;
         self.reauthorize(Right::Configure, &queue.name).await?;
         if !is_responsive {
             check_forced(&self.cx)?;
             self.change_metadata(delete_command(&queue, None)).await?;
             return Ok(Reply::Count(0));
-        }
-        // The majority may have been lost during that wait.
-        if !self.cx.metadata_store.wait_available().await {
-            return Err(no_majority());
         }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
         let delete =
@@ -341,7 +343,8 @@ impl Gateway {
         let reply = match self.try_call_shard(id, delete).await? {
             ShardReply::Received(reply) => reply,
             ShardReply::TimedOut(reply_rx, _) => {
-                if let Err(error) = check_forced(&self.cx) {
+                let authorized = self.reauthorize(Right::Configure, &queue.name).await;
+                if let Err(error) = authorized.and_then(|()| check_forced(&self.cx)) {
                     runtime::task::spawn(
                         Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx),
                     );
@@ -383,7 +386,7 @@ impl Gateway {
             let record = self.cx.router.state().queue_by_id(queue).map(Arc::clone);
             let Some(record) = record.filter(|record| record.auto_delete) else { continue };
             // No client waits for `close-ok`, and the home node deletes the queue in any case.
-            if self.record.force_closed.load(Ordering::Relaxed) {
+            if self.record.is_force_closed() {
                 continue;
             }
             let delete = QueueCommand::Delete(DeleteConditions::UNUSED);

@@ -12,6 +12,7 @@ use model::id::{NodeId, QueueId};
 use queue_shard::command::{DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
+use queue_shard::spec::journal_owner;
 use tokio::sync::oneshot;
 
 use crate::context::GatewayContext;
@@ -29,6 +30,13 @@ impl GatewayContext {
     pub(crate) fn is_remote_classic(&self, queue: &Queue) -> bool {
         // A journal pair can be briefly unavailable even when this node is the active one.
         !queue.has_raft_group() && !queue.is_local_to(self.cluster.local.node)
+    }
+
+    /// Whether the queue is in a journal pair that no connected node serves.
+    pub(crate) fn lacks_active_node(&self, queue: &Queue) -> bool {
+        journal_owner(&self.router.state(), queue).is_some_and(|owner| {
+            owner.active_node.is_none_or(|active| self.cluster.boot_of(active.node) != Some(active))
+        })
     }
 
     /// Refuses to remove a durable queue that nodes which do not respond can serve by themselves.

@@ -458,6 +458,12 @@ impl Gateway {
         self.channel_permits.pop();
     }
 
+    fn detach_consumer(&mut self, consumer: ConsumerId, queue: QueueId) {
+        self.record.remove_consumer(consumer);
+        let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
+        self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
+    }
+
     /// Detaches the holders of these messages, whose channel is closing.
     fn detach_holders(&mut self, unsettled: impl IntoIterator<Item = Unsettled>) {
         for Unsettled { queue, seq, consumer } in unsettled {
@@ -473,7 +479,7 @@ impl Gateway {
     #[inline]
     fn stage_detached(&mut self) {
         while let Some((queue, mut detach)) = self.detached.pop_first() {
-            detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
+            detach.failed = !self.record.is_force_closed();
             let (connection, detach) = (self.id(), Box::new(detach));
             self.stage(queue, QueueCommand::Detach { connection, detach });
         }
@@ -510,18 +516,19 @@ impl Gateway {
     ///
     /// # Errors
     /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
-    /// time. After a timeout the request may still take effect.
+    /// time, and the reason if the node closes the connection. The request may still take effect.
     async fn call_shard(
         &mut self,
         queue: QueueId,
         command: QueueCommand,
     ) -> Result<QueueReply, Error> {
         let request = |reply_to| Command::request(queue, command, reply_to);
-        self.try_call_shard(queue, request).await?.into_result()
+        let record = Arc::clone(&self.record);
+        record.until_closed(self.try_call_shard(queue, request)).await?.into_result()
     }
 
-    /// Like [`Self::call_shard`], but returns the receiver on timeout so that the caller can handle
-    /// a late reply.
+    /// Like [`Self::call_shard`], but outlasts a forced close, and returns the receiver on timeout so
+    /// that the caller can handle a late reply.
     async fn try_call_shard(
         &mut self,
         queue: QueueId,
@@ -579,10 +586,15 @@ impl Gateway {
     /// abandoned. The gateway does not know which messages the connection holds, so the queues
     /// search for them.
     fn clean_up_after_abort(&mut self) {
+        let connection = self.id();
         for &queue in &self.used_queues {
-            let command =
-                Command::cast(queue, QueueCommand::ConnectionLost { connection: self.id() });
-            self.cx.shards.post(queue, Batch::single(command));
+            // After an orderly end, only messages remain that the client has never seen.
+            let command = if self.internal || self.disconnected {
+                QueueCommand::Evict { connection }
+            } else {
+                QueueCommand::ConnectionLost { connection }
+            };
+            self.cx.shards.post(queue, Batch::single(Command::cast(queue, command)));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
         if self.may_own_queues && !self.cx.stopping.load(Ordering::Acquire) {
@@ -706,11 +718,7 @@ impl ClientSession for Gateway {
             Request::Grant { consumer, queue, count } => {
                 self.stage(queue, QueueCommand::Grant { consumer, count });
             }
-            Request::ConsumerEnded { consumer, queue } => {
-                self.record.remove_consumer(consumer);
-                let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
-                self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
-            }
+            Request::ConsumerEnded { consumer, queue } => self.detach_consumer(consumer, queue),
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.on_channel_closed(channel, consumers, unsettled);
             }
@@ -849,7 +857,8 @@ impl Drop for Gateway {
         }
         self.flush();
         self.post_paced(usize::MAX);
-        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
+        let has_abandoned_request = self.pending_requests > 0 || self.unanswered_get.is_some();
+        if has_abandoned_request || !(self.internal || self.disconnected) {
             self.clean_up_after_abort();
         }
         if self.internal {

@@ -30,6 +30,7 @@ use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::mqtt::session_queues;
 use model::refusal::code;
+use queue_shard::command::Command as ShardCommand;
 use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
@@ -266,7 +267,8 @@ impl Gateway {
         // The next connection must not subscribe before the unacknowledged messages are requeued.
         for queue in self.used_queues.clone() {
             if self.cx.router.state().queue_by_id(queue).is_some() {
-                self.call_shard(queue, QueueCommand::Count).await?;
+                let count = |reply_to| ShardCommand::request(queue, QueueCommand::Count, reply_to);
+                self.try_call_shard(queue, count).await?.into_result()?;
             }
         }
         self.refresh_metadata();

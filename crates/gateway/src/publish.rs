@@ -600,7 +600,13 @@ impl Gateway {
         publishes: Vec<Publish>,
         settlements: Vec<(Vec<Unsettled>, Outcome)>,
     ) -> Result<(), Error> {
-        if let Err(error) = self.commit_publishes(publishes).await {
+        let record = Arc::clone(&self.record);
+        if let Err(error) = record.until_closed(self.commit_publishes(publishes)).await {
+            // Roll back what has not been posted.
+            self.staged.fill_with(StagedCommands::default);
+            (self.staged_bytes, self.copied_bytes) = (0, 0);
+            self.paced = PacedCommands::default();
+            self.events.clear();
             // The error closes the channel, so these are requeued with its other messages.
             self.detach_holders(settlements.into_iter().flat_map(|(unsettled, _)| unsettled));
             return Err(error);
@@ -614,14 +620,7 @@ impl Gateway {
 
     async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
         let mut mode = ConfirmMode::Transaction(Vec::new());
-        if let Err(error) = self.stage_transaction(publishes, &mut mode).await {
-            // Roll back what has not been posted.
-            self.staged.fill_with(StagedCommands::default);
-            (self.staged_bytes, self.copied_bytes) = (0, 0);
-            self.paced = PacedCommands::default();
-            self.events.clear();
-            return Err(error);
-        }
+        self.stage_transaction(publishes, &mut mode).await?;
         self.flush_all().await;
         if wait_all_accepted(mode).await {
             Ok(())
@@ -671,9 +670,7 @@ impl Gateway {
         }
         self.wait_for_routing_budget().await;
         // Remote checks can take minutes in total, during which no events are read.
-        if self.record.force_closed.load(Ordering::Relaxed) {
-            return Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"));
-        }
+        self.record.check_open()?;
         self.wait_for_lease().await;
         let remote_access = self.authorize_remotely(&publish.message).await?;
         self.publish_with_mode(publish, remote_access.as_ref(), mode)

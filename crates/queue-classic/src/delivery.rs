@@ -101,16 +101,14 @@ impl ClassicQueue {
                     delivery_count,
                     remaining,
                     connection,
-                    no_ack,
                     reply_to,
                     ..
                 } => {
                     let message = self.prepare_for_delivery(message, delivery_count);
                     let result = Reply::GetOk { seq, redelivered, message, remaining };
-                    let sent = reply_to.try_send(result);
-                    if sent && !no_ack {
+                    if reply_to.try_send(result) {
                         self.get_holders.insert(seq.0, connection);
-                    } else if !no_ack {
+                    } else {
                         // The connection has closed and will never settle the message.
                         self.settle(cx, &[SeqRange::single(None, seq)], Settlement::Lost);
                     }

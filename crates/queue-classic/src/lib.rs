@@ -274,7 +274,7 @@ impl ClassicQueue {
         tracing::trace!(target: "message_path", "settle");
         for (index, range) in ranges.iter().enumerate() {
             let SeqRange { holder: consumer, first, last } = *range;
-            if outcome == Outcome::Accept {
+            if outcome == Outcome::Accept && settlement != Settlement::AutoAck {
                 let count = last.0.saturating_add(1).saturating_sub(first.0);
                 self.counters.acknowledged += count.min(self.state_machine.unsettled_count());
             }
@@ -290,7 +290,7 @@ impl ClassicQueue {
         highest.filter(|_| self.spec.durable).map(|highest| (self.spec.id, highest))
     }
 
-    /// `basic.get`.
+    /// `basic.get`. The caller settles the message even with `no_ack`, which selects the counter.
     pub fn get(
         &mut self,
         cx: &mut ShardContext,
@@ -309,7 +309,8 @@ impl ClassicQueue {
             reply_to.send(Reply::TooLarge(size));
             return self.apply_effects(cx, None);
         }
-        let reply = self.state_machine.apply(cx.now, CoreCommand::Get { no_ack }, &mut cx.effects);
+        let reply =
+            self.state_machine.apply(cx.now, CoreCommand::Get { no_ack: false }, &mut cx.effects);
         match reply {
             CoreReply::GetOk { seq, redelivered, delivery_count, remaining } => {
                 if no_ack {
@@ -328,7 +329,7 @@ impl ClassicQueue {
                     max_bytes,
                     reply_to,
                 };
-                self.outgoing.push(pending, no_ack);
+                self.outgoing.push(pending, false);
             }
             CoreReply::SingleActiveConsumer => reply_to.send(Reply::SingleActive),
             _ => {
@@ -359,9 +360,8 @@ impl ClassicQueue {
         conditions: DeleteConditions,
         term: u64,
     ) -> DeleteResult {
-        // The state machine has already removed pending `no_ack` deliveries, but clients have not
-        // received them.
-        if conditions.empty && self.outgoing.has_retained() {
+        // Pending deliveries are no longer ready, but clients have not received them.
+        if conditions.empty && !self.outgoing.is_empty() {
             return DeleteResult::NotEmpty;
         }
         // Cancelled consumers that are still being sent their messages count as users.

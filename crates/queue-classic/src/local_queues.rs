@@ -184,6 +184,9 @@ impl ClassicQueues {
             QueueCommand::ConnectionLost { connection } => {
                 queue.detach_connections(cx, |other| other == connection, true);
             }
+            QueueCommand::Evict { connection } => {
+                queue.detach_connections(cx, |other| other == connection, false);
+            }
             QueueCommand::Cancel { consumer } => queue.cancel(cx, consumer, reply_to),
             QueueCommand::Get { connection, acks, max_bytes } => {
                 queue.get(cx, connection, acks.no_ack(), max_bytes, reply_to);

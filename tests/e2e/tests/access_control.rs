@@ -183,6 +183,95 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     cluster.await_depth(near, "far", 4);
 }
 
+/// A cluster in which the requests of `tenant` wait for queues on a paused node. Each would remove
+/// the only message of its queue.
+struct WaitingRequests {
+    cluster: cluster::Cluster,
+    near: usize,
+    far: usize,
+    /// Each client with its queue.
+    clients: Vec<(String, Client)>,
+}
+
+impl WaitingRequests {
+    fn start() -> Self {
+        let builder = cluster::ClusterBuilder::new().set("cluster.silence_timeout", "60s");
+        let mut cluster = builder.start();
+        let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+        let far = (near + 1) % 3;
+        grant(&cluster.api(near), ".*");
+        let quorum = table! {
+            "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1, "x-delivery-limit" => 0,
+        };
+        let (mut owner, mut requests) = (cluster.channel(far), Vec::new());
+        for (kind, arguments) in [("classic", table! {}), ("quorum", quorum)] {
+            for method in ["purge", "delete", "get", "consume"] {
+                let queue = format!("{kind}.{method}");
+                owner.declare_queue(1, &queue, DURABLE, &arguments).unwrap();
+                owner.publish_to_queue(1, &queue, "secret").unwrap();
+                owner.flush().unwrap();
+                cluster.await_depth(near, &queue, 1);
+                let request = |class, id| Writer::method(class, id).u16(0).short_str(&queue);
+                let request = match method {
+                    "purge" => request(50, 30).u8(0),
+                    "delete" => request(50, 40).u8(0),
+                    "get" => request(60, 70).u8(1),
+                    _ => request(60, 20).short_str("tag").u8(NO_ACK).u32(0),
+                };
+                requests.push((queue, connect_as_tenant(cluster.amqp(near)).unwrap(), request));
+            }
+        }
+        owner.declare_queue(1, "committed", DURABLE, &table! {}).unwrap();
+        cluster.pause(far);
+        let send = |(queue, mut client, request): (_, Client, _)| {
+            client.send(1, &request).unwrap();
+            client.flush().unwrap();
+            (queue, client)
+        };
+        Self { clients: requests.into_iter().map(send).collect(), cluster, near, far }
+    }
+
+    /// Makes a change that waits for the paused node's lease, and so outlasts the requests' arrival.
+    fn await_arrival(&self) {
+        put(&self.cluster.api(self.near), "vhosts/barrier", &json!({}));
+    }
+}
+
+#[test]
+fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
+    let waiting = WaitingRequests::start();
+    waiting.await_arrival();
+    let WaitingRequests { mut cluster, near, far, clients } = waiting;
+    assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
+    cluster.resume(far);
+    for (queue, mut client) in clients {
+        assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
+        cluster.await_depth(near, &queue, 1);
+    }
+}
+
+#[test]
+fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
+    let waiting = WaitingRequests::start();
+    let mut committer = connect_as_tenant(waiting.cluster.amqp(waiting.near)).unwrap();
+    committer.tx_select(1).unwrap();
+    committer.publish_to_queue(1, "committed", "body").unwrap();
+    committer.send(1, &Writer::method(90, 20)).unwrap();
+    committer.flush().unwrap();
+    waiting.await_arrival();
+    let WaitingRequests { mut cluster, near, far, mut clients } = waiting;
+    assert_eq!(cluster.api(near).delete("users/tenant").status, 204);
+    clients.push(("committed".into(), committer));
+    for (queue, client) in &mut clients {
+        assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
+    }
+    let queues: Vec<_> = clients.into_iter().map(|(queue, _)| queue).collect();
+    cluster.resume(far);
+    for queue in queues {
+        cluster.await_depth(near, &queue, 1);
+    }
+}
+
 #[test]
 fn a_completed_revocation_applies_behind_a_broken_link() {
     let cluster = cluster::ClusterBuilder::new().proxied().start();

@@ -128,13 +128,15 @@ fn classic_queue_of_a_wiped_node_returns_empty_with_its_bindings() {
 
 #[test]
 fn queue_and_journal_whose_only_copy_was_wiped_name_the_remedy() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "5s").start();
     let api = cluster.api(0);
     let arguments = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
     cluster.channel(2).declare_queue(1, "q", DURABLE, &arguments).unwrap();
     assert_eq!(leveretctl(&api, &["journal", "create", "j", "--node", "n2"]).code, 0);
     let mut client = cluster.channel(2);
     client.declare_queue(1, "jq", DURABLE, &table! { "x-journal" => "j" }).unwrap();
+    let dead_letters = table! { "x-journal" => "j", "x-dead-letter-exchange" => "" };
+    client.declare_queue(1, "source", DURABLE, &dead_letters).unwrap();
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "jq", BODY).unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
@@ -147,9 +149,12 @@ fn queue_and_journal_whose_only_copy_was_wiped_name_the_remedy() {
     let check = leveretctl(&api, &["check_if_journals_are_served"]);
     assert!(check.error.contains("leveretctl journal delete 'j'"), "{check:?}");
 
-    for command in
-        [&["delete_queue", "q"][..], &["delete_queue", "jq"], &["journal", "delete", "j"]]
-    {
+    for command in [
+        &["delete_queue", "q"][..],
+        &["delete_queue", "jq"],
+        &["delete_queue", "source"],
+        &["journal", "delete", "j"],
+    ] {
         let output = leveretctl(&api, command);
         assert_eq!(output.code, 0, "{output:?}");
     }

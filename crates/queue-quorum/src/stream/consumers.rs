@@ -127,7 +127,7 @@ impl Consumers {
                 self.end(cx.now, proxy, |id, _| detach.consumers.contains(&id), true);
                 return Some(op);
             }
-            QueueCommand::ConnectionLost { connection } => {
+            QueueCommand::ConnectionLost { connection } | QueueCommand::Evict { connection } => {
                 self.end(cx.now, proxy, |_, consumer| consumer.connection == *connection, true);
                 return Some(op);
             }

@@ -742,12 +742,17 @@ impl QueueClient {
             }
             // The consumer was cancelled, so requeue the message.
             _ => {
-                let ranges = vec![SeqRange::single(Some(consumer), seq)];
-                let outcome = Settlement::Client(Outcome::Return);
-                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+                self.requeue(now, Some(consumer), seq);
                 None
             }
         }
+    }
+
+    /// Returns a message that no client has seen, so its delivery has not failed.
+    fn requeue(&mut self, now: Timestamp, holder: Option<ConsumerId>, seq: Seq) {
+        let ranges = vec![SeqRange::single(holder, seq)];
+        let outcome = Settlement::Client(Outcome::Return);
+        self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
     }
 
     fn on_reply(
@@ -763,15 +768,11 @@ impl QueueClient {
             }
             // The queue could not decode the command. Dropping the request closes its channel.
             (_, Reply::Lost) => {}
-            (&QueueCommand::Get { acks, .. }, &Reply::GetOk { seq, .. }) => {
-                let outcome = match request.reply_to.try_send(reply) {
-                    true if acks == AckMode::Node => Settlement::AutoAck,
-                    true => return,
-                    // The connection has closed and will never settle the message.
-                    false => Settlement::Lost,
-                };
-                let ranges = vec![SeqRange::single(None, seq)];
-                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+            (_, &Reply::GetOk { seq, .. }) => {
+                // A caller that has stopped waiting will never settle the message.
+                if !request.reply_to.try_send(reply) {
+                    self.requeue(now, None, seq);
+                }
             }
             _ => self.complete(outboxes, request, reply),
         }

@@ -128,7 +128,7 @@ pub enum QueueCommand {
     CancelDelayed { seq: Seq },
     /// Removes all but the newest `keep` keys from the deduplication window.
     ForgetKeys { keep: u32 },
-    /// Like `ConnectionLost`, for a connection of any node that another has replaced.
+    /// Like `ConnectionLost`, for a connection of any node. Its deliveries do not count as failed.
     Evict { connection: ConnectionId },
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
     /// Must remain the last variant, because serde does not count a skipped one when it decodes.

@@ -106,7 +106,7 @@ impl QueueProxy {
                     self.client.detach(cx.now, &mut cx.outboxes, consumer);
                 }
             }
-            QueueCommand::ConnectionLost { connection } => {
+            QueueCommand::ConnectionLost { connection } | QueueCommand::Evict { connection } => {
                 for consumer in self.client.consumers_of(*connection) {
                     self.client.detach(cx.now, &mut cx.outboxes, consumer);
                 }

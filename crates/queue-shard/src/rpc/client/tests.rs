@@ -433,16 +433,18 @@ async fn node_acknowledges_no_ack_deliveries() {
     fixture
         .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(5, true)]));
     assert_eq!(fixture.delivered().await, [5]);
+}
 
-    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+#[tokio::test]
+async fn abandoned_get_is_not_a_failed_delivery() {
+    let (mut fixture, _) = Fixture::with_pending_get();
     let message = Message::from_parts("", "key", &[0, 0], b"body");
     let reply = Reply::GetOk { seq: Seq(7), redelivered: false, message, remaining: 0 };
     fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
-    assert!(matches!(get_result.try_recv(), Ok(Reply::GetOk { seq: Seq(7), .. })));
     let range = SeqRange { holder: None, first: Seq(7), last: Seq(7) };
     assert_eq!(
         fixture.last_command().1,
-        format!("Settle {{ ranges: [{range:?}], outcome: AutoAck }}")
+        format!("Settle {{ ranges: [{range:?}], outcome: Client(Return) }}")
     );
 }
 
