@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
-use client_api::request::{Delivery, Event};
+use client_api::request::{self, Delivery, Event};
 use journal::error::ReadError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
@@ -110,7 +110,8 @@ impl ClassicQueue {
                         self.get_holders.insert(seq.0, connection);
                     } else {
                         // The connection has closed and will never settle the message.
-                        self.settle(cx, &[SeqRange::single(None, seq)], Settlement::Lost);
+                        let outcome = Settlement::Client(request::Outcome::Return);
+                        self.settle(cx, &[SeqRange::single(None, seq)], outcome);
                     }
                 }
             }

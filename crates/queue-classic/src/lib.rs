@@ -360,8 +360,10 @@ impl ClassicQueue {
         conditions: DeleteConditions,
         term: u64,
     ) -> DeleteResult {
-        // Pending deliveries are no longer ready, but clients have not received them.
-        if conditions.empty && !self.outgoing.is_empty() {
+        // These messages are no longer ready, but clients have not received them.
+        if conditions.empty
+            && (self.outgoing.has_retained() || self.outgoing.gets().next().is_some())
+        {
             return DeleteResult::NotEmpty;
         }
         // Cancelled consumers that are still being sent their messages count as users.

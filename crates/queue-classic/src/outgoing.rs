@@ -68,7 +68,7 @@ impl DeliveryQueue {
         self.queue.is_empty()
     }
 
-    /// Appends a delivery. Set `retained` for a `no_ack` delivery.
+    /// Appends a delivery. Set `retained` for a `no_ack` consumer.
     pub(super) fn push(&mut self, pending: PendingDelivery, retained: bool) {
         if retained {
             self.retained.insert(pending.seq().0);
@@ -111,6 +111,14 @@ impl DeliveryQueue {
     /// The consumers with pending deliveries.
     pub(super) fn consumers(&self) -> BTreeSet<ConsumerId> {
         self.queue.iter().filter_map(PendingDelivery::consumer).collect()
+    }
+
+    /// The message and the connection of each pending get.
+    pub(super) fn gets(&self) -> impl Iterator<Item = (Seq, ConnectionId)> + '_ {
+        self.queue.iter().filter_map(|pending| match *pending {
+            PendingDelivery::Get { seq, connection, .. } => Some((seq, connection)),
+            PendingDelivery::Deliver { .. } => None,
+        })
     }
 
     /// Removes and returns the deliveries of the given messages.

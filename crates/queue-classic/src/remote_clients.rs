@@ -382,11 +382,7 @@ mod tests {
                 &mut queues,
                 &mut cx,
                 number,
-                &[QueueCommand::Get {
-                    connection,
-                    acks: command::AckMode::Untracked,
-                    max_bytes: 1,
-                }],
+                &[QueueCommand::Get { connection, acks: command::AckMode::Node, max_bytes: 1 }],
             );
         }
         assert_eq!(

@@ -14,6 +14,7 @@ use queue_shard::rpc::response::Reply;
 use queue_shard::view::ConsumerView;
 
 use super::ClassicQueue;
+use crate::outgoing::PendingDelivery;
 use crate::paging::Request;
 
 /// A consumer of this queue.
@@ -178,8 +179,14 @@ impl ClassicQueue {
         let consumers = live.chain(self.cancelled_holders.iter().copied());
         let consumers =
             consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
-        let gets = self.get_holders.iter().filter(|(_, holder)| is_closed(**holder));
-        let gets = gets.map(|(seq, _)| Seq(*seq)).collect();
+        let sent = self.get_holders.iter().map(|(seq, holder)| (Seq(*seq), *holder));
+        let gets = sent.chain(self.outgoing.gets());
+        let gets = gets.filter_map(|(seq, holder)| is_closed(holder).then_some(seq)).collect();
+        for unsent in self.outgoing.take(&gets) {
+            if let PendingDelivery::Get { reply_to, .. } = unsent {
+                reply_to.send(Reply::Empty);
+            }
+        }
         let acquired = self.move_holders.iter().filter(|(_, holder)| is_closed(**holder));
         let acquired = acquired.map(|(seq, _)| *seq).collect();
         self.detach(cx, &Detach { consumers, gets, acquired, failed });

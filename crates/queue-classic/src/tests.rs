@@ -335,6 +335,19 @@ fn no_limit() -> Settings {
 }
 
 #[tokio::test]
+async fn get_that_waits_for_its_body_ends_with_its_connection() {
+    let (mut cx, _inbox) = test_context();
+    let mut queue = ClassicQueue::new(test_spec(""), cx.now);
+    publish(&mut queue, &mut cx, 1);
+    queue.bodies.remove_range(Seq(1), Seq(1));
+    let (reply_to, mut reply_rx) = ReplyTo::channel();
+    queue.get(&mut cx, ConnectionId(1), true, u64::MAX, reply_to);
+    queue.detach_connections(&mut cx, |_| true, false);
+    assert_eq!(queue.ready(), 1);
+    assert!(matches!(reply_rx.try_recv(), Ok(Reply::Empty)));
+}
+
+#[tokio::test]
 async fn get_skips_an_unreadable_message_only_if_it_is_lost() {
     const EIO: i32 = 5;
     let io_error = ReadError::Io(Arc::new(std::io::Error::from_raw_os_error(EIO)));

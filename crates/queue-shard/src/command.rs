@@ -263,7 +263,7 @@ pub enum Settlement {
     Client(Outcome),
     /// The node settles on behalf of a `no_ack` client, which does not count as an ack.
     AutoAck,
-    /// The channel or connection has closed.
+    /// Requeued as a failed delivery. The log format defines it, but no node sends it.
     Lost,
 }
 

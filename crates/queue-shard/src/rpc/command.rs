@@ -162,10 +162,10 @@ impl SeqRange {
 pub enum AckMode {
     /// The AMQP client acknowledges.
     Client,
-    /// The consumer's node acknowledges on receipt, on behalf of a `no_ack` client, so that
+    /// The client's node acknowledges on receipt, on behalf of a `no_ack` client, so that
     /// messages in transit survive a leader failure.
     Node,
-    /// The queue removes the message when it delivers it.
+    /// The queue removes the message when it delivers it. Only for consumers.
     Untracked,
 }
 
