@@ -29,6 +29,9 @@ use tokio::time::Instant;
 use crate::connections::ConsumerRecord;
 use crate::{Gateway, ShardReply, VhostSession, reply_to, revocation, stream, timeout_error};
 
+/// How long a purge waits for its queue to respond. Publishes overtake it meanwhile, so it should
+/// fail before its client gives up and publishes again.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a purge or deletion waits for dead letters. It covers an election.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -124,7 +127,8 @@ impl Gateway {
         }
         self.refresh_metadata();
         let record = self.check_removable(queue, "queue.purge").await?;
-        if !self.prepare_removal(&record).await? {
+        let timeout = self.cx.config.request_timeout.min(PURGE_TIMEOUT);
+        if !self.prepare_removal(&record, timeout).await? {
             return Err(timeout_error(&record));
         }
         if !self.cx.metadata_store.read_lease.wait_valid().await {
@@ -140,11 +144,15 @@ impl Gateway {
 
     /// Waits until a queue responds and has forwarded its dead letters, which a purge or deletion
     /// would drop. Letters that have no target, or whose target refuses them, are not waited for.
-    /// Returns `false` if the queue does not respond.
+    /// Returns `false` if the queue does not respond within `timeout`.
     ///
     /// # Errors
     /// Fails if letters remain that the queue's node was not allowed to forward.
-    pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<bool, Error> {
+    pub(super) async fn prepare_removal(
+        &mut self,
+        queue: &Queue,
+        timeout: Duration,
+    ) -> Result<bool, Error> {
         // Such a queue refuses the removal at once, but would make the count wait.
         if self.cx.lacks_active_node(queue)
             && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
@@ -155,7 +163,7 @@ impl Gateway {
         let (mut deadline, mut was_suspended) = (None, false);
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let request = self.cx.shards.request(queue.id, QueueCommand::Count);
-            let request = tokio::time::timeout(self.cx.config.request_timeout, request);
+            let request = tokio::time::timeout(timeout, request);
             self.record.check_open()?;
             match self.record.until_closed(request.map(Ok)).await? {
                 Ok(Ok(QueueReply::Counted(counts))) => match counts.forwarding {

@@ -325,7 +325,7 @@ impl Gateway {
                 !is_conditional && (queue.has_raft_group() || cx.lacks_active_node(&queue));
             if is_forced { cx.check_stopped(&queue) } else { Err(timeout_error(&queue)) }
         };
-        let is_responsive = self.prepare_removal(&queue).await?;
+        let is_responsive = self.prepare_removal(&queue, self.cx.config.request_timeout).await?;
         // The majority may have been lost during that wait.
         if !self.cx.metadata_store.wait_available().await {
             return Err(no_majority());

@@ -231,16 +231,21 @@ impl WaitingRequests {
         Self { clients: requests.into_iter().map(send).collect(), cluster, near, far }
     }
 
-    /// Makes a change that waits for the paused node's lease, and so outlasts the requests' arrival.
-    fn await_arrival(&self) {
-        put(&self.cluster.api(self.near), "vhosts/barrier", &json!({}));
+    /// Waits until the purges have timed out, which they do long before the other requests.
+    fn await_failed_purges(&mut self) -> Vec<String> {
+        let purges = self.clients.extract_if(.., |(queue, _)| queue.ends_with("purge"));
+        let await_failure = |(queue, mut client): (_, Client)| {
+            assert_eq!(client.await_close().reply().map(|it| it.0), Some(541), "{queue}");
+            queue
+        };
+        purges.map(await_failure).collect()
     }
 }
 
 #[test]
 fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
-    let waiting = WaitingRequests::start();
-    waiting.await_arrival();
+    let mut waiting = WaitingRequests::start();
+    let purged = waiting.await_failed_purges();
     let WaitingRequests { mut cluster, near, far, clients } = waiting;
     assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
     cluster.resume(far);
@@ -248,17 +253,20 @@ fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
         assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
         cluster.await_depth(near, &queue, 1);
     }
+    for queue in purged {
+        cluster.await_depth(near, &queue, 1);
+    }
 }
 
 #[test]
 fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
-    let waiting = WaitingRequests::start();
+    let mut waiting = WaitingRequests::start();
     let mut committer = connect_as_tenant(waiting.cluster.amqp(waiting.near)).unwrap();
     committer.tx_select(1).unwrap();
     committer.publish_to_queue(1, "committed", "body").unwrap();
     committer.send(1, &Writer::method(90, 20)).unwrap();
     committer.flush().unwrap();
-    waiting.await_arrival();
+    waiting.await_failed_purges();
     let WaitingRequests { mut cluster, near, far, mut clients } = waiting;
     assert_eq!(cluster.api(near).delete("users/tenant").status, 204);
     clients.push(("committed".into(), committer));
