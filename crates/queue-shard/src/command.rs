@@ -263,8 +263,6 @@ pub enum Settlement {
     Client(Outcome),
     /// The node settles on behalf of a `no_ack` client, which does not count as an ack.
     AutoAck,
-    /// Requeued as a failed delivery. The log format defines it, but no node sends it.
-    Lost,
 }
 
 impl From<Settlement> for queue_core::command::Outcome {
@@ -274,7 +272,6 @@ impl From<Settlement> for queue_core::command::Outcome {
             Settlement::Client(Outcome::Return) => Self::Return,
             Settlement::Client(Outcome::Retry) => Self::Retry,
             Settlement::Client(Outcome::Discard) => Self::Discard,
-            Settlement::Lost => Self::Lost,
         }
     }
 }

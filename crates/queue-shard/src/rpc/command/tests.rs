@@ -45,7 +45,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             ],
             outcome: Settlement::Client(Outcome::Retry),
         },
-        QueueCommand::Settle { ranges: vec![], outcome: Settlement::Lost },
+        QueueCommand::Settle { ranges: vec![], outcome: Settlement::AutoAck },
         QueueCommand::Sent { consumer: ConsumerId(1), messages: 2, bytes: 3 },
         QueueCommand::Credit { consumer: ConsumerId(1), last: Seq(2) },
         QueueCommand::Grant { consumer: ConsumerId(1), count: 2 },
