@@ -22,6 +22,7 @@ struct Inner {
     waker: Option<Waker>,
     /// Set when the connection has closed; later events are dropped.
     closed: bool,
+    is_client_gone: bool,
 }
 
 impl Mailbox {
@@ -103,6 +104,16 @@ impl Mailbox {
     pub fn take_events(&self, events: &mut Vec<Event>) {
         debug_assert!(events.is_empty(), "previous batch was not fully processed");
         std::mem::swap(&mut self.lock().events, events);
+    }
+
+    /// Records that the client has disconnected, although its requests are still being processed.
+    pub fn set_client_gone(&self) {
+        self.lock().is_client_gone = true;
+    }
+
+    /// Whether [`Self::set_client_gone`] has been called.
+    pub fn is_client_gone(&self) -> bool {
+        self.lock().is_client_gone
     }
 
     /// Drops all queued and future events.

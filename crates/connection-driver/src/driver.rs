@@ -32,6 +32,7 @@ use tokio::time::{Instant, Sleep};
 use crate::linger;
 use crate::memory::{ConnectionMemory, IoState};
 use crate::outbox::Framing;
+use crate::read_ahead::ReadAhead;
 use crate::session::Session;
 use crate::websocket::{self, Closure, WebSocket};
 
@@ -52,6 +53,9 @@ const YIELD_BYTES: u64 = 64 * 1024;
 const MAX_REMOTE_BATCH_MS: u64 = 10;
 /// The same for any batch with requests that have a reply. Each batch may wait for a disk sync.
 const MAX_BATCH_MS: u64 = 250;
+/// How long after reading a request a disconnect counts as giving up on it. A client that needs no
+/// reply may disconnect right after sending it.
+const SLOW_CALL_TIME: Duration = Duration::from_secs(1);
 /// How long a connection may run for each turn that other tasks get.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Limits the effect of a batch during which the process was suspended.
@@ -115,7 +119,7 @@ where
         memory: ConnectionMemory::new(&memory, session.core().limits.message_size),
         parked_get: None,
         session,
-        socket: Socket { stream, written_total: 0, unflushed: false },
+        socket: Socket { stream: ReadAhead::new(stream), written_total: 0, unflushed: false },
         websocket,
         closure: None,
         broker,
@@ -123,6 +127,7 @@ where
         input: BytesMut::new(),
         backpressured: false,
         read_size: MIN_READ_BYTES,
+        read_at: Instant::now(),
         read_total: 0,
         read_total_at_yield: 0,
         events: Vec::new(),
@@ -154,6 +159,7 @@ struct Driver<S> {
     /// `input`.
     backpressured: bool,
     read_size: usize,
+    read_at: Instant,
     read_total: u64,
     read_total_at_yield: u64,
     events: Vec<Event>,
@@ -314,13 +320,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 max_bytes = self.memory.take_get_limit(&*self.session);
                 (channel, Request::ReadRetained { channel, cursor: cursor.clone(), max_bytes })
             }
-            _ => return Some(self.broker.call(request).await),
+            _ => return Some(self.call_broker(request).await),
         };
         // The channel can close while the request waits for memory.
         if !self.session.is_channel_open(channel) {
             return Some(Reply::Get(None));
         }
-        match self.broker.call(limited).await {
+        match self.call_broker(limited).await {
             Reply::TooLarge(bytes) => {
                 self.memory.reserve_for_get(bytes);
                 self.parked_get = Some(request);
@@ -331,6 +337,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 Some(reply)
             }
         }
+    }
+
+    /// Calls the broker. Before a slow call continues, the broker learns if the client has left.
+    fn call_broker(&mut self, request: Request) -> impl Future<Output = Reply> {
+        let Self { broker, socket, mailbox, input, was_open, read_at, .. } = self;
+        let mut call = broker.call(request);
+        let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
+        poll_fn(move |cx| {
+            if *was_open && read_at.elapsed() >= SLOW_CALL_TIME && socket.stream.has_ended(cx, room)
+            {
+                mailbox.set_client_gone();
+            }
+            call.as_mut().poll(cx)
+        })
     }
 
     /// Pulls the next request. Broker capacity is checked every time, because one read may contain
@@ -532,6 +552,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let read = ready!(pin!(self.socket.stream.read_buf(&mut buffer)).poll(cx))?;
         self.decode_websocket();
         tracing::trace!(target: "message_path", "read");
+        self.read_at = Instant::now();
         self.read_total += read as u64;
         // Before the login, small reads keep a flood of empty frames from delaying other clients.
         if read == spare_capacity && self.permit.is_none() {
@@ -622,7 +643,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
 /// A stream and its write state.
 struct Socket<S> {
-    stream: S,
+    stream: ReadAhead<S>,
     written_total: u64,
     /// Whether a flush is due. TLS streams buffer written data.
     unflushed: bool,

@@ -20,6 +20,7 @@ pub mod login;
 mod memory;
 pub mod outbox;
 pub mod protocol;
+mod read_ahead;
 pub mod request_queue;
 pub mod responses;
 pub mod session;

@@ -1,12 +1,13 @@
 //! Dispatches the requests that have a reply, and implements consume, cancel, get and purge.
 //!
 //! A request can wait long for its queue, and cannot be recalled once it is sent. So that a
-//! revocation applies meanwhile, a request that drops messages is sent only after the queue has
-//! answered a harmless one, and the result of a get can be returned to the queue.
+//! revocation or a disconnect applies meanwhile, a request that drops messages is sent only after the
+//! queue has answered a harmless one, and the result of a get can be returned to the queue.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use client_api::mailbox::Mailbox;
 use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request,
 };
@@ -213,6 +214,13 @@ impl Gateway {
         self.refresh_metadata();
         let VhostSession { principal, access, .. } = self.session()?;
         principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await?;
+        if self.handle.sink.mailbox().is_some_and(Mailbox::is_client_gone) {
+            let text = format!(
+                "a request for queue '{queue}' was abandoned, because its client disconnected \
+                 while it waited"
+            );
+            return Err(Error::new(code::CONNECTION_FORCED, text));
+        }
         self.record.check_open()
     }
 
@@ -227,8 +235,10 @@ impl Gateway {
     /// consumer that is cancelled at once.
     async fn check_consumable(&mut self, consume: &Consume) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(&consume.queue).await?;
-        if (consume.no_ack || queue.auto_delete) && !queue.is_local_to(self.cx.cluster.local.node) {
-            self.call_shard(queue.id, QueueCommand::Count).await?;
+        if consume.no_ack || queue.auto_delete {
+            if !queue.is_local_to(self.cx.cluster.local.node) {
+                self.call_shard(queue.id, QueueCommand::Count).await?;
+            }
             self.reauthorize(Right::Read, &queue.name).await?;
         }
         Ok(queue)

@@ -150,6 +150,11 @@ impl Client {
         self.flush()
     }
 
+    /// Ends the stream, which the broker takes for a disconnect. Its replies can still be read.
+    pub fn shut_down_writes(&mut self) -> std::io::Result<()> {
+        self.stream.shutdown(std::net::Shutdown::Write)
+    }
+
     /// Writes the buffered output.
     pub fn flush(&mut self) -> ClientResult<()> {
         let output = std::mem::take(&mut self.output);

@@ -281,6 +281,23 @@ fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
 }
 
 #[test]
+fn a_disconnect_abandons_requests_that_wait_for_their_queue() {
+    let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
+    for (_, client) in &mut clients {
+        client.shut_down_writes().unwrap();
+    }
+    // This change waits for the paused node's lease, which makes the requests slow.
+    put(&cluster.api(near), "vhosts/barrier", &json!({}));
+    cluster.resume(far);
+    for (queue, mut client) in clients {
+        let code = client.await_close().reply().map(|it| it.0);
+        let has_timed_out = code == Some(541) && queue.ends_with("purge");
+        assert!(code == Some(320) || has_timed_out, "{queue}: {code:?}");
+        cluster.await_depth(near, &queue, 1);
+    }
+}
+
+#[test]
 fn a_completed_revocation_applies_behind_a_broken_link() {
     let cluster = cluster::ClusterBuilder::new().proxied().start();
     let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());

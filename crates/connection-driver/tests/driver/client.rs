@@ -43,10 +43,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.stream.write_all(&bytes).await.unwrap();
     }
 
-    pub(crate) async fn call(&mut self, class: AMQPClass) -> AMQPClass {
+    pub(crate) async fn cast(&mut self, class: AMQPClass) {
         let mut bytes = BytesMut::new();
         method::write_method(&mut bytes, 1, &class);
         self.stream.write_all(&bytes).await.unwrap();
+    }
+
+    pub(crate) async fn call(&mut self, class: AMQPClass) -> AMQPClass {
+        self.cast(class).await;
         self.next_method().await
     }
 

@@ -205,3 +205,18 @@ async fn cancelled_consumer_is_reported_once() {
     let reports: Vec<_> = log.iter().filter(|line| line.starts_with("cancelled")).collect();
     assert_eq!(reports, ["cancelled q disconnected"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_disconnect_is_reported_only_to_a_request_that_has_waited() {
+    for is_slow in [false, true] {
+        let (stream, server) = start(1 << 16);
+        let mut client = Client::open(stream, "PLAIN").await;
+        server.shared.slow_permissions.store(is_slow, Ordering::SeqCst);
+        client.publish(1).await;
+        let consume = basic::Consume { queue: "q".into(), ..basic::Consume::default() };
+        client.cast(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await;
+        drop(client);
+        server.task.await.unwrap();
+        assert_eq!(server.mailbox.is_client_gone(), is_slow);
+    }
+}
