@@ -341,11 +341,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Calls the broker. Before a slow call continues, the broker learns if the client has left.
     fn call_broker(&mut self, request: Request) -> impl Future<Output = Reply> {
-        let Self { broker, socket, mailbox, input, was_open, read_at, .. } = self;
+        let is_logged_in = !self.session.core().user.is_empty();
+        let Self { broker, socket, mailbox, input, read_at, .. } = self;
         let mut call = broker.call(request);
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
         poll_fn(move |cx| {
-            if *was_open && read_at.elapsed() >= SLOW_CALL_TIME && socket.stream.has_ended(cx, room)
+            if is_logged_in
+                && read_at.elapsed() >= SLOW_CALL_TIME
+                && socket.stream.has_ended(cx, room)
             {
                 mailbox.set_client_gone();
             }
