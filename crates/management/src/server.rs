@@ -52,6 +52,8 @@ mod tests;
 const MAX_HEADER_BYTES: usize = 16 << 10;
 /// Maximum length of a path with its query, in bytes; more is answered with 414.
 const MAX_URI_BYTES: usize = 8000;
+/// The unread input behind which a disconnect is still seen, in bytes.
+const READ_AHEAD_BYTES: usize = 16 << 10;
 /// Scrapes that are computed at once; each holds the statistics of all objects.
 const MAX_CONCURRENT_SCRAPES: usize = 2;
 /// Bodies up to this size are read before routing. Responding without reading the body (401,
@@ -299,9 +301,20 @@ fn serve_connection(
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-    let connection = watcher.watch(http.serve_connection(TokioIo::new(stream), service));
+    // A disconnect cancels the request in progress. hyper does not look for one behind a pipelined
+    // request, so the socket is read separately.
+    let (mut input, output) = tokio::io::split(stream);
+    let (pipe_rx, mut pipe_tx) = tokio::io::simplex(READ_AHEAD_BYTES);
+    let stream = TokioIo::new(tokio::io::join(pipe_rx, output));
+    let connection = watcher.watch(http.serve_connection(stream, service));
     // Malformed requests and disconnects only affect that client, so errors are ignored.
-    Box::pin(async move { drop(connection.await) })
+    Box::pin(async move {
+        tokio::select! {
+            biased;
+            _ = tokio::io::copy(&mut input, &mut pipe_tx) => {}
+            _ = connection => {}
+        }
+    })
 }
 
 /// The bytes that a response occupies while a slow client reads it. A compressed body has no size

@@ -64,7 +64,8 @@ impl Protocol {
     fn handshake_bytes(self) -> u64 {
         match self {
             Self::Client | Self::Shovel => 40 << 10,
-            Self::Http | Self::Metrics | Self::Peer => 96 << 10,
+            Self::Http | Self::Metrics => 120 << 10,
+            Self::Peer => 96 << 10,
         }
     }
 }

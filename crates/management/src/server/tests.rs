@@ -11,6 +11,7 @@ async fn spawn_server(max_connections: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
+    let router = router.route("/slow", get(|| tokio::time::sleep(2 * READ_TIMEOUT)));
     let sockets = SocketBudget::new(8 * max_connections, runtime::memory::Pool::new(1 << 30));
     let listeners = vec![Listener { socket: listener, transport: Transport::default() }];
     tokio::spawn(accept_loop(
@@ -95,4 +96,17 @@ async fn missing_body_times_out() {
     let (response, elapsed) = read_until_closed(stream).await;
     assert!(response.starts_with("HTTP/1.1 408"), "{response}");
     assert!(elapsed >= READ_TIMEOUT, "{elapsed:?}");
+}
+
+#[tokio::test]
+async fn disconnect_cancels_the_request_in_progress() {
+    let address = spawn_server(10).await;
+    for pipelined in ["", "GET / HTTP/1.1\r\nhost: x\r\n\r\n"] {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        let requests = format!("GET /slow HTTP/1.1\r\nhost: x\r\n\r\n{pipelined}");
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        stream.shutdown().await.unwrap();
+        let closed = tokio::time::timeout(READ_TIMEOUT, read_until_closed(stream)).await;
+        assert_eq!(closed.expect("the request is still running").0, "");
+    }
 }
