@@ -5,9 +5,10 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, BytesMut};
+use client_api::mailbox::ClientState;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// A stream whose reads first return what [`Self::has_ended`] has read.
+/// A stream whose reads first return what [`Self::look_for_end`] has read.
 pub(crate) struct ReadAhead<S> {
     stream: S,
     buffer: BytesMut,
@@ -20,18 +21,18 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         Self { stream, buffer: BytesMut::new(), end: None }
     }
 
-    /// Whether the stream has ended or failed after less than `max_bytes` of unread input.
-    pub(crate) fn has_ended(&mut self, cx: &mut Context<'_>, max_bytes: usize) -> bool {
+    /// Looks for the end of the stream, or an error, within `max_bytes` of unread input.
+    pub(crate) fn look_for_end(&mut self, cx: &mut Context<'_>, max_bytes: usize) -> ClientState {
         while self.end.is_none() && self.buffer.len() < max_bytes {
             let room = max_bytes - self.buffer.len();
             let mut buffer = (&mut self.buffer).limit(room);
             match pin!(self.stream.read_buf(&mut buffer)).poll(cx) {
-                Poll::Pending => break,
+                Poll::Pending => return ClientState::Connected,
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Ready(result) => self.end = Some(result.map(drop)),
             }
         }
-        self.end.is_some()
+        if self.end.is_some() { ClientState::Disconnected } else { ClientState::Unknown }
     }
 }
 
@@ -97,12 +98,12 @@ mod tests {
         let mut stream = ReadAhead::new(server);
         let cx = &mut Context::from_waker(Waker::noop());
         client.write_all(b"abc").await.unwrap();
-        assert!(!stream.has_ended(cx, 5));
+        assert_eq!(stream.look_for_end(cx, 5), ClientState::Connected);
         client.write_all(b"def").await.unwrap();
         drop(client);
-        assert!(!stream.has_ended(cx, 5));
+        assert_eq!(stream.look_for_end(cx, 5), ClientState::Unknown);
         assert_eq!(stream.read_u16().await.unwrap().to_be_bytes(), *b"ab");
-        assert!(stream.has_ended(cx, 5));
+        assert_eq!(stream.look_for_end(cx, 5), ClientState::Disconnected);
         let mut rest = String::new();
         stream.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "cdef");

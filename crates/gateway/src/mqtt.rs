@@ -28,6 +28,7 @@ use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
+use model::id::ConnectionId;
 use model::mqtt::session_queues;
 use model::refusal::code;
 use queue_shard::command::Command as ShardCommand;
@@ -124,7 +125,7 @@ impl VhostSession {
 
 impl Gateway {
     pub(super) async fn open_session(&mut self, open: OpenSession) -> Result<Reply, Error> {
-        let OpenSession { client_id, mut clean_start, expiry, will } = open;
+        let OpenSession { client_id, clean_start, expiry, will } = open;
         if let Some(will) = &will {
             self.session()?.authorize_publish(&will.publish).await?;
         }
@@ -144,35 +145,34 @@ impl Gateway {
         let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;
         held.on_claimed();
         let mut state = outcome.session_state.map(Bytes::from_owner).unwrap_or_default();
-        let mut unresponsive = None;
+        let (mut has_ended, mut unresponsive) = (false, None);
         if let Some(previous) = outcome.previous_owner {
             match self.cx.take_over(previous, clean_start).await {
-                Some((has_ended, left)) => {
-                    (clean_start, state) = (clean_start || has_ended, left.into());
-                }
+                Some(handover) => (has_ended, state) = (handover.0, handover.1.into()),
                 None => unresponsive = Some(previous),
             }
         }
+        let clean_start = clean_start || has_ended;
         let session = OpenedSession { client_id: held, will, expiry, state, was_accepted: false };
         self.mqtt = Some(Box::new(session));
         self.refresh_metadata();
+        // Even if this connection fails, because the next one cannot learn of the previous owner.
+        if let Some(connection) = unresponsive {
+            self.evict(&client_id, connection)?;
+        }
         self.session()?
             .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
             .await?;
+        // A client that has given up may have stored another session through another node since.
+        let mut stored = self.session_queues(&client_id)?.into_iter().flatten();
+        if let Some(queue) = stored.find(|queue| !has_ended && queue.exclusive_owner.is_none()) {
+            self.check_not_abandoned(&queue.name)?;
+        }
         self.resume_or_delete_queues(&client_id, clean_start, expiry).await?;
         self.refresh_metadata();
         let queues = self.session_queues(&client_id)?;
         let VhostSession { state: metadata, vhost, .. } = self.session()?;
         let bindings = subscriptions(metadata, vhost, &self.cx.config.mqtt_exchange, &client_id);
-        if let Some(connection) = unresponsive {
-            // Other queues drop the consumers of a disconnected node at once.
-            let bound =
-                bindings.iter().filter_map(|it| metadata.queue(vhost, it.destination.name()));
-            let replicated = bound.chain(queues.iter().flatten()).filter(|it| it.has_raft_group());
-            for queue in replicated.map(|queue| queue.id).collect::<BTreeSet<_>>() {
-                self.stage(queue, QueueCommand::Evict { connection });
-            }
-        }
         let stored = |binding: Arc<Binding>| StoredSubscription {
             queue: binding.destination.name().to_string(),
             binding_key: binding.routing_key.to_string(),
@@ -188,6 +188,20 @@ impl Gateway {
         }
         let subscriptions = bindings.into_iter().map(stored).collect();
         Ok(Reply::Session(Box::new(StoredSession { has_queues, subscriptions, state })))
+    }
+
+    /// Removes the consumers of a previous owner of the session, whose node does not respond.
+    fn evict(&mut self, client_id: &str, connection: ConnectionId) -> Result<(), Error> {
+        let queues = self.session_queues(client_id)?;
+        let VhostSession { state, vhost, .. } = self.session()?;
+        let bindings = subscriptions(state, vhost, &self.cx.config.mqtt_exchange, client_id);
+        let bound = bindings.iter().filter_map(|it| state.queue(vhost, it.destination.name()));
+        // Other queues drop the consumers of a disconnected node at once.
+        let replicated = bound.chain(queues.iter().flatten()).filter(|it| it.has_raft_group());
+        for queue in replicated.map(|queue| queue.id).collect::<BTreeSet<_>>() {
+            self.stage(queue, QueueCommand::Evict { connection });
+        }
+        Ok(())
     }
 
     async fn resume_or_delete_queues(

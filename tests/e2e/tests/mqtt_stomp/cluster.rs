@@ -176,6 +176,26 @@ async fn a_clean_start_does_not_need_the_node_of_the_previous_session() {
     assert!(!reconnect(&on(&cluster, 1, "device")).await.session_present);
 }
 
+#[tokio::test]
+async fn an_abandoned_clean_start_keeps_the_stored_session() {
+    let mut cluster = start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let far = (near + 1) % 3;
+    let mut old = subscriber(&on(&cluster, far, "device").session(HOUR), "jobs").await;
+    publish(&mut connect(&on(&cluster, near, "publisher")).await, "jobs", "kept").await;
+    old.next_message().await.unwrap();
+
+    // The takeover waits for the paused node for longer than the client does.
+    cluster.pause(far);
+    let impatient = on(&cluster, near, "device").timeout(Duration::from_millis(100));
+    assert!(impatient.connect().await.is_err());
+    cluster.node(near).await_log("was abandoned");
+
+    let mut device = reconnect(&on(&cluster, near, "device").session(HOUR)).await;
+    assert!(device.session_present);
+    assert_eq!(consume(&mut device, 1).await, ["kept"]);
+}
+
 /// Acknowledges the next message of any member. Returns the index of the member and the payload.
 async fn consume_any(members: &mut [Client]) -> (usize, String) {
     let waiting = members.iter_mut().map(|member| Box::pin(member.next_message()));
