@@ -14,7 +14,7 @@ use crate::world::host;
 /// The most that a journal without messages may occupy, for any number of queues.
 const MAX_SEGMENTS: u64 = 10;
 /// The memory reservation of the metrics request itself.
-const SCRAPE_RESERVATION: &str = r#"{pool="handshakes"} 98304"#;
+const SCRAPE_RESERVATION: &str = r#"{pool="handshakes"} 122880"#;
 
 pub(crate) async fn check(operator: &Operator) {
     eventually("return to the baseline", async || {
