@@ -25,8 +25,13 @@ impl Host {
     /// Changes the ID under which the group sends and receives messages.
     pub fn set_address(&self, id: GroupId, address: GroupId) -> Result<(), GroupError> {
         let group = self.group(id)?;
+        let has_changed = group.address.get() != address;
         group.address.set(address);
         self.shared.update_address(id, address);
+        // Responses to the old address are dropped, so open sessions would wait for them forever.
+        if has_changed && let Some(sessions) = group.sessions.lock().clone() {
+            sessions.close_all();
+        }
         Ok(())
     }
 

@@ -124,6 +124,13 @@ impl AppendSessions {
         self.snapshot_transfers.load(Ordering::Relaxed) > 0
     }
 
+    /// Ends all sessions as if their followers had closed them. openraft then opens new ones.
+    pub(crate) fn close_all(&self) {
+        for sender in self.open.lock().values() {
+            drop(sender.send(FollowerResponse::Closed));
+        }
+    }
+
     pub(crate) fn on_response(&self, session: u64, response: FollowerResponse) {
         if let Some(sender) = self.open.lock().get(&session) {
             // The session may have just been dropped.

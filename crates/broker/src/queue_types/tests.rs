@@ -607,8 +607,7 @@ async fn force_shrunk_queue_ignores_former_members() {
     publish(&cluster.nodes()[index], 30..40).await;
     cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
 
-    // The survivor restarts while its member record still requests the forced shrink; then the
-    // record is updated.
+    // The survivor also restarts with stale metadata; then its member record is updated.
     cluster.restart(index).await;
     cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
     cluster.set_members(QUEUE, &[sole_member(MemberStage::Started)]);

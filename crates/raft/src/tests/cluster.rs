@@ -9,9 +9,10 @@ use journal::op::Op;
 use model::id::Seq;
 
 use crate::api::Role;
+use crate::group::GroupId;
 use crate::tests::support::{Cluster, GROUP, Recorded, node};
 
-fn groups() -> BTreeSet<crate::group::GroupId> {
+fn groups() -> BTreeSet<GroupId> {
     BTreeSet::from([GROUP])
 }
 
@@ -193,4 +194,19 @@ async fn follower_whose_log_went_backwards_catches_up() {
     cluster.restart(node(3), &groups()).await;
     cluster.propose(leader, "three");
     cluster.wait_for_entries(&cluster.ids(), 3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn appends_to_an_old_address_are_sent_again() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    let address = GroupId(700);
+    for id in cluster.ids().into_iter().filter(|id| *id != leader) {
+        cluster.host(id).set_address(GROUP, address).unwrap();
+    }
+    cluster.propose(leader, "one");
+    // The paused clock advances only after the appends have been sent.
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    cluster.host(leader).set_address(GROUP, address).unwrap();
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
 }
