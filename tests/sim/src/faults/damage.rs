@@ -32,6 +32,12 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
             vec![victim]
         }
         _ => {
+            if pair.is_some() {
+                // A healthy pair may be about to fail back. The victim would then have the only
+                // current copy until the next initial sync, which the lagging node's failure delays.
+                sleep(Duration::from_secs(2)).await;
+                operator.wait_until_healthy().await;
+            }
             host(others[0]).kill().await;
             sleep(Duration::from_secs(2)).await;
             others.insert(0, victim);
