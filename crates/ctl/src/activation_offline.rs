@@ -168,7 +168,7 @@ fn copy_row(copy: &JournalCopy, register: Option<Register>, is_initial_member: b
     let record = copy.record.as_ref().map(|record| record.unwrap_or(StateRecord::NONE));
     let (sequence, state, incarnation) = match &record {
         Ok(record) => (
-            record.state.sequence().map_or(Value::Null, |sequence| json!(sequence.get())),
+            record.state.last_sequence().map_or(Value::Null, |sequence| json!(sequence.get())),
             state_cell(record.state),
             record.incarnation.map_or(Value::Null, |id| json!(format!("{:016x}", id.0))),
         ),

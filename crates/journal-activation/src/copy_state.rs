@@ -53,6 +53,14 @@ impl CopyState {
             Self::None | Self::Syncing | Self::Damaged(_) | Self::Quarantined(_) => None,
         }
     }
+
+    /// Like [`Self::sequence`], but also for a copy that has since been damaged or quarantined.
+    pub fn last_sequence(self) -> Option<ActivationSequence> {
+        match self {
+            Self::Damaged(sequence) | Self::Quarantined(sequence) => sequence,
+            Self::None | Self::Valid(_) | Self::Syncing => self.sequence(),
+        }
+    }
 }
 
 impl fmt::Display for CopyState {

@@ -38,6 +38,8 @@ pub enum ForceRisk {
     Newer(usize, ActivationSequence),
     /// The copy could not be inspected and may be newer than the others.
     Unavailable(usize),
+    /// The copy has data but no sequence, and there is no register to show that it is not newer.
+    UnknownAge(usize),
     /// None of the inspected copies could be served afterwards.
     NoCandidate,
 }
@@ -79,14 +81,17 @@ impl ForcedSequence {
             if !is_candidate && classify(local, before).may_activate() {
                 risks.push(ForceRisk::BecomesIneligible(index));
             }
-            if let CopyState::Valid(sequence)
-            | CopyState::Damaged(Some(sequence))
-            | CopyState::Quarantined(Some(sequence)) = local.record.state
+            if let Some(sequence) = local.record.state.last_sequence()
                 && sequence > self.to
                 // Nothing is confirmed under an open claim.
                 && confirmed.is_none_or(|confirmed| confirmed > self.to || sequence > confirmed.next())
             {
                 risks.push(ForceRisk::Newer(index, sequence));
+            }
+            // A syncing copy has nothing that its source lacks.
+            let has_own_data = !local.is_empty && local.record.state != CopyState::Syncing;
+            if has_own_data && confirmed.is_none() && local.record.state.last_sequence().is_none() {
+                risks.push(ForceRisk::UnknownAge(index));
             }
         }
         if !has_candidate {
@@ -173,6 +178,9 @@ mod tests {
         );
         let quarantined = Some(copy(CopyState::Quarantined(Some(sequence(9)))));
         assert_eq!(risks(None, 5, &[copy_at(5), quarantined]), [ForceRisk::Newer(1, sequence(9))]);
+        let copies = [copy_at(5), Some(copy(CopyState::Damaged(None)))];
+        assert_eq!(risks(None, 5, &copies), [ForceRisk::UnknownAge(1)]);
+        assert_eq!(risks(Some(5), 5, &copies), []);
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub struct JournalCopy {
     pub state: JournalState,
     /// The reason that the node is waiting, if any.
     pub reason: Option<String>,
-    /// The local activation sequence, if the copy is valid.
+    /// The local activation sequence, or the last one of a damaged or quarantined copy.
     pub sequence: Option<u64>,
     /// A human-readable summary of the state file.
     pub state_file_summary: String,
@@ -187,7 +187,14 @@ pub enum CopyAmendment {
     },
     /// Marks the copy as valid regardless of its state file, with the sequence and incarnation that
     /// the register is about to adopt.
-    Adopt { sequence: u64, incarnation: u64 },
+    Adopt {
+        sequence: u64,
+        incarnation: u64,
+        /// Whether the operator was warned that the other node is unreachable. If not, a damaged
+        /// copy is adopted only after that node's copy has been merged into it.
+        #[serde(default)]
+        may_skip_merge: bool,
+    },
     /// Moves the copy to the saved copies, so that an initial sync can replace it.
     Discard,
     /// Replaces the copy with a saved copy.

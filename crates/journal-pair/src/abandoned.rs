@@ -116,7 +116,7 @@ impl AbandonedJournal {
     /// Excludes the copy from activation, because it may be stale. Blocks.
     pub fn quarantine(&self) -> io::Result<()> {
         let record = self.read_state()?.unwrap_or(StateRecord::NONE);
-        let state = CopyState::Quarantined(record.state.sequence());
+        let state = CopyState::Quarantined(record.state.last_sequence());
         let record = StateRecord { state, ..record };
         atomic_file::replace(
             &*disk::current(),
@@ -162,7 +162,9 @@ mod tests {
             ("a-b", Some(5), None)
         );
         assert!(abandoned[0].reason.as_ref().unwrap().contains("no declarations file"));
-        list_dirs(tmp.path()).unwrap()[0].quarantine().unwrap();
+        for _ in 0..2 {
+            list_dirs(tmp.path()).unwrap()[0].quarantine().unwrap();
+        }
         let abandoned = list(tmp.path(), &State::new()).unwrap();
         assert_eq!(abandoned[0].sequence, None);
         assert_eq!(abandoned[0].state_file_summary, "quarantined at 5");

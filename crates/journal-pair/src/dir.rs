@@ -692,6 +692,16 @@ mod tests {
     }
 
     #[test]
+    fn adopting_an_unfinished_sync_is_recorded_as_a_loss() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        dir.write_state(&StateRecord { state: CopyState::Syncing, incarnation: None }).unwrap();
+        dir.adopt(ActivationSequence::new(6).unwrap(), Incarnation(9)).unwrap();
+        let losses = std::fs::read_to_string(tmp.path().join("journal-losses")).unwrap();
+        assert!(losses.contains("before its initial sync had finished"), "{losses}");
+    }
+
+    #[test]
     fn adopt_and_discard_update_state_file() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();

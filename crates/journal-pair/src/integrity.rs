@@ -62,6 +62,12 @@ impl FsJournalDir {
     pub(super) fn prepare_adoption(&self) -> io::Result<()> {
         match self.read_state()?.0.state {
             CopyState::Valid(_) => Ok(()),
+            CopyState::Syncing => {
+                // The segments are intact, so nothing else reveals the missing records.
+                let loss = "the copy was adopted before its initial sync had finished";
+                loss_log::record(&self.data_dir, &self.data_path(), loss)?;
+                self.accept_loss(true)
+            }
             _ => self.accept_loss(true),
         }
     }

@@ -88,7 +88,9 @@ impl MergeSession {
         {
             return Ok(message);
         }
-        Err(io::Error::other("the other node ended the merge or did not respond; see its log"))
+        Err(io::Error::other(
+            "the other node ended the merge or is unreachable; check its log and link",
+        ))
     }
 
     /// Runs the source's side. If `is_partial`, the copy is an unfinished initial sync, and the saved

@@ -221,6 +221,19 @@ impl JournalMember {
         self.copy.as_ref().is_some_and(JournalCopy::is_serving)
     }
 
+    /// Whether the copy has lost data, so that adopting it merges the other copy.
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.copy.as_ref().is_some_and(|copy| copy.state_file == StateFileStatus::Damaged)
+    }
+
+    /// Whether the copy's initial sync has not started or not finished.
+    pub(crate) fn is_partial(&self) -> bool {
+        self.copy.as_ref().is_some_and(|copy| match copy.state_file {
+            StateFileStatus::None => copy.empty,
+            status => status == StateFileStatus::Syncing,
+        })
+    }
+
     fn is_replicated(&self) -> bool {
         self.copy.as_ref().is_some_and(|copy| copy.state == JournalState::ActiveReplicated)
     }

@@ -92,7 +92,7 @@ fn list_classifies_copies() {
         data.list(&[]),
         "a-b\tUID\t5\tvalid\t00000000000000ab\t\t\n\
          c\tUID\t\tsyncing\t00000000000000ab\t\t\n\
-         d\tUID\t\tquarantined at 7\t00000000000000ab\t\t\n\
+         d\tUID\t7\tquarantined at 7\t00000000000000ab\t\t\n\
          empty\tUID\t\tnone\t\t\t\n"
     );
     // A claim is negative.

@@ -75,8 +75,12 @@ impl Driver {
     ) {
         let (amendment, reply_tx) = request.unzip();
         let close_task = self.stop_machine();
-        let is_adoption = matches!(amendment, Some(CopyAmendment::Adopt { .. }));
-        let target = if is_adoption { self.open_merge_for_adoption() } else { None };
+        let target = match amendment {
+            Some(CopyAmendment::Adopt { may_skip_merge, .. }) => {
+                self.open_merge_for_adoption(may_skip_merge)
+            }
+            _ => None,
+        };
         let (cx, name) = (self.cx.clone(), Arc::clone(&self.name));
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
         // Stored as the close task so that shutdown waits for the amendment.
@@ -142,7 +146,7 @@ fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResu
         |number| ActivationSequence::new(number).ok_or(AmendError::InvalidSequence);
     let result = match *amendment {
         CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
-        CopyAmendment::Adopt { sequence, incarnation } => {
+        CopyAmendment::Adopt { sequence, incarnation, .. } => {
             dir.adopt(parse_sequence(sequence)?, Incarnation(incarnation))
         }
         CopyAmendment::Discard => dir.discard(),

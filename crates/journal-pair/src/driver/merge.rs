@@ -114,11 +114,12 @@ impl Driver {
         }));
     }
 
-    /// Opens a merge if the local copy is damaged and the other node is connected.
-    pub(super) fn open_merge_for_adoption(&mut self) -> Option<MergeSession> {
+    /// Opens a merge if the local copy is damaged. Without a link to the other node, the merge
+    /// fails unless `may_skip` is set.
+    pub(super) fn open_merge_for_adoption(&mut self, may_skip: bool) -> Option<MergeSession> {
         let is_damaged = matches!(self.machine.local().record.state, CopyState::Damaged(_));
         let peer = self.peer().filter(|_| is_damaged)?;
-        if !self.cx.transport.is_up(peer) {
+        if may_skip && !self.cx.transport.is_up(peer) {
             tracing::warn!(
                 journal = %self.name,
                 "adopting a damaged copy without a merge because the other node is unreachable; \

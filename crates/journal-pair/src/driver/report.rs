@@ -67,7 +67,7 @@ impl Driver {
                 uid: self.uid.to_string(),
                 state,
                 reason,
-                sequence: record.state.sequence().map(ActivationSequence::get),
+                sequence: record.state.last_sequence().map(ActivationSequence::get),
                 state_file,
                 state_file_summary: record.state.to_string(),
                 unconfirmed_operations: backlog.unconfirmed,

@@ -15,7 +15,7 @@ use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::fixture::{isolated_pair_context, state_with_pair};
+use crate::fixture::{NullTransport, isolated_pair_context, state_with_pair};
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
 use crate::storage::{JournalStore, OpenFailure, OpenedJournal};
@@ -358,6 +358,34 @@ async fn amendment_waits_for_copy_reset() {
     fixture.resume();
     reply_rx.await.unwrap().unwrap();
     close_task.await.unwrap();
+}
+
+/// Returns a driver whose copy was damaged at sequence 6, and which has no link to the other node.
+fn damaged_fixture() -> Fixture {
+    let state = CopyState::Damaged(ActivationSequence::new(6));
+    let record = StateRecord { state, incarnation: None };
+    let mut fixture = Fixture::new(LocalState { record, ..stale_state() });
+    fixture.driver.cx.transport = Arc::new(NullTransport);
+    fixture.driver.cx.router.state.store(Arc::new(state_with_pair(PEER, LOCAL)));
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn adoption_fails_if_a_required_merge_has_no_link() {
+    let mut fixture = damaged_fixture();
+    let adopt = CopyAmendment::Adopt { sequence: 6, incarnation: 1, may_skip_merge: false };
+    let (reply_tx, reply_rx) = oneshot::channel();
+    fixture.driver.restart_after(Some((adopt, reply_tx)));
+    fixture.resume();
+    assert!(matches!(reply_rx.await.unwrap(), Err(AmendError::Merge(_))));
+}
+
+/// The warning that a newer copy exists depends on this.
+#[tokio::test]
+async fn damaged_copy_reports_its_last_sequence() {
+    let mut fixture = damaged_fixture();
+    fixture.driver.publish_report();
+    assert_eq!(fixture.driver.cx.pairs.reports()[&JournalUid(7)].copy.sequence, Some(6));
 }
 
 fn view() -> RegisterView {

@@ -250,9 +250,9 @@ fn incarnation_to_adopt(
         }
     }
     match incarnations.as_slice() {
-        [] if !node.is_empty() => {
-            Err(ApiError::bad_request(format!("no reachable copy with sequence {to} on {node}")))
-        }
+        [] if !node.is_empty() => Err(ApiError::bad_request(format!(
+            "no reachable, valid copy with sequence {to} on {node}"
+        ))),
         [] => Ok(None),
         [(incarnation, _)] => Ok(Some(*incarnation)),
         several => {
@@ -277,13 +277,17 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
             format!("the copy on {} will no longer be eligible for activation", name(index))
         }
         ForceRisk::Newer(index, sequence) => format!(
-            "the copy on {} has sequence {sequence}: it will be blocked, and messages stored only \
-             there will be lost",
+            "the copy on {} has sequence {sequence}: messages stored only there will be lost",
             name(index)
         ),
         ForceRisk::Unavailable(index) => {
             format!("the copy on {} is unreachable and may be newer than the others", name(index))
         }
+        ForceRisk::UnknownAge(index) => format!(
+            "the copy on {} has no sequence and may be newer: messages stored only there will be \
+             lost",
+            name(index)
+        ),
         ForceRisk::NoCandidate => "no reachable copy will be eligible for activation".to_owned(),
     }
 }
@@ -305,7 +309,16 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
         risks.push(
             "a higher sequence may allow this copy to activate and overwrite the other copies; \
-             confirmed messages that it lacks would be lost"
+             confirmed messages that it lacks would be lost; to merge the other copy into a \
+             damaged one, use `leveretctl journal adopt`"
+                .to_owned(),
+        );
+    } else if copy_state != Some(CopyState::Valid(to))
+        && info.view.is_some_and(|view| view.register.is_none())
+    {
+        risks.push(
+            "the coordinated sequence was lost, so a lower sequence may let an older copy \
+             overwrite this one without a warning"
                 .to_owned(),
         );
     }

@@ -236,6 +236,15 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     })?;
     let node = target_node_name(&cx, &request.node);
     let member = unlocked_copy(&state, &info, &node)?;
+    let other = info.members.iter().find(|other| other.node != member.node);
+    if let Some(other) = other.filter(|other| member.is_partial() && other.is_damaged()) {
+        return Err(ApiError::bad_request(format!(
+            "cannot adopt the copy of journal '{name}' on {}: it has not finished its initial \
+             sync. Adopt the damaged copy on {}, which merges both, or stop that node to continue \
+             without its messages",
+            member.name, other.name
+        )));
+    }
     let record = member.local_state().map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
     // copy that is not valid shares no known history and gets a new incarnation. The state file is
@@ -247,24 +256,29 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         _ => None,
     };
     let (to, adopted_incarnation) = recorded.unwrap_or_else(|| {
-        let coordinated = view.register.map_or(ActivationSequence::ZERO, Register::sequence);
-        (coordinated.max(ActivationSequence::ZERO.next()), Incarnation(rand::random()))
+        let known = view.register.map(Register::sequence).or_else(|| record?.state.last_sequence());
+        let first = ActivationSequence::ZERO.next();
+        (known.map_or(first, |known| known.max(first)), Incarnation(rand::random()))
     });
     let force =
         ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(rand::random()) };
     let mut risks = risks_of_promoting(&info, member, &view, &force);
     let copy_state = member.copy.as_ref().map_or("", |copy| copy.state_file_summary.as_str());
-    if recorded.is_none() {
+    if member.is_partial() {
+        risks.push(format!(
+            "the copy on {} has not finished its initial sync: all messages that it has not \
+             received will be lost; a saved copy may have more (leveretctl journal restore_copy)",
+            member.name
+        ));
+    } else if recorded.is_none() {
         risks.push(format!(
             "the copy on {} may be incomplete (state file: {copy_state})",
             member.name
         ));
     }
-    let is_damaged = record.is_none_or(|record| matches!(record.state, CopyState::Damaged(_)));
-    if is_damaged
-        && let Some(other) =
-            info.members.iter().find(|other| other.node != member.node && other.copy.is_none())
-    {
+    let needs_merge = record.is_none() || member.is_damaged();
+    let unmerged = other.filter(|other| needs_merge && other.copy.is_none());
+    if let Some(other) = unmerged {
         risks.push(format!(
             "the copy on {} is unreachable and cannot be merged: messages that are intact only \
              there will be lost; start that node first to keep them",
@@ -274,8 +288,11 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let action = format!("adopt the copy of journal '{name}' on {}", member.name);
     check_confirmed(&request, name, &action, &risks)?;
     if !request.dry_run {
-        let amendment =
-            CopyAmendment::Adopt { sequence: to.get(), incarnation: adopted_incarnation.0 };
+        let amendment = CopyAmendment::Adopt {
+            sequence: to.get(),
+            incarnation: adopted_incarnation.0,
+            may_skip_merge: unmerged.is_some(),
+        };
         amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
@@ -345,6 +362,12 @@ async fn adopt_abandoned<N: AdminApi>(
             risks.push(format!(
                 "the copy on {other} has sequence {sequence}: messages stored only there will be \
                  lost"
+            ));
+        } else if copy.sequence.is_none() && other != node_name {
+            risks.push(format!(
+                "the copy on {other} may be newer (state file: {}): messages stored only there \
+                 will be lost",
+                copy.state_file_summary
             ));
         }
     }

@@ -1,7 +1,7 @@
 //! Metrics for this node's copies of named journals.
 
 use journal_activation::register::Register;
-use journal_activation::status::{CopyCounters, JournalCopy, JournalState};
+use journal_activation::status::{CopyCounters, JournalCopy, JournalState, StateFileStatus};
 use metadata::state::State;
 
 use super::family::{MetricFamilies, to_f64};
@@ -28,7 +28,10 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
     gauges(
         "local_sequence",
         "Activation sequence of this node's copy; -1 if the copy is not valid",
-        &|copy| Some(copy.sequence.map_or(-1.0, to_f64)),
+        &|copy| {
+            let sequence = copy.sequence.filter(|_| copy.state_file == StateFileStatus::Valid);
+            Some(sequence.map_or(-1.0, to_f64))
+        },
     );
     gauges("coordinated_sequence", "Coordinated activation sequence (absolute value)", &|copy| {
         Some(to_f64(register(copy)?.sequence().get()))

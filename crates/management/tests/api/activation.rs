@@ -422,7 +422,14 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
         state.coordination_view(&uid).register.unwrap().adopted.unwrap().incarnation;
     assert_eq!(
         api.node.amendments(),
-        [(LOCAL_ID, CopyAmendment::Adopt { sequence: 6, incarnation: adopted_incarnation })]
+        [(
+            LOCAL_ID,
+            CopyAmendment::Adopt {
+                sequence: 6,
+                incarnation: adopted_incarnation,
+                may_skip_merge: false
+            }
+        )]
     );
     let status = api.get("activation/orders").await.json;
     assert_eq!(status["copies"][1]["class"], "blocked");
@@ -446,6 +453,54 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
     acquire_lock(&api, &uid);
     let locked = api.post("journals/orders/adopt", with_confirmation(&json!({}))).await;
     assert_eq!((locked.status, &locked.json["error"]), (409, &json!("locked")));
+}
+
+#[tokio::test]
+async fn partial_copy_is_not_adopted_in_place_of_a_damaged_one() {
+    for state_file in [StateFileStatus::Syncing, StateFileStatus::None] {
+        let (api, uid) = setup_pair().await;
+        force_register(&api, &uid, 6, 7);
+        let copy = |state_file| JournalCopy { state_file, ..journal_copy(&uid, "discovering", 6) };
+        api.node.set_copies(LOCAL_NAME, vec![JournalCopy { empty: true, ..copy(state_file) }]);
+        let warned = api.post("journals/orders/adopt", json!({})).await;
+        assert!(warned.text.contains("has not received will be lost"), "{}", warned.text);
+        api.node.set_copies(NODE_B, vec![copy(StateFileStatus::Damaged)]);
+        let refused = api.post("journals/orders/adopt", with_confirmation(&json!({}))).await;
+        assert!(refused.text.contains("the damaged copy on leveret@b"), "{}", refused.text);
+        assert_eq!(api.node.amendments(), []);
+    }
+}
+
+#[tokio::test]
+async fn adoption_may_skip_the_merge_only_after_a_warning() {
+    let (api, uid) = setup_pair().await;
+    let copy = |state_file| JournalCopy { state_file, ..journal_copy(&uid, "discovering", 6) };
+    api.node.set_copies(LOCAL_NAME, vec![copy(StateFileStatus::Damaged)]);
+    for other in [vec![], vec![copy(StateFileStatus::Syncing)]] {
+        let is_unreachable = other.is_empty();
+        api.node.set_copies(NODE_B, other);
+        let adopted = api.post("journals/orders/adopt", with_confirmation(&json!({}))).await;
+        let (_, amendment) = api.node.amendments().pop().unwrap();
+        let may_skip = matches!(amendment, CopyAmendment::Adopt { may_skip_merge: true, .. });
+        assert_eq!([may_skip, adopted.text.contains("cannot be merged")], [is_unreachable; 2]);
+    }
+}
+
+#[tokio::test]
+async fn copies_are_compared_by_their_last_sequences_if_the_register_is_lost() {
+    let (api, uid) = setup_pair().await;
+    api.node
+        .apply(Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id: 77 }))
+        .unwrap();
+    let damaged =
+        JournalCopy { state_file: StateFileStatus::Damaged, ..journal_copy(&uid, "blocked", 9) };
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "blocked", 5)]);
+    api.node.set_copies(NODE_B, vec![damaged]);
+    for (node, is_older) in [(LOCAL_NAME, true), (NODE_B, false)] {
+        let refused = api.post("journals/orders/adopt", json!({"node": node})).await;
+        assert_eq!((refused.status, refused.text.contains("has sequence")), (412, is_older));
+    }
+    assert_eq!(api.put("activation/orders/local", json!({"to": 4})).await.status, 412);
 }
 
 /// An override applies only to the state that was assessed. Between inspecting the copies and
@@ -489,7 +544,7 @@ async fn interrupted_adoption_can_be_retried() {
     for _ in 0..2 {
         api.node.fail_submit_after(0);
         assert_eq!(api.post(path, with_confirmation(&json!({}))).await.status, 503);
-        let (_, CopyAmendment::Adopt { sequence, incarnation }) =
+        let (_, CopyAmendment::Adopt { sequence, incarnation, .. }) =
             api.node.amendments().pop().unwrap()
         else {
             panic!()
@@ -650,9 +705,15 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     let journal = state.journal("orders").unwrap();
     assert_eq!((journal.node, journal.paired, &*journal.uid), (NODE_B_ID, false, uid.as_str()));
     assert_eq!(state.queue("/", "q").unwrap().id, declarations.queues[0].id);
-    // Several journals with the same name.
+    // A copy that is not valid may be the newer one.
     let api = test_api();
     api.node.register_node(LOCAL_ID, LOCAL_NAME);
+    let copies =
+        vec![on_node(LOCAL_NAME, abandoned(Some(5), &uid)), on_node(NODE_B, abandoned(None, &uid))];
+    api.node.set_abandoned_journals(copies, declarations.clone());
+    let refused = api.post(path, json!({})).await;
+    assert!(refused.text.contains("the copy on leveret@b may be newer"), "{}", refused.text);
+    // Several journals with the same name.
     let copies = vec![
         on_node(LOCAL_NAME, abandoned(Some(5), &uid)),
         on_node(LOCAL_NAME, abandoned(Some(6), &"7".repeat(32))),
