@@ -15,11 +15,16 @@ use metadata::declarations::{Declarations, DeclarationsDecodeError};
 use metadata::state::State;
 use runtime::disk;
 
-use crate::dir::{DECLARATIONS_FILE, STATE_FILE};
+use crate::dir::{DECLARATIONS_FILE, FsJournalDir, STATE_FILE};
 
 /// The reason the declarations of an abandoned journal cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DeclarationsError {
+    #[error(
+        "the chosen copy has lost data and is now marked as damaged; repeat the request to see \
+         the risks"
+    )]
+    Damaged,
     #[error("no such journal on this node")]
     UnknownJournal,
     #[error("the journal has no declarations file")]
@@ -84,9 +89,17 @@ pub fn list(data_dir: &Path, state: &State) -> io::Result<Vec<AbandonedJournalIn
 }
 
 /// Returns a journal's encoded declarations, including the highest queue ID in its data. Blocks.
+///
+/// # Errors
+/// Also fails if a copy that [`list`] shows as valid has lost data, which is too slow to check there.
 pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, DeclarationsError> {
     let dir = list_dirs(data_dir)?.into_iter().find(|dir| dir.uid.to_string() == uid);
     let dir = dir.ok_or(DeclarationsError::UnknownJournal)?;
+    if dir.read_state()?.is_ok_and(|record| record.state.sequence().is_some())
+        && FsJournalDir::open(data_dir, &dir.name, dir.uid)?.mark_if_incomplete(&*disk::current())?
+    {
+        return Err(DeclarationsError::Damaged);
+    }
     let declared = dir.read_declarations()?;
     Ok(Declarations { last_queue_id: dir.highest_queue_id()?, ..declared }.encode())
 }
@@ -162,6 +175,11 @@ mod tests {
             ("a-b", Some(5), None)
         );
         assert!(abandoned[0].reason.as_ref().unwrap().contains("no declarations file"));
+        // The state file vouches for data that does not exist.
+        let read = || read_declarations(tmp.path(), &uid.to_string());
+        assert!(matches!(read(), Err(DeclarationsError::Damaged)));
+        assert_eq!(list(tmp.path(), &State::new()).unwrap()[0].state_file_summary, "damaged at 5");
+        assert!(matches!(read(), Err(DeclarationsError::Missing)));
         for _ in 0..2 {
             list_dirs(tmp.path()).unwrap()[0].quarantine().unwrap();
         }

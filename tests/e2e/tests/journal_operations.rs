@@ -200,7 +200,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     let paired = leveretctl(&cluster.api(0), &["journal", "set_backup", "j", "leveret@n1"]);
     assert_eq!(paired.code, 0, "{paired:?}");
     await_state(&cluster, 1, &["blocked"]);
-    let discard = ["journal", "discard_copy", "j", "--node", "n1"];
+    let discard = ["journal", "discard_copy", "j", "--force", "--confirm", "j", "--node", "n1"];
     let discarded = leveretctl(&cluster.api(0), &discard);
     assert_eq!(discarded.code, 0, "{discarded:?}");
     await_in_sync(&cluster, 0);
@@ -246,7 +246,8 @@ fn saved_copy_can_be_restored_as_last_resort() {
     // n0 returns with a divergent history. Its copy is blocked until the operator discards it.
     cluster.start(0);
     await_state(&cluster, 0, &["blocked"]);
-    let discarded = leveretctl(&cluster.api(0), &["journal", "discard_copy", "j"]);
+    let discarded =
+        leveretctl(&cluster.api(0), &["journal", "discard_copy", "j", "--force", "--confirm", "j"]);
     assert_eq!(discarded.code, 0, "{discarded:?}");
     await_in_sync(&cluster, 1);
 }
@@ -332,8 +333,10 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
         cluster.start(node);
         await_state(&cluster, node, &["blocked"]);
         let name = format!("n{node}");
-        let discarded =
-            leveretctl(&cluster.api(other), &["journal", "discard_copy", "j", "--node", &name]);
+        let discarded = leveretctl(
+            &cluster.api(other),
+            &["journal", "discard_copy", "j", "--force", "--confirm", "j", "--node", &name],
+        );
         assert_eq!(discarded.code, 0, "{discarded:?}");
         await_in_sync(&cluster, other);
         publish(&cluster, node, &format!("with n{node}"));

@@ -32,22 +32,15 @@ pub(super) async fn amend(
 }
 
 /// Lists the journals in the data directory that are unknown to the metadata.
-pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
+pub(super) async fn local_abandoned(node: &Node) -> Result<NodeAbandonedJournals, String> {
     let (data_dir, state) = (node.config.data_dir.clone(), node.router.state());
     let result = runtime::task::spawn_blocking(move || abandoned::list(&data_dir, &state)).await;
-    let journals = match result {
-        Ok(Ok(journals)) => journals,
-        Ok(Err(error)) => {
-            tracing::error!(%error, "failed to list the journals in the data directory");
-            Vec::new()
-        }
-        Err(error) => {
-            tracing::error!(%error, "journal listing task panicked or was cancelled");
-            Vec::new()
-        }
-    };
+    let journals = result.map_err(std::io::Error::other).flatten().map_err(|error| {
+        tracing::error!(%error, "failed to list the journals in the data directory");
+        error.to_string()
+    })?;
     let names = report::node_names(node);
-    NodeAbandonedJournals { node: names.name_of(node.cluster.local.node).to_owned(), journals }
+    Ok(NodeAbandonedJournals { node: names.name_of(node.cluster.local.node).to_owned(), journals })
 }
 
 /// Reads the declarations stored with a local abandoned journal.

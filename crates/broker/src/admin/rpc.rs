@@ -331,7 +331,7 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             }
             AdminRequest::JournalCopies(it) => it.reply(Ok(journals::local_copies(node))),
             AdminRequest::AbandonedJournals(it) => {
-                it.reply(Ok(journals::local_abandoned(node).await))
+                it.reply(journals::local_abandoned(node).await.map_err(Refusal::invalid))
             }
             AdminRequest::AbandonedDeclarations(it) => it.reply(
                 journals::abandoned_declarations(node, it.uid.clone())

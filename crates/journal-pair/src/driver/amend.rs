@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use journal_activation::copy_state::CopyState;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
 use journal_activation::register::Incarnation;
@@ -38,10 +39,15 @@ pub enum AmendError {
     #[error("the activation sequence is out of range")]
     InvalidSequence,
     #[error(
-        "failed to merge the other copy: {0}; retry, or stop that node to continue without its \
-         records"
+        "failed to merge the other copy: {0}; fix the cause and retry; as a last resort, stop the \
+         other node to continue without its records"
     )]
     Merge(String),
+    #[error(
+        "the restored copy has lost data and is not served; restore another copy, or run \
+         `leveretctl journal adopt` to continue with what remains"
+    )]
+    RestoredDamaged,
     #[error("{0}")]
     Storage(String),
 }
@@ -144,13 +150,41 @@ impl Driver {
 fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResult {
     let parse_sequence =
         |number| ActivationSequence::new(number).ok_or(AmendError::InvalidSequence);
+    let to_error = |error: io::Error| AmendError::Storage(error.to_string());
     let result = match *amendment {
         CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
         CopyAmendment::Adopt { sequence, incarnation, .. } => {
             dir.adopt(parse_sequence(sequence)?, Incarnation(incarnation))
         }
         CopyAmendment::Discard => dir.discard(),
-        CopyAmendment::Restore { ref name } => dir.restore(name),
+        CopyAmendment::Restore { ref name } => {
+            let before = dir.restore(name).map_err(to_error)?;
+            if let CopyState::Damaged(_) = dir.inspect().map_err(to_error)?.record.state {
+                return Err(AmendError::RestoredDamaged);
+            }
+            Ok(before)
+        }
     };
-    result.map_err(|error| AmendError::Storage(error.to_string()))
+    result.map_err(to_error)
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_activation::copy_state::StateRecord;
+    use journal_activation::file::JournalUid;
+
+    use super::*;
+    use crate::dir::FsJournalDir;
+
+    #[test]
+    fn restoring_a_damaged_copy_fails() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JournalUid(7)).unwrap();
+        std::fs::create_dir(dir.data_path()).unwrap();
+        std::fs::write(dir.data_path().join("segment"), "nonsense").unwrap();
+        let state = CopyState::Valid(ActivationSequence::new(3).unwrap());
+        dir.save_copy(&StateRecord { state, incarnation: None }).unwrap();
+        let restore = CopyAmendment::Restore { name: "3-1".into() };
+        assert_eq!(apply_amendment(&dir, &restore), Err(AmendError::RestoredDamaged));
+    }
 }

@@ -7,6 +7,7 @@ use admin_api::body::journals::{CopyChange, CopyRequest, Journal, JournalRequest
 use admin_api::body::{NumberOrText, TargetNode};
 use admin_api::request::{AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies};
 use axum::http::StatusCode;
+use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
 use journal_activation::register::{Incarnation, Register, RegisterView};
@@ -377,8 +378,13 @@ async fn adopt_abandoned<N: AdminApi>(
             chosen.state_file_summary
         ));
     }
-    for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
-        risks.push(format!("{} is unreachable and may have a newer copy", other.name));
+    let others = cx.node.other_nodes().into_iter().map(|other| (other.name, other.running));
+    for (other, is_running) in others.chain([(cx.node.stats().name, true)]) {
+        if !is_running || reports.iter().all(|report| report.node != other) {
+            risks.push(format!(
+                "{other} is unreachable or cannot list its journals, and may have a newer copy"
+            ));
+        }
     }
     let text = cx.node.call(id, AbandonedDeclarations { uid: chosen.uid.clone() }).await?;
     let declarations = Declarations::decode(text.as_bytes())
@@ -488,8 +494,8 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Discards the unused copy on `node`, which then runs an initial sync from the active node.
 ///
-/// Requires `force` and `confirm` if the copy is eligible for activation or the journal has no
-/// active node.
+/// Requires `force` and `confirm` if the copy is blocked or eligible for activation, or if the
+/// journal has no active node.
 #[utoipa::path(post, path = "/journals/{name}/discard-copy", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -506,6 +512,11 @@ async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     } else if info.active_member().is_none() {
         risks.push(format!(
             "the journal has no active node: the copy on {} may be the only remaining copy",
+            member.name
+        ));
+    } else if let Some(CopyClass::Blocked(reason)) = member.class {
+        risks.push(format!(
+            "the copy on {} is blocked ({reason}): messages stored only there will be lost",
             member.name
         ));
     }

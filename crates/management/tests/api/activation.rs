@@ -632,7 +632,7 @@ async fn restoring_saved_copy_requires_confirmation() {
 }
 
 #[tokio::test]
-async fn discarding_last_or_eligible_copy_requires_confirmation() {
+async fn discarding_last_blocked_or_eligible_copy_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "blocked", 9)]);
@@ -641,6 +641,8 @@ async fn discarding_last_or_eligible_copy_requires_confirmation() {
     assert_eq!(last_copy.status, 412);
     assert!(last_copy.text.contains("the only remaining copy"), "{}", last_copy.text);
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "active_unreplicated", 6)]);
+    assert_eq!(api.post(path, json!({})).await.status, 412);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     assert_eq!(api.post(path, json!({})).await.status, 200);
     assert_eq!(api.node.amendments(), [(LOCAL_ID, CopyAmendment::Discard)]);
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "waiting", 6)]);
