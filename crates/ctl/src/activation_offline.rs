@@ -12,7 +12,6 @@ use journal::{atomic_file, audit, data_dir};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::file::{self, JournalUid};
-use journal_activation::force;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
@@ -296,13 +295,9 @@ impl SequenceChange<'_> {
         }
     }
 
-    /// Whether the change could let this copy activate although another has more data. Lowering the
-    /// sequence is safe because it only makes the copy stale.
+    /// Without the register, any change may let an older copy overwrite a newer one.
     fn may_lose_data(&self) -> bool {
-        match &self.copy.record {
-            Ok(Some(record)) => force::promotes_copy(record.state, self.to),
-            Ok(None) | Err(_) => true,
-        }
+        !matches!(self.copy.record, Ok(Some(record)) if record.state == CopyState::Valid(self.to))
     }
 
     fn confirmation_error(&self) -> CommandError {
@@ -311,7 +306,8 @@ impl SequenceChange<'_> {
             "nothing was changed: the activation sequence of journal '{name}' would change from \
              {before} to {to} on this node.\n\
              With a higher sequence this copy may become active and overwrite the other copies; \
-             confirmed messages missing from it would be lost.\n\
+             confirmed messages missing from it would be lost. With a lower one it may itself be \
+             overwritten.\n\
              Compare the copies on all nodes first (leveretctl activation list); then repeat with \
              --force --confirm {name}",
             name = copy.name,

@@ -21,8 +21,8 @@ use crate::dir::{DECLARATIONS_FILE, FsJournalDir, STATE_FILE};
 #[derive(Debug, thiserror::Error)]
 pub enum DeclarationsError {
     #[error(
-        "the chosen copy has lost data and is now marked as damaged; repeat the request to see \
-         the risks"
+        "the chosen copy has lost data and is now marked as damaged; repeat the request as a dry \
+         run, which may choose another copy, to see the risks"
     )]
     Damaged,
     #[error("no such journal on this node")]

@@ -359,7 +359,7 @@ fn operator_can_force_activation_of_stale_copy() {
     assert_eq!(reason, "the copy is newer than the coordinated sequence");
     // The blocked copy is not in use, so its sequence can be set. Its history stays the same.
     let local = ["activation", "set", "--journal", "j", "--local", "--node", "n1", "--to", "1"];
-    let set = leveretctl(&cluster.api(0), &local);
+    let set = leveretctl(&cluster.api(0), &[&local[..], &["--force", "--confirm", "j"]].concat());
     assert_eq!(set.code, 0, "{set:?}");
     assert!(set.stdout.contains("on leveret@n1 from 2 to 1"), "{}", set.stdout);
     // The copy now counts as a stale copy of the previous incarnation and is replaced by an initial

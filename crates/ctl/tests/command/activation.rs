@@ -140,9 +140,11 @@ fn corrupt_state_file_is_not_treated_as_missing() {
 }
 
 #[test]
-fn only_increasing_the_sequence_requires_confirmation() {
+fn changing_the_sequence_requires_confirmation() {
     let data = DataDir::new().with_copy("j", valid(5));
-    let (exit, out, _) = data.run("set", &["--journal", "j", "--to", "4"]);
+    assert_eq!(data.run("set", &["--journal", "j", "--to", "4"]).0, Exit::Data);
+    let (exit, out, _) =
+        data.run("set", &["--journal", "j", "--to", "4", "--force", "--confirm", "j"]);
     assert_eq!((exit, out.as_str()), (Exit::Success, "journal 'j' local sequence from 5 to 4\n"));
     let before = data.files();
     for args in [&["--force"][..], &["--confirm", "j"], &["--force", "--confirm", "J"], &[]] {
@@ -165,7 +167,7 @@ fn only_increasing_the_sequence_requires_confirmation() {
     assert_eq!(
         lines,
         [
-            format!("journal 'j' {UID} local sequence from 5 to 4"),
+            format!("journal 'j' {UID} local sequence from 5 to 4 forced"),
             format!("journal 'j' {UID} local sequence from 4 to 6 forced"),
         ]
     );
@@ -192,14 +194,14 @@ fn set_refuses_locked_directory() {
     for directory in [node, data.journal_dir("j")] {
         let lock = RealDisk.lock(&atomic_file::lock_file(&directory)).unwrap();
         assert!(matches!(lock, LockResult::Acquired(_)));
-        let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "4"]);
+        let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "5"]);
         assert_eq!(exit, Exit::Unavailable);
         let pid = std::process::id();
         assert!(err.contains(&format!("is in use by process {pid}")), "{err}");
         assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"), "listing works");
         drop(lock);
     }
-    assert_eq!(data.run("set", &["--journal", "j", "--to", "4"]).0, Exit::Success);
+    assert_eq!(data.run("set", &["--journal", "j", "--to", "5"]).0, Exit::Success);
 }
 
 #[test]

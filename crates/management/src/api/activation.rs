@@ -294,7 +294,8 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
 
 /// Sets the sequence of an unused copy to `to`.
 ///
-/// `node` defaults to this node. Increasing the sequence requires `force` and `confirm`.
+/// `node` defaults to this node. Increasing the sequence, or lowering that of a blocked copy,
+/// requires `force` and `confirm`.
 #[utoipa::path(put, path = "/activation/{journal}/local", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -308,17 +309,17 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let mut risks = Vec::new();
     if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
         risks.push(
-            "a higher sequence may allow this copy to activate and overwrite the other copies; \
+            "the new sequence may allow this copy to activate and overwrite the other copies; \
              confirmed messages that it lacks would be lost; to merge the other copy into a \
              damaged one, use `leveretctl journal adopt`"
                 .to_owned(),
         );
     } else if copy_state != Some(CopyState::Valid(to))
-        && info.view.is_some_and(|view| view.register.is_none())
+        && matches!(member.class, Some(CopyClass::Blocked(_)))
     {
         risks.push(
-            "the coordinated sequence was lost, so a lower sequence may let an older copy \
-             overwrite this one without a warning"
+            "the copy is blocked, and a lower sequence may allow another copy to overwrite it; \
+             messages stored only there would be lost"
                 .to_owned(),
         );
     }

@@ -242,6 +242,10 @@ async fn increasing_local_sequence_requires_force() {
     let (api, uid) = setup_pair().await;
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     let path = "activation/orders/local";
+    // A copy that is ahead of the register is blocked, which lowering its sequence would end.
+    force_register(&api, &uid, 4, 7);
+    assert_eq!(api.put(path, json!({"to": 3})).await.status, 412);
+    force_register(&api, &uid, 6, 7);
     let down = api.put(path, json!({"to": 4})).await;
     assert_eq!((down.status, &down.json["from"]), (200, &json!("5")), "{}", down.text);
     assert_eq!(
