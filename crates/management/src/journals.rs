@@ -98,7 +98,7 @@ impl<'s> JournalInfo<'s> {
     /// Whether `member` may activate the journal once it holds the lock.
     pub fn may_activate(&self, member: &JournalMember) -> bool {
         match (&self.view, &member.class) {
-            (None, _) => member.copy.is_some(),
+            (None, _) => member.copy.is_some() && member.node == self.journal.node,
             (Some(_), class) => class.is_some_and(CopyClass::may_activate),
         }
     }

@@ -58,7 +58,10 @@ async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Removes a node's quorum queue members, then forgets the node.
 #[utoipa::path(delete, path = "/nodes/{node}", request_body = ForgetRequest,
     responses((status = 200, body = ForgetResult), (status = 412)))]
-async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
+    // Outdated metadata would hide the node's newest queues from the checks below.
+    cx.node.sync_metadata().await?;
+    cx.state = cx.node.state();
     let [name] = cx.params();
     let nodes = replicas::resolve_incarnations(&cx, name)?;
     let ForgetRequest { force, keep_members } = cx.decode()?;
@@ -94,14 +97,8 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         );
         return Err(ApiError::precondition_failed(reason));
     }
-    let journals = journals_at_risk(&cx, &nodes).await;
-    if !journals.is_empty() && !force {
-        let reason = format!(
-            "journals or their latest confirmed messages would be lost, because no other running \
-             node has a copy in sync: {}; use --force to accept the loss",
-            journals.join(", ")
-        );
-        return Err(ApiError::precondition_failed(reason));
+    if !force {
+        check_journals(&cx, &nodes).await?;
     }
     let recorded: Vec<NodeId> =
         nodes.iter().copied().filter(|node| cx.state.node(*node).is_some()).collect();
@@ -138,6 +135,10 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         );
         let body = with_fields(ApiError::unavailable(reason).body(), ForgetResult { queues: rows });
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
+    }
+    // A pair may have lost its backup while the members were removed.
+    if !force && !rows.is_empty() {
+        check_journals(&cx, &nodes).await?;
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
@@ -212,26 +213,40 @@ async fn has_other_intact_copy<N: AdminApi>(
     false
 }
 
-/// Returns the quoted names of journals whose newest copy may exist only on `nodes`.
-async fn journals_at_risk<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -> Vec<String> {
-    let has_copy_on_nodes = |journal: &&Arc<Journal>| nodes.iter().any(|node| journal.is_on(*node));
-    if !cx.state.journals().any(|journal| has_copy_on_nodes(&journal)) {
-        return Vec::new();
+/// Fails with 412 if the newest copy of a journal may exist only on `nodes`.
+async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -> ApiResult<()> {
+    if !cx.state.journals().any(|journal| nodes.iter().any(|node| journal.is_on(*node))) {
+        return Ok(());
     }
-    let names = cx.node.node_names();
     let reports = cx.node.collect(JournalCopies).await;
-    let journals = cx.state.journals().filter(has_copy_on_nodes).filter(|journal| {
-        let info = JournalInfo::new(&cx.state, &names, &reports, journal);
-        let mut others = info.members.iter().filter(|member| !nodes.contains(&member.node));
-        !others.any(|member| info.may_activate(member))
-    });
-    journals.map(|journal| format!("'{}'", journal.name)).collect()
+    // A stale copy matches an outdated register.
+    cx.node.sync_metadata().await?;
+    let (state, names) = (cx.node.state(), cx.node.node_names());
+    let is_at_risk = |journal: &&Arc<Journal>| {
+        let info = JournalInfo::new(&state, &names, &reports, journal);
+        let (leaving, others): (Vec<_>, Vec<_>) =
+            info.members.iter().partition(|member| nodes.contains(&member.node));
+        // The active node can drop its backup at any time.
+        leaving.iter().any(|member| member.is_serving())
+            || !(leaving.is_empty() || others.iter().any(|member| info.may_activate(member)))
+    };
+    let journals: Vec<String> =
+        state.journals().filter(is_at_risk).map(|journal| format!("'{}'", journal.name)).collect();
+    if journals.is_empty() {
+        return Ok(());
+    }
+    Err(ApiError::precondition_failed(format!(
+        "journals or their latest confirmed messages would be lost, because the node still serves \
+         them or no other running node has a copy in sync: {}; stop the node while their backups \
+         are in sync, or use --force to accept the loss",
+        journals.join(", ")
+    )))
 }
 
 fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
     match queue.location() {
         Location::Node(home) => queue.durable && nodes.contains(&home),
-        // Queues in named journals are covered by `journals_at_risk`.
+        // Queues in named journals are covered by `check_journals`.
         Location::Pair(_) => false,
         Location::RaftGroup => queue.nodes().all(|node| nodes.contains(&node)),
     }
