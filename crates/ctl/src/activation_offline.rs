@@ -12,6 +12,7 @@ use journal::{atomic_file, audit, data_dir};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::file::{self, JournalUid};
+use journal_activation::force::LOCAL_SEQUENCE_RISK;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use serde_json::{Value, json};
@@ -19,6 +20,7 @@ use serde_json::{Value, json};
 use crate::activation_online;
 use crate::cli::ActivationCommand;
 use crate::exit::{CommandError, Exit, Result};
+use crate::journals::print_outcome;
 use crate::output::Table;
 use crate::run::CommandContext;
 
@@ -116,15 +118,29 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &ActivationCommand) 
             let _node_lock = lock_dir(&directory.join("journal"))?;
             let copy = find_copies(directory, Some(journal))?.remove(0);
             let _journal_lock = lock_dir(&copy.dir)?;
-            let change = SequenceChange { copy: &copy, to };
+            let is_confirmed = *force && confirm.as_deref() == Some(journal);
+            let old = copy.record.clone().ok().flatten().unwrap_or(StateRecord::NONE);
+            let new = old.with_sequence(to).map_err(|error| {
+                CommandError::data(format!(
+                    "cannot set the sequence of journal '{journal}': {error}"
+                ))
+            })?;
+            let change = format!("local sequence from {} to {to}", old.state);
             if !*dry_run {
-                if change.may_lose_data() && !(*force && confirm.as_deref() == Some(journal)) {
-                    return Err(change.confirmation_error());
+                if !is_confirmed {
+                    return Err(CommandError::data(format!(
+                        "nothing was changed: this would set the {change}.\n\
+                         - {LOCAL_SEQUENCE_RISK}\n\
+                         To accept this risk, repeat with --force --confirm {journal}"
+                    )));
                 }
-                change.apply(*force)?;
+                write_state(&copy, &new, &change)
+                    .map_err(|error| CommandError::io(&copy.dir, &error))?;
             }
-            let from = change.describe_current();
-            writeln!(cx.out, "journal '{journal}' local sequence from {from} to {to}")?;
+            writeln!(cx.out, "journal '{journal}' {change}")?;
+            if *dry_run {
+                print_outcome(cx, &[LOCAL_SEQUENCE_RISK.to_owned()], false)?;
+            }
         }
     }
     Ok(())
@@ -281,57 +297,9 @@ fn lock_dir(directory: &Path) -> Result<Option<LockResult>> {
     }
 }
 
-/// A requested change of a copy's activation sequence.
-struct SequenceChange<'c> {
-    copy: &'c JournalCopy,
-    to: ActivationSequence,
-}
-
-impl SequenceChange<'_> {
-    fn describe_current(&self) -> String {
-        match &self.copy.record {
-            Ok(record) => record.unwrap_or(StateRecord::NONE).state.to_string(),
-            Err(_) => "an unreadable state file".to_owned(),
-        }
-    }
-
-    /// Without the register, any change may let an older copy overwrite a newer one.
-    fn may_lose_data(&self) -> bool {
-        !matches!(self.copy.record, Ok(Some(record)) if record.state == CopyState::Valid(self.to))
-    }
-
-    fn confirmation_error(&self) -> CommandError {
-        let Self { copy, to } = self;
-        CommandError::data(format!(
-            "nothing was changed: the activation sequence of journal '{name}' would change from \
-             {before} to {to} on this node.\n\
-             With a higher sequence this copy may become active and overwrite the other copies; \
-             confirmed messages missing from it would be lost. With a lower one it may itself be \
-             overwritten.\n\
-             Compare the copies on all nodes first (leveretctl activation list); then repeat with \
-             --force --confirm {name}",
-            name = copy.name,
-            before = self.describe_current()
-        ))
-    }
-
-    fn apply(&self, force: bool) -> Result<()> {
-        let Self { copy, to } = self;
-        let to_error = |error| CommandError::io(&copy.dir, &error);
-        let record = copy.record.as_ref().ok().copied().flatten();
-        let incarnation = record.and_then(|record| record.incarnation);
-        let record = StateRecord { state: CopyState::Valid(*to), incarnation };
-        // Write the audit line first so that no change goes unrecorded.
-        self.append_audit_line(force).map_err(to_error)?;
-        atomic_file::replace(&RealDisk, &copy.dir, STATE_FILE, &file::encode(copy.uid, &record))
-            .map_err(to_error)
-    }
-
-    fn append_audit_line(&self, force: bool) -> std::io::Result<()> {
-        let force = if force { " forced" } else { "" };
-        let JournalCopy { name, uid, .. } = self.copy;
-        let (from, to) = (self.describe_current(), self.to);
-        let line = format!("journal '{name}' {uid} local sequence from {from} to {to}{force}");
-        audit::append(&RealDisk, &self.copy.dir, AUDIT_FILE, &line)
-    }
+fn write_state(copy: &JournalCopy, record: &StateRecord, change: &str) -> std::io::Result<()> {
+    let JournalCopy { name, uid, dir, .. } = copy;
+    // Write the audit line first so that no change goes unrecorded.
+    audit::append(&RealDisk, dir, AUDIT_FILE, &format!("journal '{name}' {uid} {change}"))?;
+    atomic_file::replace(&RealDisk, dir, STATE_FILE, &file::encode(*uid, record))
 }

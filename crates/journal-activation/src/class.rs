@@ -180,7 +180,7 @@ impl fmt::Display for BlockReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::LocalAhead => f.write_str("the copy is newer than the coordinated sequence"),
-            Self::RegisterLost => f.write_str("the coordinated sequence was lost"),
+            Self::RegisterLost => f.write_str("the coordinated sequence was lost or overridden"),
             Self::NeedsAdoption => f.write_str("there is data without a state file"),
             Self::Quarantined => f.write_str(
                 "the copy is quarantined, because the data directory was restored or copied",

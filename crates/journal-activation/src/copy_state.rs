@@ -40,9 +40,30 @@ pub struct LocalState {
     pub is_initial_member: bool,
 }
 
+/// The error of [`StateRecord::with_sequence`].
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the copy is incomplete or has no usable state file; if no other copy is current, run \
+     `leveretctl journal adopt JOURNAL --node NODE` while the node is running"
+)]
+pub struct NeedsAdoption;
+
 impl StateRecord {
     /// The record of a node without a state file.
     pub const NONE: Self = Self { state: CopyState::None, incarnation: None };
+
+    /// Returns the record with the sequence that an operator has chosen.
+    ///
+    /// # Errors
+    /// Fails if the copy needs an adoption, which also repairs it and assigns an incarnation.
+    pub fn with_sequence(self, to: ActivationSequence) -> Result<Self, NeedsAdoption> {
+        match (self.state, self.incarnation) {
+            (CopyState::Valid(_) | CopyState::Quarantined(Some(_)), Some(_)) => {
+                Ok(Self { state: CopyState::Valid(to), ..self })
+            }
+            _ => Err(NeedsAdoption),
+        }
+    }
 }
 
 impl CopyState {

@@ -13,6 +13,11 @@ use crate::copy_state::{CopyState, LocalState};
 use crate::register::{Adoption, Incarnation, Register, RegisterView};
 use crate::sequence::ActivationSequence;
 
+/// Describes the risk of any change to the sequence of a single copy.
+pub const LOCAL_SEQUENCE_RISK: &str = "with the new sequence, this copy may overwrite the other \
+    or be overwritten by it, which can lose confirmed messages; compare the copies with \
+    `leveretctl activation list`";
+
 /// An operator's request to overwrite a journal's register.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForcedSequence {
@@ -32,6 +37,8 @@ pub enum ForceRisk {
         /// The last sequence under which operations may have been confirmed.
         confirmed: ActivationSequence,
     },
+    /// The copy may be served afterwards, although the register does not show it to be current.
+    BecomesEligible(usize),
     /// The copy may be served now, but not afterwards.
     BecomesIneligible(usize),
     /// The copy's sequence is above the forced value.
@@ -63,6 +70,9 @@ impl ForcedSequence {
 
     /// Lists all risks. An empty list means that no data can be lost.
     ///
+    /// Only the register shows that a copy is current. A comparison of the copies does not, because
+    /// the newest one may be gone, or belong to another incarnation (ADR 0032).
+    ///
     /// `None` in `copies` stands for an unreachable node or an unreadable state file.
     pub fn risks(&self, before: &RegisterView, copies: &[Option<LocalState>]) -> Vec<ForceRisk> {
         let mut risks = Vec::new();
@@ -78,8 +88,10 @@ impl ForcedSequence {
             };
             let is_candidate = self.classify(local).may_activate();
             has_candidate |= is_candidate;
-            if !is_candidate && classify(local, before).may_activate() {
-                risks.push(ForceRisk::BecomesIneligible(index));
+            match (classify(local, before).may_activate(), is_candidate) {
+                (false, true) => risks.push(ForceRisk::BecomesEligible(index)),
+                (true, false) => risks.push(ForceRisk::BecomesIneligible(index)),
+                _ => {}
             }
             if let Some(sequence) = local.record.state.last_sequence()
                 && sequence > self.to
@@ -101,15 +113,10 @@ impl ForcedSequence {
     }
 }
 
-/// Whether setting a copy's local sequence to `to` could let it be served although other copies
-/// have more data. Lowering a valid sequence only makes the copy stale.
-pub fn promotes_copy(before: CopyState, to: ActivationSequence) -> bool {
-    !matches!(before, CopyState::Valid(sequence) if to <= sequence)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::class::BlockReason;
     use crate::copy_state::StateRecord;
 
     const INCARNATION: Incarnation = Incarnation(7);
@@ -143,11 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn forcing_newest_copy_has_no_risks() {
-        // The register was lost, and every copy is known.
-        assert_eq!(risks(None, 6, &[copy_at(6), copy_at(5)]), []);
-        assert_eq!(risks(None, 6, &[copy_at(6), copy_at(6)]), []);
-        // Forcing the current value.
+    fn forcing_current_copy_has_no_risks() {
         assert_eq!(risks(Some(6), 6, &[copy_at(6), copy_at(5)]), []);
         // Rolling back an open claim loses no data. A copy that already persisted the claimed
         // sequence was a candidate and becomes blocked.
@@ -162,36 +165,68 @@ mod tests {
     fn risks_are_reported() {
         let rollback = ForceRisk::Rollback { confirmed: sequence(6) };
         let newer = ForceRisk::Newer(1, sequence(6));
+        let eligible = ForceRisk::BecomesEligible(0);
         let older_wins = risks(Some(6), 5, &[copy_at(5), copy_at(6)]);
-        assert_eq!(older_wins, [rollback, ForceRisk::BecomesIneligible(1), newer]);
+        assert_eq!(older_wins, [rollback, eligible, ForceRisk::BecomesIneligible(1), newer]);
         // The main use case: the newest copy is unavailable.
         assert_eq!(
             risks(Some(6), 5, &[copy_at(5), copy_at(None)]),
-            [rollback, ForceRisk::Unavailable(1)]
+            [rollback, eligible, ForceRisk::Unavailable(1)]
         );
-        assert_eq!(risks(None, 5, &[copy_at(5), copy_at(6)]), [newer]);
-        // A copy ahead of the register has diverged from the in-sync copies.
-        assert_eq!(risks(Some(5), 6, &[copy_at(5), copy_at(6)]), [ForceRisk::BecomesIneligible(0)]);
+        assert_eq!(risks(None, 6, &[copy_at(6), copy_at(5)]), [eligible]);
+        assert_eq!(risks(None, 5, &[copy_at(5), copy_at(6)]), [eligible, newer]);
         assert_eq!(
             risks(None, 4, &[copy_at(3), Some(copy(CopyState::Syncing))]),
             [ForceRisk::NoCandidate]
         );
-        let quarantined = Some(copy(CopyState::Quarantined(Some(sequence(9)))));
-        assert_eq!(risks(None, 5, &[copy_at(5), quarantined]), [ForceRisk::Newer(1, sequence(9))]);
+        let quarantined = Some(copy(CopyState::Quarantined(Some(sequence(6)))));
+        assert_eq!(risks(None, 5, &[copy_at(5), quarantined]), [eligible, newer]);
         let copies = [copy_at(5), Some(copy(CopyState::Damaged(None)))];
-        assert_eq!(risks(None, 5, &copies), [ForceRisk::UnknownAge(1)]);
+        assert_eq!(risks(None, 5, &copies), [eligible, ForceRisk::UnknownAge(1)]);
         assert_eq!(risks(Some(5), 5, &copies), []);
     }
 
+    /// Every sequence up to 3, in the register's incarnation and in two others.
+    fn histories() -> impl Iterator<Item = Adoption> {
+        (0..12).map(|n| Adoption { incarnation: Incarnation(5 + n / 4), sequence: sequence(n % 4) })
+    }
+
+    fn all_copies() -> Vec<LocalState> {
+        use CopyState::{Damaged, Quarantined, Syncing, Valid};
+        let mut copies = [CopyState::None, Syncing, Damaged(None)].map(copy).to_vec();
+        copies.push(LocalState { is_empty: true, is_initial_member: true, ..copies[0] });
+        for Adoption { incarnation, sequence } in histories() {
+            for state in [Valid(sequence), Damaged(Some(sequence)), Quarantined(Some(sequence))] {
+                let record = StateRecord { state, incarnation: Some(incarnation) };
+                copies.push(LocalState { record, ..copy(state) });
+            }
+        }
+        copies
+    }
+
     #[test]
-    fn lowering_valid_sequence_does_not_promote_copy() {
-        assert!(
-            !promotes_copy(CopyState::Valid(sequence(5)), sequence(5))
-                && !promotes_copy(CopyState::Valid(sequence(5)), sequence(4))
-        );
-        assert!(
-            promotes_copy(CopyState::Valid(sequence(5)), sequence(6))
-                && promotes_copy(CopyState::Syncing, sequence(0))
-        );
+    fn change_without_risks_neither_promotes_nor_unblocks_a_copy() {
+        let copies = all_copies();
+        let pairs = || copies.iter().flat_map(|a| copies.iter().map(|b| [*a, *b]));
+        let views = (-3..=3).map(Some).chain([None]).flat_map(|register| {
+            let adoptions = histories().filter(|adopted| adopted.incarnation == Incarnation(6));
+            let adoptions = adoptions.map(Some).chain([None]);
+            adoptions.map(move |adopted| RegisterView { adopted, ..view(register) })
+        });
+        let is_blocked = |class| {
+            matches!(class, CopyClass::Blocked(BlockReason::LocalAhead | BlockReason::RegisterLost))
+        };
+        for before in views {
+            for Adoption { incarnation: adopted_incarnation, sequence: to } in histories() {
+                let force = ForcedSequence { to, adopted_incarnation, incarnation: Incarnation(8) };
+                let safe = pairs().filter(|pair| force.risks(&before, &pair.map(Some)).is_empty());
+                for local in safe.flatten() {
+                    let (old, new) = (classify(&local, &before), force.classify(&local));
+                    let case = (before, force, local);
+                    assert_eq!(old.may_activate(), new.may_activate(), "{case:?}");
+                    assert!(!is_blocked(old) || is_blocked(new), "{case:?}");
+                }
+            }
+        }
     }
 }

@@ -180,11 +180,7 @@ pub struct NodeCopies {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyAmendment {
     /// Sets the local activation sequence.
-    SetSequence {
-        to: u64,
-        /// Whether the operator accepted the risk of losing messages.
-        forced: bool,
-    },
+    SetSequence { to: u64 },
     /// Marks the copy as valid regardless of its state file, with the sequence and incarnation that
     /// the register is about to adopt.
     Adopt {

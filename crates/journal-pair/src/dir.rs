@@ -121,15 +121,6 @@ impl FsJournalDir {
         })
     }
 
-    fn record_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
-        let (record, before) = self.describe_state()?;
-        let forced = if forced { " forced" } else { "" };
-        self.append_audit(&format!("local sequence from {before} to {to}{forced}"))?;
-        let incarnation = record.incarnation;
-        self.write_state(&StateRecord { state: CopyState::Valid(to), incarnation })?;
-        Ok(before)
-    }
-
     fn record_adoption(
         &self,
         sequence: ActivationSequence,
@@ -204,9 +195,12 @@ impl JournalDir for FsJournalDir {
         self.read_contents()
     }
 
-    fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
-        self.prepare_adoption()?;
-        self.record_sequence(to, forced)
+    fn set_sequence(&self, to: ActivationSequence) -> io::Result<String> {
+        let (record, before) = self.describe_state()?;
+        let record = record.with_sequence(to).map_err(io::Error::other)?;
+        self.append_audit(&format!("local sequence from {before} to {to}"))?;
+        self.write_state(&record)?;
+        Ok(before)
     }
 
     fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String> {
@@ -713,7 +707,7 @@ mod tests {
         );
         let adopted = dir.read_contents().unwrap().record;
         assert_eq!(adopted, StateRecord { incarnation: Some(Incarnation(9)), ..record(6) });
-        assert_eq!(dir.record_sequence(ActivationSequence::new(4).unwrap(), true).unwrap(), "6");
+        assert_eq!(dir.set_sequence(ActivationSequence::new(4).unwrap()).unwrap(), "6");
         assert_eq!(dir.discard().unwrap(), "4");
         let contents = dir.read_contents().unwrap();
         assert_eq!(

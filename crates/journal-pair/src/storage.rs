@@ -30,7 +30,7 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     fn inspect(&self) -> io::Result<DirContents>;
 
     /// Overrides the copy's activation sequence. Returns a description of the previous state.
-    fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String>;
+    fn set_sequence(&self, to: ActivationSequence) -> io::Result<String>;
 
     /// Durably replaces the state file. If `record` marks the copy as syncing, the previous state
     /// is kept until the copy is saved.

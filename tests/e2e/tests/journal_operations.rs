@@ -177,12 +177,13 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     cluster.await_formed();
     let listed = leveretctl(&cluster.api(1), &["journal", "list_abandoned"]);
     assert_eq!((listed.code, listed.stdout.lines().count()), (0, 2), "{listed:?}");
-    // Adopting the older copy requires `--force`.
     let adopt = ["journal", "adopt", "j", "--node", "n1"];
     let refused = leveretctl(&cluster.api(1), &adopt);
     assert_eq!(refused.code, 65, "{refused:?}");
     assert!(refused.error.contains("n0 has sequence 2"), "{}", refused.error);
-    let adopted = leveretctl(&cluster.api(1), &["journal", "adopt", "j"]);
+    let adopt = ["journal", "adopt", "j", "--force", "--confirm", "j"];
+    assert_eq!(leveretctl(&cluster.api(1), &adopt[..3]).code, 65);
+    let adopted = leveretctl(&cluster.api(1), &adopt);
     assert_eq!(adopted.code, 0, "{adopted:?}");
     assert!(adopted.stdout.contains("node\tleveret@n0\n"), "{}", adopted.stdout);
     await_state(&cluster, 0, &["unpaired"]);
@@ -388,7 +389,8 @@ fn survivor_of_majority_loss_can_adopt_its_journals() {
     );
     cluster.start(0);
     await_state(&cluster, 0, &["blocked"]);
-    let adopt = ["journal", "adopt", "j", "--node", "n0"];
+    let adopt = ["journal", "adopt", "j", "--node", "n0", "--force", "--confirm", "j"];
+    assert_eq!(leveretctl(&cluster.api(0), &adopt[..5]).code, 65);
     let adopted = leveretctl(&cluster.api(0), &adopt);
     assert_eq!(adopted.code, 0, "{adopted:?}");
     await_active(&cluster, 0);

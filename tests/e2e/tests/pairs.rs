@@ -373,7 +373,8 @@ fn operator_can_force_activation_of_stale_copy() {
         (["activation", "set", "--journal", "j", "--local", "--to", "0"], 75),
         (["activation", "set", "--journal", "j", "--coordinated", "--to", "2"], 75),
     ] {
-        let refused = leveretctl(&cluster.api(0), &args);
+        let refused =
+            leveretctl(&cluster.api(0), &[&args[..], &["--force", "--confirm", "j"]].concat());
         assert_eq!(refused.code, code, "{refused:?}");
     }
 }

@@ -44,7 +44,7 @@ pub enum JournalCommand {
     /// Lists journals that exist on disk but not in the cluster metadata.
     ListAbandoned,
     /// Activates a node's copy regardless of its state file, or restores an abandoned journal with
-    /// its queues. Changes that may lose data require `--force` and `--confirm`.
+    /// its queues. Requires `--force` and `--confirm`.
     #[command(arg = short_node_option())]
     Adopt {
         /// Journal name.
@@ -143,8 +143,7 @@ pub enum ActivationCommand {
         #[arg(long = "initial_member", alias = "initial-member", requires = "directory")]
         initial_member: bool,
     },
-    /// Sets an activation sequence, offline or in the cluster. Changes that may lose data require
-    /// `--force` and `--confirm`.
+    /// Sets an activation sequence, offline or in the cluster. Requires `--force` and `--confirm`.
     #[command(arg = short_node_option())]
     Set {
         /// Data directory of a stopped node. Omit to apply the change through the cluster.
@@ -165,7 +164,7 @@ pub enum ActivationCommand {
         /// sequence, and to any node with a matching copy for the coordinated sequence.
         #[arg(long, conflicts_with = "directory")]
         node: Option<String>,
-        /// Accept that data stored only in other copies may be lost.
+        /// Accept possible data loss.
         #[arg(long)]
         force: bool,
         /// Repeat the journal name to confirm.

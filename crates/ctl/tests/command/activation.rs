@@ -131,12 +131,7 @@ fn corrupt_state_file_is_not_treated_as_missing() {
     );
     let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "5"]);
     assert_eq!(exit, Exit::Data);
-    assert!(err.contains("from an unreadable state file to 5"), "{err}");
-    let (exit, out, _) =
-        data.run("set", &["--journal", "j", "--to", "5", "--force", "--confirm", "j"]);
-    assert_eq!(exit, Exit::Success);
-    assert_eq!(out, "journal 'j' local sequence from an unreadable state file to 5\n");
-    assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"));
+    assert!(err.contains("leveretctl journal adopt"), "{err}");
 }
 
 #[test]
@@ -150,12 +145,13 @@ fn changing_the_sequence_requires_confirmation() {
     for args in [&["--force"][..], &["--confirm", "j"], &["--force", "--confirm", "J"], &[]] {
         let (exit, out, err) = data.run("set", &[&["--journal", "j", "--to", "6"], args].concat());
         assert_eq!((exit, out.as_str()), (Exit::Data, ""), "{args:?}");
-        assert!(err.contains("confirmed messages missing from it would be lost"), "{err}");
+        assert!(err.contains("can lose confirmed messages"), "{err}");
         assert!(err.contains("repeat with --force --confirm j"), "{err}");
     }
     let args = ["--journal", "j", "--to", "6", "--dry_run"];
     let (exit, out, _) = data.run("set", &args);
-    assert_eq!((exit, out.as_str()), (Exit::Success, "journal 'j' local sequence from 4 to 6\n"));
+    assert_eq!(exit, Exit::Success);
+    assert!(out.contains("can lose confirmed messages") && out.contains("was changed"), "{out}");
     assert_eq!(data.files(), before, "nothing was changed");
     let args = ["--journal", "j", "--to", "6", "--force", "--confirm", "j"];
     assert_eq!(data.run("set", &args).0, Exit::Success);
@@ -167,8 +163,8 @@ fn changing_the_sequence_requires_confirmation() {
     assert_eq!(
         lines,
         [
-            format!("journal 'j' {UID} local sequence from 5 to 4 forced"),
-            format!("journal 'j' {UID} local sequence from 4 to 6 forced"),
+            format!("journal 'j' {UID} local sequence from 5 to 4"),
+            format!("journal 'j' {UID} local sequence from 4 to 6"),
         ]
     );
     let (exit, _, err) = data.run("set", &["--journal", "j", "--to", "9223372036854775807"]);
@@ -176,13 +172,16 @@ fn changing_the_sequence_requires_confirmation() {
     assert!(err.contains("exceeds the maximum activation sequence"), "{err}");
 }
 
-/// Making a syncing or marked copy valid requires `--force`.
 #[test]
-fn incomplete_copies_need_force() {
-    for state in [CopyState::Syncing, CopyState::Quarantined(ActivationSequence::new(9))] {
+fn set_refuses_incomplete_copies() {
+    let args = ["--journal", "j", "--to", "1", "--force", "--confirm", "j"];
+    for (state, forced) in [
+        (CopyState::Syncing, Exit::Data),
+        (CopyState::Damaged(ActivationSequence::new(1)), Exit::Data),
+        (CopyState::Quarantined(ActivationSequence::new(1)), Exit::Success),
+    ] {
         let data = DataDir::new().with_copy("j", state);
-        let (exit, ..) = data.run("set", &["--journal", "j", "--to", "1"]);
-        assert_eq!(exit, Exit::Data);
+        assert_eq!((data.run("set", &args[..4]).0, data.run("set", &args).0), (Exit::Data, forced));
     }
 }
 
@@ -201,7 +200,7 @@ fn set_refuses_locked_directory() {
         assert!(data.list(&[]).starts_with("j\tUID\t5\tvalid\t"), "listing works");
         drop(lock);
     }
-    assert_eq!(data.run("set", &["--journal", "j", "--to", "5"]).0, Exit::Success);
+    assert_eq!(data.run("set", &["--journal", "j", "--to", "5", "--dry_run"]).0, Exit::Success);
 }
 
 #[test]

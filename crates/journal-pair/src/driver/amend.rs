@@ -44,10 +44,10 @@ pub enum AmendError {
     )]
     Merge(String),
     #[error(
-        "the restored copy has lost data and is not served; restore another copy, or run \
+        "the copy has lost data and is not served; choose another copy, or run \
          `leveretctl journal adopt` to continue with what remains"
     )]
-    RestoredDamaged,
+    Damaged,
     #[error("{0}")]
     Storage(String),
 }
@@ -152,20 +152,19 @@ fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResu
         |number| ActivationSequence::new(number).ok_or(AmendError::InvalidSequence);
     let to_error = |error: io::Error| AmendError::Storage(error.to_string());
     let result = match *amendment {
-        CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
+        CopyAmendment::SetSequence { to } => dir.set_sequence(parse_sequence(to)?),
         CopyAmendment::Adopt { sequence, incarnation, .. } => {
             dir.adopt(parse_sequence(sequence)?, Incarnation(incarnation))
         }
-        CopyAmendment::Discard => dir.discard(),
-        CopyAmendment::Restore { ref name } => {
-            let before = dir.restore(name).map_err(to_error)?;
-            if let CopyState::Damaged(_) = dir.inspect().map_err(to_error)?.record.state {
-                return Err(AmendError::RestoredDamaged);
-            }
-            Ok(before)
-        }
+        CopyAmendment::Discard => return dir.discard().map_err(to_error),
+        CopyAmendment::Restore { ref name } => dir.restore(name),
     };
-    result.map_err(to_error)
+    let before = result.map_err(to_error)?;
+    // The copy may have lost data since it was last inspected.
+    match dir.inspect().map_err(to_error)?.record.state {
+        CopyState::Damaged(_) => Err(AmendError::Damaged),
+        _ => Ok(before),
+    }
 }
 
 #[cfg(test)]
@@ -177,7 +176,7 @@ mod tests {
     use crate::dir::FsJournalDir;
 
     #[test]
-    fn restoring_a_damaged_copy_fails() {
+    fn amendment_fails_if_the_copy_turns_out_to_be_damaged() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JournalUid(7)).unwrap();
         std::fs::create_dir(dir.data_path()).unwrap();
@@ -185,6 +184,11 @@ mod tests {
         let state = CopyState::Valid(ActivationSequence::new(3).unwrap());
         dir.save_copy(&StateRecord { state, incarnation: None }).unwrap();
         let restore = CopyAmendment::Restore { name: "3-1".into() };
-        assert_eq!(apply_amendment(&dir, &restore), Err(AmendError::RestoredDamaged));
+        assert_eq!(apply_amendment(&dir, &restore), Err(AmendError::Damaged));
+        let adopt = CopyAmendment::Adopt { sequence: 3, incarnation: 1, may_skip_merge: false };
+        for amendment in [adopt, CopyAmendment::SetSequence { to: 4 }] {
+            dir.write_state(&StateRecord { state, incarnation: Some(Incarnation(1)) }).unwrap();
+            assert_eq!(apply_amendment(&dir, &amendment), Err(AmendError::Damaged));
+        }
     }
 }

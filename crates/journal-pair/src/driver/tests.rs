@@ -85,7 +85,7 @@ impl JournalDir for SteppedDir {
         })
     }
 
-    fn set_sequence(&self, _: ActivationSequence, _: bool) -> io::Result<String> {
+    fn set_sequence(&self, _: ActivationSequence) -> io::Result<String> {
         unreachable!("not used by these tests")
     }
 

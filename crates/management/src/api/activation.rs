@@ -11,8 +11,8 @@ use admin_api::body::journals::{
 use admin_api::request::JournalCopies;
 use axum::http::StatusCode;
 use journal_activation::class::CopyClass;
-use journal_activation::copy_state::CopyState;
-use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
+use journal_activation::copy_state::{CopyState, StateRecord};
+use journal_activation::force::{ForceRisk, ForcedSequence, LOCAL_SEQUENCE_RISK};
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use journal_activation::status::CopyAmendment;
@@ -23,7 +23,7 @@ use metadata::state::State;
 use utoipa_axum::routes;
 
 use super::access::Access;
-use super::confirmation::{check_confirmed, is_confirmed};
+use super::confirmation::check_confirmed;
 use super::context::RequestContext;
 use super::journals::{amend_copy, fetch_info, reachable_copy, target_node_name};
 use super::router::Route;
@@ -141,8 +141,8 @@ pub(super) fn parse_sequence(key: &str, sequence: Option<u64>) -> ApiResult<Acti
 
 /// Sets the coordinated sequence of a journal to `to`.
 ///
-/// `node` selects a copy if several have that sequence. A change that may lose messages requires
-/// `force`, and the journal's name as `confirm`. `dry_run` only reports the effect on each copy.
+/// `node` selects a copy if several have that sequence. Requires `force`, and the journal's name as
+/// `confirm`. `dry_run` only reports the effect on each copy.
 #[utoipa::path(put, path = "/activation/{journal}/coordinated", request_body = CopyRequest,
     responses((status = 200, body = SequenceChange), (status = 409), (status = 412)))]
 async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -273,6 +273,11 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
             "messages may have been confirmed under sequence {confirmed}: they will be lost \
              unless a copy with the new sequence contains them"
         ),
+        ForceRisk::BecomesEligible(index) => format!(
+            "the cluster cannot verify that the copy on {} is current: any confirmed messages that \
+             it lacks will be lost",
+            name(index)
+        ),
         ForceRisk::BecomesIneligible(index) => {
             format!("the copy on {} will no longer be eligible for activation", name(index))
         }
@@ -294,8 +299,7 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
 
 /// Sets the sequence of an unused copy to `to`.
 ///
-/// `node` defaults to this node. Increasing the sequence, or lowering that of a blocked copy,
-/// requires `force` and `confirm`.
+/// `node` defaults to this node. Requires `force` and `confirm`.
 #[utoipa::path(put, path = "/activation/{journal}/local", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -305,33 +309,19 @@ async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
     let (member, copy) = reachable_copy(&info, &target_node_name(&cx, &request.node))?;
-    let copy_state = copy.local_state().map(|local| local.record.state);
-    let mut risks = Vec::new();
-    if copy_state.is_none_or(|copy_state| promotes_copy(copy_state, to)) {
-        risks.push(
-            "the new sequence may allow this copy to activate and overwrite the other copies; \
-             confirmed messages that it lacks would be lost; to merge the other copy into a \
-             damaged one, use `leveretctl journal adopt`"
-                .to_owned(),
-        );
-    } else if copy_state != Some(CopyState::Valid(to))
-        && matches!(member.class, Some(CopyClass::Blocked(_)))
-    {
-        risks.push(
-            "the copy is blocked, and a lower sequence may allow another copy to overwrite it; \
-             messages stored only there would be lost"
-                .to_owned(),
-        );
-    }
+    let risks = vec![LOCAL_SEQUENCE_RISK.to_owned()];
     let action = format!(
         "set the sequence of the copy of journal '{name}' on {} from {} to {to}",
         member.name, copy.state_file_summary
     );
+    let record = copy.local_state().map_or(StateRecord::NONE, |local| local.record);
+    record
+        .with_sequence(to)
+        .map_err(|error| ApiError::bad_request(format!("cannot {action}: {error}")))?;
     check_confirmed(&request, name, &action, &risks)?;
     let mut from = copy.state_file_summary.clone();
     if !request.dry_run {
-        let amendment =
-            CopyAmendment::SetSequence { to: to.get(), forced: is_confirmed(&request, name) };
+        let amendment = CopyAmendment::SetSequence { to: to.get() };
         from = amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         tracing::warn!(
             journal = %name, node = member.name, %from, to = %to, by = cx.actor.as_str(),

@@ -4,12 +4,8 @@ use admin_api::body::journals::CopyRequest;
 
 use crate::http::error::{ApiError, ApiResult};
 
-/// Whether the operator accepted the risks, by setting `force` and naming the journal in `confirm`.
-pub(super) fn is_confirmed(request: &CopyRequest, journal: &str) -> bool {
-    request.force && request.confirm == journal
-}
-
-/// Checks that `action` may proceed.
+/// Checks that `action` is a dry run, or that the operator has set `force` and named the journal in
+/// `confirm`. This applies even without `risks`, because a copy can change after it was assessed.
 ///
 /// # Errors
 /// Returns 412 with the list of `risks` if the operator has not accepted them.
@@ -19,14 +15,17 @@ pub(super) fn check_confirmed(
     action: &str,
     risks: &[String],
 ) -> ApiResult<()> {
-    if is_confirmed(request, journal) || request.dry_run || risks.is_empty() {
+    if (request.force && request.confirm == journal) || request.dry_run {
         return Ok(());
     }
+    let risks = match risks {
+        [] => "messages can be lost only if a copy changes in the meantime".to_owned(),
+        _ => risks.join("\n- "),
+    };
     Err(ApiError::precondition_failed(format!(
         "nothing was changed: this would {action}.\n\
-         - {}\n\
+         - {risks}\n\
          To accept these risks, repeat the request with force and the journal's name as \
-         confirmation.",
-        risks.join("\n- ")
+         confirmation."
     )))
 }

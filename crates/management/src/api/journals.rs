@@ -218,6 +218,7 @@ pub(super) async fn amend_copy<N: AdminApi>(
 ///
 /// For a journal in the metadata, makes the copy on `node` authoritative regardless of its state
 /// file. For an abandoned journal, registers it again together with the queues declared in it.
+/// Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/adopt", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -356,7 +357,10 @@ async fn adopt_abandoned<N: AdminApi>(
         .max_by_key(|(_, copy)| copy.sequence);
     let Some((node_name, chosen)) = chosen else { return Err(ApiError::not_found()) };
     let id = resolve_node(cx, node_name)?;
-    let mut risks = Vec::new();
+    let mut risks = vec![format!(
+        "without its metadata, the cluster cannot verify that the copy on {node_name} is current \
+         and intact: any confirmed messages that it lacks or cannot read will be lost"
+    )];
     for (other, copy) in &copies {
         if copy.sequence > chosen.sequence {
             let sequence = copy.sequence.unwrap_or_default();
@@ -419,7 +423,7 @@ async fn adopt_abandoned<N: AdminApi>(
 
 /// Replaces the copy on `node` with the saved copy that has `sequence`.
 ///
-/// The restored copy becomes authoritative. Always requires `force` and `confirm`.
+/// The restored copy becomes authoritative. Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/restore-copy", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -494,8 +498,7 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Discards the unused copy on `node`, which then runs an initial sync from the active node.
 ///
-/// Requires `force` and `confirm` if the copy is blocked or eligible for activation, or if the
-/// journal has no active node.
+/// Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/discard-copy", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
 async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {

@@ -209,7 +209,7 @@ async fn lowering_coordinated_sequence_requires_confirmation() {
 }
 
 #[tokio::test]
-async fn newest_copy_needs_no_force_after_register_loss() {
+async fn newest_copy_can_be_forced_after_register_loss() {
     let (api, uid) = setup_pair().await;
     api.node
         .apply(Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id: 9 }))
@@ -219,7 +219,7 @@ async fn newest_copy_needs_no_force_after_register_loss() {
     let status = api.get("activation/orders").await.json;
     assert_eq!(status["coordinated_sequence"], Value::Null);
     assert!(summarize_copies(&status).iter().all(|(_, class, may_activate, reason)| {
-        class == "blocked" && reason == "the coordinated sequence was lost" && !may_activate
+        class == "blocked" && reason.contains("sequence was lost") && !may_activate
     }));
     // With divergent histories, the request must select a copy.
     let other =
@@ -230,37 +230,26 @@ async fn newest_copy_needs_no_force_after_register_loss() {
     assert_eq!(ambiguous.status, 400);
     assert!(ambiguous.text.contains("different histories"), "{}", ambiguous.text);
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "blocked", 5)]);
-    let accepted = api.put(path, json!({"to": 6})).await;
-    assert_eq!((accepted.status, &accepted.json["risks"]), (200, &json!([])), "{}", accepted.text);
+    let refused = api.put(path, json!({"to": 6})).await;
+    assert_eq!((refused.status, refused.text.contains("cannot verify")), (412, true));
+    assert_eq!(api.put(path, with_confirmation(&json!({"to": 6}))).await.status, 200);
     let status = api.get("activation/orders").await.json;
     let classes: Vec<String> = summarize_copies(&status).into_iter().map(|copy| copy.1).collect();
     assert_eq!(classes, ["in_sync", "stale"]);
 }
 
 #[tokio::test]
-async fn increasing_local_sequence_requires_force() {
+async fn changing_local_sequence_requires_force() {
     let (api, uid) = setup_pair().await;
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
     let path = "activation/orders/local";
-    // A copy that is ahead of the register is blocked, which lowering its sequence would end.
-    force_register(&api, &uid, 4, 7);
-    assert_eq!(api.put(path, json!({"to": 3})).await.status, 412);
     force_register(&api, &uid, 6, 7);
-    let down = api.put(path, json!({"to": 4})).await;
-    assert_eq!((down.status, &down.json["from"]), (200, &json!("5")), "{}", down.text);
-    assert_eq!(
-        api.node.amendments(),
-        [(LOCAL_ID, CopyAmendment::SetSequence { to: 4, forced: false })]
-    );
-    let up = api.put(path, json!({"to": 6})).await;
-    assert_eq!(up.status, 412);
-    assert!(up.text.contains("confirmed messages that it lacks would be lost"), "{}", up.text);
+    for to in 4..=6 {
+        assert_eq!(api.put(path, json!({"to": to})).await.status, 412);
+    }
     let body = json!({"to": 6, "node": "test", "force": true, "confirm": "orders"});
     assert_eq!(api.put(path, body).await.status, 200);
-    assert_eq!(
-        api.node.amendments()[1],
-        (LOCAL_ID, CopyAmendment::SetSequence { to: 6, forced: true })
-    );
+    assert_eq!(api.node.amendments()[0], (LOCAL_ID, CopyAmendment::SetSequence { to: 6 }));
     let unreachable = api.put(path, json!({"to": 4, "node": NODE_B})).await;
     assert_eq!(unreachable.status, 503, "{}", unreachable.text);
     assert_eq!(api.put(path, json!({"to": 4, "node": "c"})).await.status, 400);
@@ -437,7 +426,10 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
     );
     let status = api.get("activation/orders").await.json;
     assert_eq!(status["copies"][1]["class"], "blocked");
-    assert_eq!(status["copies"][1]["wait_reason"], "the coordinated sequence was lost");
+    assert_eq!(
+        status["copies"][1]["wait_reason"],
+        "the coordinated sequence was lost or overridden"
+    );
     // A copy with a known sequence is compared with the other copies of its incarnation.
     force_register(&api, &uid, 6, 7);
     let quarantined = JournalCopy {
@@ -527,7 +519,7 @@ async fn override_is_refused_after_concurrent_register_change() {
     let concurrent = [acquire, swap(5, -6), swap(-6, 6), release];
     api.node.set_concurrent_commands(concurrent.into_iter().map(Command::Coordinate).collect());
     let path = "activation/orders/coordinated";
-    let refused = api.put(path, json!({"to": 5})).await;
+    let refused = api.put(path, with_confirmation(&json!({"to": 5}))).await;
     assert_eq!((refused.status, &refused.json["error"]), (409, &json!("changed")));
     assert!(refused.text.contains("expected 5, found 6"), "{}", refused.text);
     let state = AdminApi::state(&*api.node);
@@ -636,7 +628,7 @@ async fn restoring_saved_copy_requires_confirmation() {
 }
 
 #[tokio::test]
-async fn discarding_last_blocked_or_eligible_copy_requires_confirmation() {
+async fn discarding_a_copy_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "blocked", 9)]);
@@ -645,12 +637,13 @@ async fn discarding_last_blocked_or_eligible_copy_requires_confirmation() {
     assert_eq!(last_copy.status, 412);
     assert!(last_copy.text.contains("the only remaining copy"), "{}", last_copy.text);
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "active_unreplicated", 6)]);
-    assert_eq!(api.post(path, json!({})).await.status, 412);
+    assert!(api.post(path, json!({})).await.text.contains("is blocked"));
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "discovering", 5)]);
-    assert_eq!(api.post(path, json!({})).await.status, 200);
+    assert_eq!(api.post(path, json!({})).await.status, 412);
+    assert_eq!(api.post(path, with_confirmation(&json!({}))).await.status, 200);
     assert_eq!(api.node.amendments(), [(LOCAL_ID, CopyAmendment::Discard)]);
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "waiting", 6)]);
-    assert_eq!(api.post(path, json!({})).await.status, 412);
+    assert!(api.post(path, json!({})).await.text.contains("is eligible"));
 }
 
 #[tokio::test]
@@ -719,6 +712,11 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     api.node.set_abandoned_journals(copies, declarations.clone());
     let refused = api.post(path, json!({})).await;
     assert!(refused.text.contains("the copy on leveret@b may be newer"), "{}", refused.text);
+    let copies = vec![on_node(NODE_B, abandoned(Some(5), &uid))];
+    api.node.register_node(NODE_B_ID, NODE_B);
+    api.node.set_abandoned_journals(copies, declarations.clone());
+    let refused = api.post(path, json!({})).await;
+    assert!(refused.text.contains("leveret@test is unreachable or cannot"), "{}", refused.text);
     // Several journals with the same name.
     let copies = vec![
         on_node(LOCAL_NAME, abandoned(Some(5), &uid)),
@@ -753,7 +751,20 @@ async fn node_with_only_in_sync_copy_is_critical_and_cannot_be_forgotten() {
     let refused = forget().await;
     assert_eq!(refused.status, 412, "{}", refused.text);
     assert!(refused.text.contains("'orders'"), "{}", refused.text);
+    // The peer could still confirm messages without its backup.
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "in_sync", 6)]);
+    api.node.set_copies(NODE_B, vec![journal_copy(&uid, "active_replicated", 6)]);
+    assert_eq!(forget().await.status, 412);
+    // It has done so, which this node learns only during the request.
+    api.node.set_copies(NODE_B, vec![]);
+    let token = acquire_lock(&api, &uid);
+    let increment = [(6, -7), (-7, 7)].map(|(expected, new)| {
+        let (id, incarnation) = (uid.as_str().into(), 7);
+        CoordinationCommand::CompareAndSet { id, incarnation, expected, new, token }
+    });
+    api.node.set_concurrent_commands(increment.map(Command::Coordinate).into());
+    assert_eq!(forget().await.status, 412);
     // The remaining copy is up to date.
-    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 6)]);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 7)]);
     assert_eq!(forget().await.status, 200);
 }
