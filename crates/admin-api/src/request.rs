@@ -35,6 +35,8 @@ const ELECTION: Duration = Duration::from_secs(10);
 const PAGE: Duration = Duration::from_secs(20);
 /// The timeout for operations that can involve all queues of a node.
 const OPERATION: Duration = Duration::from_mins(5);
+/// The timeout for reading all messages of a journal.
+const FULL_READ: Duration = Duration::from_hours(1);
 
 /// Defines each request as a struct, and [`AdminRequest`] as any of them.
 macro_rules! requests {
@@ -148,6 +150,8 @@ requests! {
     AmendCopy { uid: String, amendment: CopyAmendment } -> String, OPERATION;
     /// Closes a connection with 320 and `reason`, and returns whether the node had it.
     CloseConnection { name: String, reason: String } -> bool, QUERY;
+    /// Reads every message of a journal. Fails if one is unreadable or the node is not active.
+    VerifyJournal { uid: String } -> (), FULL_READ;
 }
 
 /// The response to a request, or the reason that it has failed.

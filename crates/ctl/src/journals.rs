@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cli::{Confirmation, JournalCommand};
 use crate::client::encode_segment;
 use crate::exit::Result;
+use crate::nodes::bulk_client;
 use crate::offline;
 use crate::output::Table;
 use crate::run::CommandContext;
@@ -24,9 +25,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &JournalCommand) -> 
             let body = TargetNode { node: node.clone() };
             cx.client.put(&journal_path(name, "/backup"), &body)?;
         }
-        JournalCommand::RemoveBackup { name } => {
+        JournalCommand::RemoveBackup { name, force } => {
             cx.print_info(&format!("Removing the backup of journal \"{name}\" ..."))?;
-            cx.client.delete(&journal_path(name, "/backup"))?;
+            bulk_client(cx).delete(&journal_path(name, &format!("/backup?force={force}")))?;
         }
         JournalCommand::Delete { name } => {
             cx.print_info(&format!("Deleting journal \"{name}\" ..."))?;

@@ -213,7 +213,7 @@ mod tests {
             let adoptions = adoptions.map(Some).chain([None]);
             adoptions.map(move |adopted| RegisterView { adopted, ..view(register) })
         });
-        let is_blocked = |class| {
+        let has_diverged = |class| {
             matches!(class, CopyClass::Blocked(BlockReason::LocalAhead | BlockReason::RegisterLost))
         };
         for before in views {
@@ -224,7 +224,7 @@ mod tests {
                     let (old, new) = (classify(&local, &before), force.classify(&local));
                     let case = (before, force, local);
                     assert_eq!(old.may_activate(), new.may_activate(), "{case:?}");
-                    assert!(!is_blocked(old) || is_blocked(new), "{case:?}");
+                    assert!(!has_diverged(old) || matches!(new, CopyClass::Blocked(_)), "{case:?}");
                 }
             }
         }

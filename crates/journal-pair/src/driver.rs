@@ -12,6 +12,7 @@ mod merge;
 mod outputs;
 pub mod report;
 pub mod switchover;
+mod verify;
 mod watchdog;
 
 use std::collections::BTreeMap;
@@ -48,6 +49,7 @@ use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
+pub use verify::VerifyError;
 
 use crate::active::{ActiveJournal, PairContext};
 use crate::backup_session::BackupSession;
@@ -63,7 +65,7 @@ use crate::listener::JournalListener;
 use crate::lock_client::LockClient;
 use crate::replicated_journal::{ReplicatedJournal, ReplicationEvent};
 use crate::storage::{JournalDir, OpenFailure};
-use crate::transport::PairSession;
+use crate::transport::{Kind, PairSession};
 
 /// How often deadlines are checked.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
@@ -116,6 +118,8 @@ pub enum Input {
     Amend(CopyAmendment, oneshot::Sender<AmendResult>),
     /// A request to switch the journal over to its backup.
     SwitchOver(oneshot::Sender<SwitchoverResult>),
+    /// A request to read every message of the active copy.
+    Verify(oneshot::Sender<Result<(), VerifyError>>),
     /// The current list of saved copies.
     SavedCopies(Vec<SavedCopy>),
     ConfigReloaded(JournalConfig),
@@ -199,6 +203,7 @@ pub(crate) struct Driver {
     disk_full_until: Option<Millis>,
     /// How often an initial sync has run out of space since the last one that succeeded.
     failed_syncs: u32,
+    verification: verify::VerifyState,
     /// Since when both copies have been in sync.
     in_sync_since: Option<Millis>,
     next_prune_at: Millis,
@@ -275,6 +280,7 @@ impl Driver {
             read_failure: None,
             disk_full_until: None,
             failed_syncs: 0,
+            verification: verify::VerifyState::default(),
             in_sync_since: None,
             next_prune_at: Millis(0),
             backup_listener: None,
@@ -411,6 +417,7 @@ impl Driver {
             Input::Amend(amendment, reply_tx) => self.amend(amendment, reply_tx),
             Input::Amended(contents) => self.on_amended(contents),
             Input::SwitchOver(reply_tx) => self.switch_over(reply_tx),
+            Input::Verify(reply_tx) => self.verify_for_operator(reply_tx),
             Input::SavedCopies(saved) => {
                 self.saved = saved;
                 self.publish_report();
@@ -624,9 +631,13 @@ impl Driver {
             return self.with_backup(|backup, effects| backup.on_message(message, effects));
         }
         if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message.clone()) {
-            self.on_registration(session);
-        } else {
-            self.on_merge_message(session, message);
+            return self.on_registration(session);
+        }
+        let is_peer = self.peer() == Some(session.peer);
+        match Kind::decode(message) {
+            Some((Kind::Verify, _)) if is_peer => self.verify_for_backup(session),
+            Some((Kind::Verified, _)) if is_peer => self.on_peer_verified(),
+            message => self.on_merge_message(session, message),
         }
     }
 

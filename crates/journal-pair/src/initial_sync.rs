@@ -85,7 +85,7 @@ impl InitialSync {
         progress.scan_from = scan.last_scanned.next();
         let to_read = scan.records.clone();
         let records: BTreeMap<Seq, RecordMeta> = scan.records.into_iter().collect();
-        let (last_scanned, is_last) = (scan.last_scanned, scan.is_last);
+        let (last_scanned, is_last) = (scan.last_scanned, scan.last_scanned >= scan.last_assigned);
         self.chunk =
             Some(PendingChunk { keyspace, records, last_scanned, is_last, deferred: Vec::new() });
         to_read

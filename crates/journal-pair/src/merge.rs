@@ -8,12 +8,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use journal::read_only::{ReadOnlyJournal, ReleasedKeys};
-use journal_activation::replication::wire;
 use metadata::objects::Name;
 use model::id::{KeyspaceId, Seq};
 use runtime::task;
@@ -23,7 +22,7 @@ use crate::active::{self, PairContext};
 use crate::io_progress::IoProgress;
 use crate::ops::ComparedPayloads;
 use crate::storage::JournalDir;
-use crate::transport::{PairSession, PairTransport};
+use crate::transport::{Kind, PairSession, PairTransport};
 use crate::{import, ops};
 
 /// A page ends with the record that reaches this size.
@@ -31,38 +30,6 @@ const PAGE_BYTES: usize = 1 << 20;
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Includes the time that the other node needs to recover its journal.
 const PAGE_TIMEOUT: Duration = Duration::from_mins(30);
-
-/// The kind of a merge message. The numbers continue those of [`wire`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// The source's copy is damaged. The payload is its state file.
-    Offer = 32,
-    /// Starts a merge. The payload is the state file that the source must have, or empty for any.
-    Start = 33,
-    /// Requests a page.
-    Next = 34,
-    /// The payload holds puts. An empty page accepts [`Kind::Start`].
-    Page = 35,
-    /// All pages have been sent.
-    Done = 36,
-}
-
-impl Kind {
-    pub(crate) fn encode(self, session: PairSession, payload: &[u8]) -> Bytes {
-        let mut frame = session.encode_header(2 + payload.len());
-        frame.put_slice(&[wire::VERSION, self as u8]);
-        frame.put_slice(payload);
-        frame.freeze()
-    }
-
-    /// Returns `None` if `message` is not a merge message.
-    pub(crate) fn decode(mut message: Bytes) -> Option<(Self, Bytes)> {
-        let header = [message.try_get_u8().ok()?, message.try_get_u8().ok()?];
-        let kinds = [Self::Offer, Self::Start, Self::Next, Self::Page, Self::Done];
-        let kind = kinds.into_iter().find(|kind| header == [wire::VERSION, *kind as u8])?;
-        Some((kind, message))
-    }
-}
 
 /// One side of a merge. Dropping it ends the session.
 #[derive(Debug)]
@@ -218,9 +185,18 @@ mod tests {
     #[test]
     fn merge_messages_match_golden() {
         let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 9 };
-        let kinds = [Kind::Offer, Kind::Start, Kind::Next, Kind::Page, Kind::Done];
+        let kinds = [
+            Kind::Offer,
+            Kind::Start,
+            Kind::Next,
+            Kind::Page,
+            Kind::Done,
+            Kind::Verify,
+            Kind::Verified,
+        ];
         golden::assert_covers! { kinds;
             Kind::Offer, Kind::Start, Kind::Next, Kind::Page, Kind::Done,
+            Kind::Verify, Kind::Verified,
         };
         golden::assert_values(
             "pair-merge",

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::channel::ChannelHandler;
@@ -16,7 +17,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, oneshot};
 
 use crate::config::JournalConfig;
-use crate::driver::{AmendError, AmendResult, CopyReport, Input, SwitchoverResult};
+use crate::driver::{AmendError, AmendResult, CopyReport, Input, SwitchoverResult, VerifyError};
 use crate::transport::PairSession;
 
 /// The drivers, shard inboxes and status reports of the named journals on this node.
@@ -180,6 +181,21 @@ impl PairRegistry {
         reply_rx.await.unwrap_or(Err(AmendError::Closing))
     }
 
+    /// Reads every message of a journal that this node serves. Waits up to ten seconds for a
+    /// takeover, because the other node has often just been stopped.
+    pub async fn verify(&self, journal: JournalUid) -> Result<(), VerifyError> {
+        for _ in 0..100 {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            let driver = self.inner.lock().drivers.get(&journal).cloned();
+            drop(driver.ok_or(VerifyError::NotServed)?.send(Input::Verify(reply_tx)));
+            match reply_rx.await.unwrap_or(Err(VerifyError::NotServed)) {
+                Err(VerifyError::NotServed) => tokio::time::sleep(Duration::from_millis(100)).await,
+                result => return result,
+            }
+        }
+        Err(VerifyError::NotServed)
+    }
+
     pub fn report(&self, journal: JournalUid, report: CopyReport) {
         let mut inner = self.inner.lock();
         if inner.is_node_stopping && !report.is_active() {
@@ -209,13 +225,12 @@ mod tests {
         let pairs = PairRegistry::default();
         pairs.mark_changed();
         let mut notified = Box::pin(pairs.changed.notified());
-        let waiting = tokio::time::timeout(std::time::Duration::ZERO, &mut notified).await;
+        let waiting = tokio::time::timeout(Duration::ZERO, &mut notified).await;
         assert!(waiting.is_err(), "notified before publication");
         pairs.notify_changes();
         notified.await;
         pairs.notify_changes();
-        let second =
-            tokio::time::timeout(std::time::Duration::ZERO, pairs.changed.notified()).await;
+        let second = tokio::time::timeout(Duration::ZERO, pairs.changed.notified()).await;
         assert!(second.is_err(), "notified twice");
     }
 }

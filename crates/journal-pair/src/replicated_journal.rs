@@ -665,7 +665,12 @@ mod tests {
                 panic!("expected a scan")
             };
             let last_scanned = records.last().map_or(Seq(0), |(seq, _)| *seq);
-            (callback.0)(MessageScan { records, last_scanned, is_last: true });
+            (callback.0)(MessageScan {
+                records,
+                last_scanned,
+                last_assigned: last_scanned,
+                retained: Vec::new(),
+            });
         }
     }
 

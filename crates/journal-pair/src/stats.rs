@@ -102,6 +102,10 @@ impl JournalStore for RegisteredJournal {
         self.journal.list(keyspace, seqs)
     }
 
+    fn check_files(&self) -> io::Result<()> {
+        self.journal.check_files()
+    }
+
     fn close(self: Box<Self>) -> io::Result<()> {
         let journal = Arc::clone(&self.journal);
         drop(self);

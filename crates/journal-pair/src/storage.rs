@@ -143,6 +143,11 @@ pub trait JournalStore: fmt::Debug + Send + Sync + 'static {
         Err(ErrorKind::Unsupported.into())
     }
 
+    /// See [`Journal::check_files`]. Blocks.
+    fn check_files(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Syncs and closes the journal. Blocks.
     fn close(self: Box<Self>) -> io::Result<()>;
 }
@@ -162,6 +167,10 @@ impl JournalStore for Journal {
 
     fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
         Journal::list(self, keyspace, seqs)
+    }
+
+    fn check_files(&self) -> io::Result<()> {
+        Journal::check_files(self)
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

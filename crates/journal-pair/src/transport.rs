@@ -77,6 +77,50 @@ impl PairSession {
     }
 }
 
+/// The kind of a message outside a replication session. The numbers continue those of [`wire`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// Offers a damaged copy for a merge. The payload is its state file.
+    Offer = 32,
+    /// Starts a merge. The payload is the state file that the source must have, or empty for any.
+    Start = 33,
+    /// Requests a page.
+    Next = 34,
+    /// The payload holds puts. An empty page accepts [`Kind::Start`].
+    Page = 35,
+    /// All pages have been sent.
+    Done = 36,
+    /// Asks the active node to read all its messages.
+    Verify = 37,
+    /// The active node has read all its messages.
+    Verified = 38,
+}
+
+impl Kind {
+    pub(crate) fn encode(self, session: PairSession, payload: &[u8]) -> Bytes {
+        let mut frame = session.encode_header(2 + payload.len());
+        frame.put_slice(&[wire::VERSION, self as u8]);
+        frame.put_slice(payload);
+        frame.freeze()
+    }
+
+    /// Returns `None` if `message` has none of these kinds.
+    pub(crate) fn decode(mut message: Bytes) -> Option<(Self, Bytes)> {
+        let header = [message.try_get_u8().ok()?, message.try_get_u8().ok()?];
+        let kinds = [
+            Self::Offer,
+            Self::Start,
+            Self::Next,
+            Self::Page,
+            Self::Done,
+            Self::Verify,
+            Self::Verified,
+        ];
+        let kind = kinds.into_iter().find(|kind| header == [wire::VERSION, *kind as u8])?;
+        Some((kind, message))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

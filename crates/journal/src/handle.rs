@@ -36,6 +36,11 @@ pub trait JournalHandle: Send + Sync + 'static {
         false
     }
 
+    /// See [`Journal::check_files`]. Blocks.
+    fn check_files(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// See [`Journal::set_space_short`].
     fn set_space_short(&self, _is_short: bool) {}
 
@@ -65,6 +70,10 @@ pub trait JournalHandle: Send + Sync + 'static {
 }
 
 impl JournalHandle for Journal {
+    fn check_files(&self) -> io::Result<()> {
+        Journal::check_files(self)
+    }
+
     fn is_released(&self, keyspace: KeyspaceId, seq: Seq) -> bool {
         !self.has_record(keyspace, seq)
     }

@@ -5,6 +5,7 @@ mod task;
 
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
@@ -29,8 +30,8 @@ use crate::size::SizeReader;
 use crate::stats::Stats;
 use crate::submit_queue::{ShutdownMode, SubmitQueue};
 use crate::summary::Layer;
-use crate::table;
 use crate::writer::{StepOutput, Writer};
+use crate::{scrub, table};
 
 /// An open journal, with a writer thread and a segment worker thread.
 ///
@@ -38,6 +39,8 @@ use crate::writer::{StepOutput, Writer};
 /// that are not durable may be lost, and the next open has to scan the last segment.
 pub struct Journal {
     shared: Arc<SharedState>,
+    disk: Arc<dyn Disk>,
+    dir: PathBuf,
     /// `None` after shutdown.
     executor: Option<Executor>,
     /// Declared last so that the lock is released last.
@@ -78,10 +81,10 @@ impl Journal {
         disk: Arc<dyn Disk>,
         listener: Arc<dyn Listener>,
     ) -> Result<(Self, Recovery), OpenError> {
-        let write_delay = options.write_delay;
+        let (write_delay, dir) = (options.write_delay, options.dir.clone());
         let submit_queue = Arc::new(SubmitQueue::default());
         let JournalParts { writer, worker, recovery, lock, index, stats } =
-            recovery::open(options, disk, &submit_queue)?;
+            recovery::open(options, Arc::clone(&disk), &submit_queue)?;
         let shared = Arc::new(SharedState {
             submit_queue,
             durable: AtomicU64::new(0),
@@ -117,7 +120,7 @@ impl Journal {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(stall::watch(Arc::downgrade(&shared)));
         }
-        let journal = Self { shared, executor: Some(executor), _lock: lock };
+        let journal = Self { shared, disk, dir, executor: Some(executor), _lock: lock };
         Ok((journal, recovery))
     }
 
@@ -195,6 +198,15 @@ impl Journal {
     /// an error if neither the record nor the summary of its segment can be read. Blocks on disk I/O.
     pub fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
         self.count_reads(|stats| table::list(&self.shared.index, keyspace, seqs, stats))
+    }
+
+    /// Checks that no segment with records has been deleted. Reads cannot tell, because the file
+    /// stays open until the scrub has moved its records. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Names the first missing file.
+    pub fn check_files(&self) -> io::Result<()> {
+        scrub::check_present(&*self.disk, &self.dir, &self.shared.index)
     }
 
     /// Returns a handle with which to measure keyspaces.

@@ -9,16 +9,19 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{File, is_out_of_descriptors};
+use crate::disk::{Disk, File, is_out_of_descriptors};
 use crate::format::{RECORDS_OFFSET, SegmentHeader};
-use crate::index::{Segment, SegmentState, Slot};
+use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::options::Options;
 use crate::scan::{find_corruptions, is_summary_intact, read_header};
-use crate::segment_worker::{SegmentWorker, is_disk_full, parse_slot};
+use crate::segment_worker::{SegmentWorker, file_name, is_disk_full, parse_slot};
 use crate::table;
 
 /// Maximum time between two checks of the files.
@@ -65,6 +68,25 @@ impl Scrubber {
 fn has_records(segment: &Segment) -> bool {
     matches!(segment.state, SegmentState::Current | SegmentState::Sealed)
         && segment.written > RECORDS_OFFSET
+}
+
+/// Fails if the file of a segment with records is missing. Can run on any thread.
+pub(crate) fn check_present(disk: &dyn Disk, dir: &Path, index: &Mutex<Index>) -> io::Result<()> {
+    let in_use = || -> BTreeSet<(Slot, u64)> {
+        let index = index.lock();
+        let segments = (0..).zip(&index.segments).filter(|(_, segment)| has_records(segment));
+        segments.map(|(slot, segment)| (slot, segment.generation)).collect()
+    };
+    // The worker can create and remove segments during the listing.
+    let before = in_use();
+    let present: BTreeSet<Slot> =
+        disk.list(dir)?.iter().filter_map(|name| parse_slot(name)).collect();
+    match before.intersection(&in_use()).find(|(slot, _)| !present.contains(slot)) {
+        Some((slot, _)) => {
+            Err(io::Error::other(format!("{} was deleted", dir.join(file_name(*slot)).display())))
+        }
+        None => Ok(()),
+    }
 }
 
 impl SegmentWorker {

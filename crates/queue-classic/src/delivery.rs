@@ -215,7 +215,7 @@ impl ClassicQueue {
         let advice = match error {
             ReadError::Unavailable => {
                 "start the other node of the journal pair, or run `leveretctl journal \
-                 remove_backup JOURNAL` to discard the message"
+                 remove_backup JOURNAL --force` to discard the message"
             }
             _ => "check the disk for errors",
         };

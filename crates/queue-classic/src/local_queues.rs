@@ -409,7 +409,8 @@ impl QueueType for ClassicQueues {
             let empty = || MessageScan {
                 records: Vec::new(),
                 last_scanned: Seq(from.0 - 1),
-                is_last: true,
+                last_assigned: Seq(0),
+                retained: Vec::new(),
             };
             match self
                 .queues

@@ -145,6 +145,10 @@ impl DeliveryQueue {
         self.retained.contains(&seq.0)
     }
 
+    pub(super) fn retained_in(&self, seqs: std::ops::Range<u64>) -> Vec<Seq> {
+        self.retained.range(seqs).copied().map(Seq).collect()
+    }
+
     pub(super) fn has_retained(&self) -> bool {
         !self.retained.is_empty()
     }

@@ -36,8 +36,10 @@ pub struct MessageScan {
     pub records: Vec<(Seq, RecordMeta)>,
     /// The last sequence number that the scan covers.
     pub last_scanned: Seq,
-    /// Whether the scan reached the end of the queue.
-    pub is_last: bool,
+    /// The last sequence number that the queue has assigned.
+    pub last_assigned: Seq,
+    /// The scanned messages that have left the queue but await a `no_ack` delivery.
+    pub retained: Vec<Seq>,
 }
 
 /// Passes recovered records to a queue, and releases those that it drops.
@@ -217,7 +219,13 @@ impl ClassicQueue {
             }
             cursor += 1;
         }
-        Some(MessageScan { records, last_scanned: Seq(cursor - 1), is_last: cursor > last })
+        let retained = self.outgoing.retained_in(from.0..cursor);
+        Some(MessageScan {
+            records,
+            last_scanned: Seq(cursor - 1),
+            last_assigned: Seq(last),
+            retained,
+        })
     }
 
     fn record_meta(&self, seq: Seq, message_meta: MessageMeta) -> RecordMeta {
@@ -297,6 +305,8 @@ mod tests {
                 PendingDelivery::Deliver { consumer, seq, redelivered: false, delivery_count: 0 };
             queue.outgoing.push(pending, true);
         }
+        queue.next_seq = Seq(4);
+        assert_eq!(queue.scan(Seq(2), 10).unwrap().retained, [Seq(2), Seq(3)]);
         queue.bodies.mark_durable(Seq(MESSAGE_COUNT));
         queue.release(Seq(1), Seq(MESSAGE_COUNT));
         let released: Vec<u64> = queue.releases.iter().map(|(first, _)| first.0).collect();

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 
 use model::id::{KeyspaceId, Seq};
 use parking_lot::Mutex;
@@ -99,6 +100,8 @@ impl Host {
     /// The journal reports any damage that the reads find.
     pub async fn verify_replica(&self, id: GroupId) -> io::Result<()> {
         let group = self.group(id).map_err(|error| io::Error::other(error.to_string()))?;
+        let journal = Arc::clone(&self.shared.storage.log);
+        runtime::task::spawn_blocking(move || journal.check_files()).await??;
         let end = group.log.last().map_or(0, |last| last.index + 1);
         // The log comes first, because an entry that is purged meanwhile leaves its bodies behind.
         let mut next = 0;

@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use e2e::cluster::{Cluster, ClusterBuilder};
+use e2e::ctl::leveretctl;
 use e2e::pair::{
     SYNC_TIMEOUT, await_in_sync, await_state, journal_info, journal_state, start_pair,
 };
@@ -143,6 +144,54 @@ fn resync_combines_the_intact_records_of_both_copies() {
     assert_eq!(client.await_delivery(1).unwrap().text(), body(0));
     stop(&mut cluster, 1);
     consume(&cluster, 0, [0, 1, 2, 4]);
+}
+
+#[test]
+fn backup_is_not_given_up_while_the_active_copy_needs_it() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, 0..3);
+    stop(&mut cluster, 0);
+    cluster.await_down(1, 0);
+    damage_message(&cluster, 1, 1);
+    for path in ["journals/j/backup", "nodes/leveret@n0"] {
+        let refused = cluster.api(1).delete(path);
+        assert_eq!(refused.status, 412, "{path}");
+        assert!(refused.json()["reason"].to_string().contains("is unreadable"), "{path}");
+    }
+    // A backup that is running repairs the message before it is removed.
+    rejoin(&mut cluster, 0);
+    damage_message(&cluster, 1, 2);
+    assert_eq!(cluster.api(1).delete("journals/j/backup").status, 204);
+    await_alone(&cluster, 1);
+    consume(&cluster, 1, 0..3);
+}
+
+/// The active node can still read a deleted segment, but would lose it in a restart.
+#[test]
+fn backup_is_not_given_up_while_a_segment_is_deleted() {
+    let cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    publish(&cluster, 0, 0..1);
+    for entry in fs::read_dir(journal_dir(&cluster, 0).join("data")).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_some_and(|extension| extension == "seg") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    let refused = cluster.api(0).delete("journals/j/backup");
+    assert_eq!(refused.status, 412);
+    assert!(refused.json()["reason"].to_string().contains("was deleted"));
+}
+
+#[test]
+fn forced_removal_of_the_backup_discards_an_unreadable_message() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, 0..2);
+    stop(&mut cluster, 0);
+    damage_message(&cluster, 1, 0);
+    let remove = ["journal", "remove_backup", "j", "--force"];
+    let codes = [&remove[..3], &remove].map(|args| leveretctl(&cluster.api(1), args).code);
+    assert_eq!(codes, [65, 0]);
+    consume(&cluster, 1, [1]);
 }
 
 #[test]

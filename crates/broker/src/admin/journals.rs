@@ -1,9 +1,11 @@
 //! Admin operations on the local copies of named journals.
 
+use admin_api::request::{Request as _, VerifyJournal};
 use journal_activation::status::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use journal_pair::abandoned;
 use queue_shard::spec::parse_uid;
 use runtime::lease_clock;
+use tokio::time::timeout;
 
 use crate::admin::report;
 use crate::node::Node;
@@ -29,6 +31,14 @@ pub(super) async fn amend(
 ) -> Result<String, String> {
     let uid = parse_uid(uid).ok_or("invalid journal uid")?;
     node.subsystems.pairs.amend(uid, amendment).await.map_err(|error| error.to_string())
+}
+
+/// Reads every message of a journal that this node serves.
+pub(super) async fn verify(node: &Node, uid: &str) -> Result<(), String> {
+    let uid = parse_uid(uid).ok_or("invalid journal uid")?;
+    // This node does not learn that the caller has given up.
+    let result = timeout(VerifyJournal::TIMEOUT, node.subsystems.pairs.verify(uid)).await;
+    result.map_err(|_| "the verification timed out")?.map_err(|error| error.to_string())
 }
 
 /// Lists the journals in the data directory that are unknown to the metadata.

@@ -338,6 +338,9 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                     .await
                     .map_err(Refusal::invalid),
             ),
+            AdminRequest::VerifyJournal(it) => {
+                it.reply(journals::verify(node, &it.uid).await.map_err(Refusal::unavailable))
+            }
             AdminRequest::AmendCopy(it) => it.reply(
                 journals::amend(node, &it.uid, it.amendment.clone())
                     .await

@@ -35,6 +35,9 @@ pub enum JournalCommand {
     RemoveBackup {
         /// Journal name.
         name: String,
+        /// Do not verify the remaining copy. Messages that it cannot read are lost.
+        #[arg(long)]
+        force: bool,
     },
     /// Deletes a journal that has no queues.
     Delete {

@@ -187,6 +187,18 @@ impl Driver {
     pub(super) fn postpone_sync(&mut self) {
         self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
         self.failed_syncs = self.failed_syncs.saturating_add(1);
+        if self.failed_syncs >= 2 {
+            self.request_verification();
+        }
+    }
+
+    /// Whether the newest old copy may be deleted to make room for an initial sync. It may be the
+    /// only copy besides that of the active node, so removing the others is tried first.
+    fn may_delete_last_copy(&self) -> bool {
+        // Without an active node, a forced recovery may need the stale copy.
+        let has_active_peer = self.peer().is_some_and(|peer| self.cx.transport.is_up(peer))
+            && !self.lock_client.is_released();
+        self.failed_syncs >= 2 && has_active_peer && self.is_peer_verified()
     }
 
     /// Returns the free bytes that an initial sync needs, if all local copies may be removed to get
@@ -196,11 +208,8 @@ impl Driver {
         let is_discardable =
             matches!(self.machine.phase(), Phase::Passive(PassivePhase::Invalidating { .. }));
         let is_closed = self.close_task.as_ref().is_none_or(JoinHandle::is_finished);
-        // Without an active node, a forced recovery may need the stale copy.
-        let has_active_peer = self.peer().is_some_and(|peer| self.cx.transport.is_up(peer))
-            && !self.lock_client.is_released();
         let segments = u64::from(self.cx.settings.reserve_segments) + 2;
-        (is_discardable && is_closed && has_active_peer && self.failed_syncs >= 2)
+        (is_discardable && is_closed && self.may_delete_last_copy())
             .then_some(segments * self.cx.settings.segment_size)
     }
 
@@ -213,7 +222,7 @@ impl Driver {
         );
         self.in_sync_since = is_in_sync.then(|| self.in_sync_since.unwrap_or(now));
         if is_in_sync {
-            self.failed_syncs = 0;
+            self.reset_failed_syncs();
         }
         if let Some((max_copies, reason)) = self.saved_copy_limit(now)
             && self.saved.len() as u64 > max_copies
@@ -241,9 +250,9 @@ impl Driver {
             }
             // A reset is moving the old copy among the saved copies.
             _ if self.reset_task.is_some() => return None,
-            // The newest may be the only copy besides that of the active node, so it is removed
-            // only if removing the others was not enough.
-            Phase::Passive(_) if has_failed_sync => u64::from(self.failed_syncs < 2 || !has_alarm),
+            Phase::Passive(_) if has_failed_sync => {
+                u64::from(!(has_alarm && self.may_delete_last_copy()))
+            }
             Phase::Passive(_) if self.backup_listener.as_ref().is_some_and(is_short) => 1,
             // No active node has accepted this one, so a recovery may need any of the copies.
             _ => return None,

@@ -16,8 +16,8 @@ use runtime::{lease_clock, task};
 use tokio::sync::mpsc::{self, UnboundedSender};
 
 use crate::driver::{Driver, Input, deadline_after, join};
-use crate::merge::{Kind, MergeSession, blocking};
-use crate::transport::PairSession;
+use crate::merge::{MergeSession, blocking};
+use crate::transport::{Kind, PairSession};
 
 const OFFER_INTERVAL: Millis = Millis(1000);
 /// Minimum time between the starts of two automatic merges.
@@ -58,10 +58,13 @@ impl Driver {
         }
     }
 
-    /// Handles a message that belongs to no replication session.
-    pub(super) fn on_merge_message(&mut self, session: PairSession, message: Bytes) {
+    /// Handles a message of a merge. `None` ends the session.
+    pub(super) fn on_merge_message(
+        &mut self,
+        session: PairSession,
+        message: Option<(Kind, Bytes)>,
+    ) {
         let is_copy_idle = self.active.is_none() && self.stop_waiters.is_empty();
-        let message = Kind::decode(message);
         if let Some((_, sender)) = self.merge.link.as_ref().filter(|link| link.0 == session) {
             match message {
                 Some(message) if is_copy_idle => drop(sender.send(message)),
@@ -130,7 +133,7 @@ impl Driver {
         Some(self.open_merge(self.new_session(peer)))
     }
 
-    fn new_session(&self, peer: NodeId) -> PairSession {
+    pub(super) fn new_session(&self, peer: NodeId) -> PairSession {
         PairSession { journal: self.uid, peer, id: rand::random() }
     }
 

@@ -505,7 +505,11 @@ async fn sync_that_runs_out_of_space_removes_the_newest_saved_copy_last() {
     fixture.driver.cx.alarms.set_journal_full(true);
     let marked = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
     *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
-    for remaining in [1, 0] {
+    fixture.add_peer();
+    for remaining in [1, 1, 0] {
+        if remaining == 0 {
+            fixture.driver.on_peer_verified();
+        }
         fixture.finish_reset().await;
         fixture.driver.step(Event::Read(view()));
         assert_eq!(fixture.prune(now).await, remaining);
@@ -583,6 +587,8 @@ async fn stale_copy_makes_room_for_the_state_file_while_the_other_node_is_active
         fixture.handle_next_input(is_deferred).await;
     }
     fixture.add_peer();
+    assert_eq!(fixture.driver.room_to_make(), None, "the active copy may need a repair");
+    fixture.driver.on_peer_verified();
     fixture.driver.failed_syncs = 1;
     retry(&fixture.driver);
     fixture.handle_next_input(is_deferred).await;

@@ -50,7 +50,8 @@ impl JournalModel {
             Some((last, _)) if !is_last => *last,
             _ => highest.max(Seq(from.0 - 1)),
         };
-        MessageScan { records, last_scanned, is_last }
+        let last_assigned = if is_last { last_scanned } else { last_scanned.next() };
+        MessageScan { records, last_scanned, last_assigned, retained: Vec::new() }
     }
 }
 

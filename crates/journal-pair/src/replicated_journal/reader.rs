@@ -17,7 +17,7 @@ use queue_shard::command::{Batch, Command};
 use runtime::task;
 use tokio::sync::{oneshot, watch};
 
-use super::{AttachedBackup, ReplicatedJournal, ReplicationEvent};
+use super::{AttachedBackup, MAX_CHUNK_RECORDS, ReplicatedJournal, ReplicationEvent};
 use crate::backup_copy::digest;
 use crate::transport::PairSession;
 
@@ -33,7 +33,7 @@ type ReadResult = Result<Bytes, ReadError>;
 /// Reads from an active journal without delaying its close, because waits for the backup or for
 /// disk space are unbounded. Methods return `None` once the journal is closed or the session has
 /// ended.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Reader {
     replicated: Weak<ReplicatedJournal>,
     durable: watch::Receiver<Lsn>,
@@ -83,6 +83,75 @@ impl Reader {
             results
         });
         read.await.ok()
+    }
+
+    /// Reads locally once `lsn` and any repairs of the records are durable.
+    async fn read_durable(
+        &mut self,
+        keyspace: KeyspaceId,
+        seqs: &[Seq],
+        mut lsn: Lsn,
+    ) -> Option<Vec<ReadResult>> {
+        loop {
+            self.durable.wait_for(|durable| *durable >= lsn).await.ok()?;
+            let results = self.read_local(keyspace, seqs.to_vec()).await?;
+            if !results.iter().any(|result| matches!(result, Err(ReadError::Unavailable))) {
+                return Some(results);
+            }
+            lsn = self.replicated.upgrade()?.state.lock().last_repair;
+        }
+    }
+
+    /// Reads and repairs the messages of a queue. Fails with the first that remains unreadable.
+    pub(crate) async fn verify(&mut self, queue: QueueId) -> Option<Result<(), Seq>> {
+        let (keyspace, mut from, mut end) = (KeyspaceId::from(queue), Seq(1), Seq(u64::MAX));
+        loop {
+            let (scan_tx, scan_rx) = oneshot::channel();
+            let callback = ScanCallback(Box::new(move |scan| drop(scan_tx.send(scan))));
+            let scan = ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback };
+            self.replicated.upgrade()?.inbox.post(Batch::single(Command::internal(queue, scan)));
+            let MessageScan { mut records, last_scanned, last_assigned, retained } =
+                scan_rx.await.ok()?;
+            // Later publishes must not keep the scan from ending.
+            end = end.min(last_assigned);
+            records.extend(retained.into_iter().map(|seq| (seq, RecordMeta::default())));
+            while !records.is_empty() {
+                let count = records_in_next_chunk(&records);
+                let seqs = records.drain(..count).map(|(seq, _)| seq).collect();
+                let damaged = self.find_unreadable(keyspace, seqs).await?;
+                if !damaged.is_empty() {
+                    let keys = damaged.iter().map(|seq| (keyspace, *seq)).collect();
+                    self.clone().repair_all(keys).await;
+                    if let Some(seq) = self.find_unreadable(keyspace, damaged).await?.first() {
+                        return Some(Err(*seq));
+                    }
+                }
+            }
+            if last_scanned >= end {
+                return Some(Ok(()));
+            }
+            from = last_scanned.next();
+        }
+    }
+
+    /// See [`journal::journal::Journal::check_files`].
+    pub(crate) async fn check_files(&self) -> Option<std::io::Result<()>> {
+        let replicated = self.replicated.upgrade()?;
+        task::spawn_blocking(move || replicated.journal.check_files()).await.ok()
+    }
+
+    async fn find_unreadable(&mut self, keyspace: KeyspaceId, seqs: Vec<Seq>) -> Option<Vec<Seq>> {
+        let results = self.read_durable(keyspace, &seqs, Lsn::default()).await?;
+        // A missing message is transient, released or still being written.
+        let is_unreadable =
+            |result: &ReadResult| !matches!(result, Ok(_) | Err(ReadError::Missing));
+        Some(
+            seqs.into_iter()
+                .zip(&results)
+                .filter(|(_, result)| is_unreadable(result))
+                .map(|(seq, _)| seq)
+                .collect(),
+        )
     }
 
     /// Replaces local errors with the backup's payloads. An error is kept only if no other copy has
@@ -197,19 +266,12 @@ impl Reader {
         session: PairSession,
         keyspace: KeyspaceId,
         records: Vec<(Seq, RecordMeta)>,
-        mut last_lsn: Lsn,
+        last_lsn: Lsn,
     ) -> Option<()> {
         let seqs: Vec<Seq> =
             records[..records_in_next_chunk(&records)].iter().map(|(seq, _)| *seq).collect();
         let up_to = seqs.last().copied().filter(|_| seqs.len() < records.len());
-        let mut results = loop {
-            self.durable.wait_for(|durable| *durable >= last_lsn).await.ok()?;
-            let results = self.read_local(keyspace, seqs.clone()).await?;
-            if !results.iter().any(|result| matches!(result, Err(ReadError::Unavailable))) {
-                break results;
-            }
-            last_lsn = self.replicated.upgrade()?.state.lock().last_repair;
-        };
+        let mut results = self.read_durable(keyspace, &seqs, last_lsn).await?;
         self.repair(keyspace, &seqs, &mut results, None).await;
         self.replicated.upgrade()?.track_media_errors(keyspace, &seqs, &mut results);
         let mut payloads = Vec::with_capacity(seqs.len());

@@ -23,6 +23,7 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::journals::verify_copy;
 use super::replicas;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
@@ -59,10 +60,8 @@ async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/nodes/{node}", request_body = ForgetRequest,
     responses((status = 200, body = ForgetResult), (status = 412)))]
 async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
-    // Outdated metadata would hide the node's newest queues from the checks below.
-    cx.node.sync_metadata().await?;
-    cx.state = cx.node.state();
-    let [name] = cx.params();
+    cx.refresh_state().await?;
+    let [name] = &cx.params().map(str::to_owned);
     let nodes = replicas::resolve_incarnations(&cx, name)?;
     let ForgetRequest { force, keep_members } = cx.decode()?;
     let names = cx.node.node_names();
@@ -86,6 +85,11 @@ async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
     if !nodes.iter().any(is_known) {
         return Err(ApiError::unknown_node(name));
     }
+    if !force {
+        check_journals(&cx, &nodes).await?;
+        verify_remaining_copies(&cx, &nodes).await?;
+        cx.refresh_state().await?;
+    }
     let queues = cx.state.all_queues().map(|queue| &**queue);
     let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
     if !lost_queues.is_empty() && !force {
@@ -96,9 +100,6 @@ async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
             examples(&lost_queues)
         );
         return Err(ApiError::precondition_failed(reason));
-    }
-    if !force {
-        check_journals(&cx, &nodes).await?;
     }
     let recorded: Vec<NodeId> =
         nodes.iter().copied().filter(|node| cx.state.node(*node).is_some()).collect();
@@ -136,8 +137,8 @@ async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
         let body = with_fields(ApiError::unavailable(reason).body(), ForgetResult { queues: rows });
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
     }
-    // A pair may have lost its backup while the members were removed.
-    if !force && !rows.is_empty() {
+    // A pair may have failed over in the meantime.
+    if !force {
         check_journals(&cx, &nodes).await?;
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
@@ -241,6 +242,20 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -
          are in sync, or use --force to accept the loss",
         journals.join(", ")
     )))
+}
+
+/// Fails with 412 if a journal may need its copy on `nodes` to repair a message.
+async fn verify_remaining_copies<N: AdminApi>(
+    cx: &RequestContext<N>,
+    nodes: &[NodeId],
+) -> ApiResult<()> {
+    for journal in cx.state.journals() {
+        let leaving = nodes.iter().find(|node| journal.paired && journal.is_on(**node));
+        if let Some(remaining) = leaving.and_then(|node| journal.peer_of(*node)) {
+            verify_copy(cx, journal, remaining).await?;
+        }
+    }
+    Ok(())
 }
 
 fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {

@@ -129,6 +129,13 @@ impl<N: AdminApi> FromRequestParts<Api<N>> for RequestContext<N> {
 }
 
 impl<N: AdminApi> RequestContext<N> {
+    /// Replaces `state` with current metadata, for checks that must not miss a recent change.
+    pub(super) async fn refresh_state(&mut self) -> ApiResult<()> {
+        self.node.sync_metadata().await?;
+        self.state = self.node.state();
+        Ok(())
+    }
+
     /// Applies a metadata command on behalf of the user. Returns `true` if it created an object.
     pub(super) async fn submit(&self, command: Command) -> Result<bool, Refusal> {
         self.node.submit(command, &self.actor).await

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use admin_api::AdminApi;
 use admin_api::body::journals::{CopyChange, CopyRequest, Journal, JournalRequest};
 use admin_api::body::{NumberOrText, TargetNode};
-use admin_api::request::{AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies};
+use admin_api::request::{
+    AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies, VerifyJournal,
+};
 use axum::http::StatusCode;
 use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
@@ -123,19 +125,48 @@ async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Removes the backup of a journal.
-#[utoipa::path(delete, path = "/journals/{name}/backup", responses((status = 204)))]
+///
+/// Unless `force=true`, fails if the active node cannot read or repair one of its messages.
+#[utoipa::path(delete, path = "/journals/{name}/backup", params(("force" = Option<bool>, Query)),
+    responses((status = 204), (status = 412)))]
 async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     // The metadata names a failed node as active until the backup has taken over.
     let info = fetch_info(&cx, &cx.state, name).await?;
     let is_served = info.active_member().is_some_and(|member| member.node == info.journal.home());
-    if info.journal.paired && info.journal.backup.0 != 0 && !is_served {
+    let has_two_copies = info.journal.paired && info.journal.backup.0 != 0;
+    if has_two_copies && !is_served {
         return Err(ApiError::bad_request(format!(
             "cannot remove the backup of journal '{name}': no node serves it, so the backup may \
              have the only usable copy. Wait for the failover, or start the active node"
         )));
     }
+    if has_two_copies && !cx.query.is_true("force") {
+        verify_copy(&cx, info.journal, info.journal.home()).await?;
+        cx.node.sync_metadata().await?;
+        if cx.node.state().journal(name).is_some_and(|now| now.home() != info.journal.home()) {
+            let reason = format!("journal '{name}' has just failed over; repeat the request");
+            return Err(ApiError::unavailable(reason));
+        }
+    }
     change(&cx, JournalChange::RemoveBackup { name: name.into() }).await
+}
+
+/// Fails with 412 unless `node` serves the journal and can read all its messages.
+pub(super) async fn verify_copy<N: AdminApi>(
+    cx: &RequestContext<N>,
+    journal: &journal::Journal,
+    node: NodeId,
+) -> ApiResult<()> {
+    cx.node.call(node, VerifyJournal { uid: journal.uid.to_string() }).await.map_err(|refusal| {
+        ApiError::precondition_failed(format!(
+            "failed to verify the copy of journal '{}' on {}, which would be the only one: {}; \
+             let both nodes run until they are in sync, or use --force to accept a loss",
+            journal.name,
+            cx.node.node_names().name_of(node),
+            ApiError::from(refusal).reason
+        ))
+    })
 }
 
 /// Lists the journals that exist on disk but not in the metadata.

@@ -130,6 +130,7 @@ impl FakeNode {
                 let is_verified = node == LOCAL_ID && inner.members.iter().any(is_intact);
                 it.reply(is_verified.then_some(()).ok_or_else(unreachable))
             }
+            AdminRequest::VerifyJournal(it) => it.reply(Ok(())),
             AdminRequest::AmendCopy(it) => {
                 let mut copies = inner.copies.iter().flat_map(|entry| &entry.copies);
                 let previous = copies
