@@ -281,7 +281,11 @@ impl State {
         if journal.backup.0 == 0 {
             return Err(Refusal::invalid(format!("journal '{name}' has no backup")));
         }
-        if journal.paired && journal.active.is_none() {
+        // During a takeover, `active` still names the node that has lost the lock.
+        let holder = self.lock(&journal.uid).and_then(|lock| lock.holder.as_ref());
+        let is_served =
+            journal.active.zip(holder).is_some_and(|(active, holder)| active.node == holder.node);
+        if journal.paired && !is_served {
             return Err(Refusal::invalid(format!(
                 "cannot remove the backup of journal '{name}': no node is active, so the newest \
                  copy is unknown"

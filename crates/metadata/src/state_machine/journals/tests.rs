@@ -107,13 +107,16 @@ fn serving_requires_the_lock() {
     state.apply(serve(A, first)).unwrap();
     let release = CoordinationCommand::Release { id: UID.into(), token: first };
     state.apply(Command::Coordinate(release)).unwrap();
+    let remove_backup = || change(JournalChange::RemoveBackup { name: "orders".into() });
+    state.expect_refusal(remove_backup());
     let second = acquire_lock(&mut state, B, 2);
+    state.expect_refusal(remove_backup());
     state.apply(serve(B, second)).unwrap();
     state.expect_refusal(serve(A, first));
     let journal = state.journal("orders").unwrap();
     assert_eq!((journal.home(), journal.term), (NodeId(B), 2));
     // A is now passive, so A is the node that gets removed.
-    state.apply(change(JournalChange::RemoveBackup { name: "orders".into() })).unwrap();
+    state.apply(remove_backup()).unwrap();
     let journal = state.journal("orders").unwrap();
     assert_eq!((journal.node, journal.backup), (NodeId(B), NodeId(0)));
 }
