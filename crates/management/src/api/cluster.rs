@@ -131,8 +131,9 @@ async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
     if failed > 0 {
         let reason = format!(
             "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
-             --keep-members to forget the node anyway, which abandons the data of those members \
-             and also needs --force if they may have the only intact copy"
+             `forget_cluster_node --keep-members` to forget the node anyway, which abandons the \
+             data of those members and also needs --force if they may have the only intact \
+             copy"
         );
         let body = with_fields(ApiError::unavailable(reason).body(), ForgetResult { queues: rows });
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
