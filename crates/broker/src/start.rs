@@ -152,8 +152,8 @@ impl Listener for NodeJournalListener {
     fn on_damage(&self, records: &[(KeyspaceId, Seq)]) {
         if records.is_empty() {
             tracing::error!(
-                "a file of the node's journal was deleted or truncated; moving its readable \
-                 records to other files (check this node's disk)"
+                "a file of the node's journal was deleted, replaced or truncated; moving its \
+                 readable records to other files (check this node's disk)"
             );
         }
         for (keyspace, position) in records {

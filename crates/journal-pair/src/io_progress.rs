@@ -105,6 +105,10 @@ impl File for MonitoredFile {
         self.io_progress.track(self.file.length())
     }
 
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.io_progress.track(self.file.is_at(path))
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         self.io_progress.track(self.file.read_at(buffer, offset))
     }

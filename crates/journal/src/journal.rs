@@ -39,7 +39,6 @@ use crate::{scrub, table};
 /// that are not durable may be lost, and the next open has to scan the last segment.
 pub struct Journal {
     shared: Arc<SharedState>,
-    disk: Arc<dyn Disk>,
     dir: PathBuf,
     /// `None` after shutdown.
     executor: Option<Executor>,
@@ -84,7 +83,7 @@ impl Journal {
         let (write_delay, dir) = (options.write_delay, options.dir.clone());
         let submit_queue = Arc::new(SubmitQueue::default());
         let JournalParts { writer, worker, recovery, lock, index, stats } =
-            recovery::open(options, Arc::clone(&disk), &submit_queue)?;
+            recovery::open(options, disk, &submit_queue)?;
         let shared = Arc::new(SharedState {
             submit_queue,
             durable: AtomicU64::new(0),
@@ -120,7 +119,7 @@ impl Journal {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(stall::watch(Arc::downgrade(&shared)));
         }
-        let journal = Self { shared, disk, dir, executor: Some(executor), _lock: lock };
+        let journal = Self { shared, dir, executor: Some(executor), _lock: lock };
         Ok((journal, recovery))
     }
 
@@ -200,13 +199,13 @@ impl Journal {
         self.count_reads(|stats| table::list(&self.shared.index, keyspace, seqs, stats))
     }
 
-    /// Checks that no segment with records has been deleted. Reads cannot tell, because the file
+    /// Checks that no segment has been deleted or replaced. Reads cannot tell, because the file
     /// stays open until the scrub has moved its records. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Names the first missing file.
+    /// Names the first such file.
     pub fn check_files(&self) -> io::Result<()> {
-        scrub::check_present(&*self.disk, &self.dir, &self.shared.index)
+        scrub::check_present(&self.dir, &self.shared.index)
     }
 
     /// Returns a handle with which to measure keyspaces.

@@ -32,7 +32,8 @@ pub trait Listener: Send + Sync {
     /// The scrub or a read has found that the live `records` are damaged on disk. They are reported
     /// again, by every scrub pass and failed read, until they are released.
     ///
-    /// An empty slice means damage of unknown extent: a segment in use was deleted or truncated.
+    /// An empty slice means damage of unknown extent: a segment in use was deleted, replaced or
+    /// truncated.
     /// The journal then relocates the records that it can still read and reports the others.
     fn on_damage(&self, _records: &[(KeyspaceId, Seq)]) {}
 

@@ -164,14 +164,16 @@ impl Manifest {
         self.sync()
     }
 
-    /// Syncs pending updates, and writes the file again if it was damaged or deleted. Returns
-    /// whether it was.
+    /// Syncs pending updates, and writes the file again if it was damaged, deleted or replaced.
+    /// Returns whether it was.
     pub(crate) fn scrub(&self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
         self.sync_if_dirty()?;
         let mut manifest = self.0.lock();
         if let Some(found) = Self::open(disk, dir, Access::Read)? {
             let found = found.0.lock();
-            if found.image.starts_with(&manifest.image) {
+            if found.image.starts_with(&manifest.image)
+                && manifest.file.is_at(&dir.join(IDENTITY_FILE))?
+            {
                 return Ok(false);
             }
             if Identity::decode(&found.image) != Identity::decode(&manifest.image) {

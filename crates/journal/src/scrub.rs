@@ -1,13 +1,12 @@
 //! The background scrub, which finds damage in an open journal. It runs on the segment worker.
 //!
-//! Every few seconds it checks that the files exist and have their length. A *pass* verifies the
-//! checksums of one segment after another, at a limited rate.
+//! Every few seconds it checks that the files are in place and have their length. A *pass*
+//! verifies the checksums of one segment after another, at a limited rate.
 //!
 //! The segment's tables identify the live records in a damaged range, which the writer reports to
-//! the listener. The writer also compacts the segment and removes it. A deleted file loses no
-//! record that way, because it is still open.
+//! the listener. The writer also compacts the segment and removes it. A deleted or replaced file
+//! loses no record that way, because it is still open.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,12 +15,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Disk, File, is_out_of_descriptors};
+use crate::disk::{File, is_out_of_descriptors};
 use crate::format::{RECORDS_OFFSET, SegmentHeader};
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::options::Options;
 use crate::scan::{find_corruptions, is_summary_intact, read_header};
-use crate::segment_worker::{SegmentWorker, file_name, is_disk_full, parse_slot};
+use crate::segment_worker::{SegmentWorker, file_name, is_disk_full};
 use crate::table;
 
 /// Maximum time between two checks of the files.
@@ -47,7 +46,7 @@ pub(crate) struct ScrubOutcome {
     pub(crate) bytes: u64,
     pub(crate) ends_pass: bool,
     pub(crate) damaged_files: u64,
-    /// A segment in use was deleted or truncated.
+    /// A segment in use was deleted, replaced or truncated.
     pub(crate) has_lost_file: bool,
 }
 
@@ -70,23 +69,22 @@ fn has_records(segment: &Segment) -> bool {
         && segment.written > RECORDS_OFFSET
 }
 
-/// Fails if the file of a segment with records is missing. Can run on any thread.
-pub(crate) fn check_present(disk: &dyn Disk, dir: &Path, index: &Mutex<Index>) -> io::Result<()> {
-    let in_use = || -> BTreeSet<(Slot, u64)> {
-        let index = index.lock();
-        let segments = (0..).zip(&index.segments).filter(|(_, segment)| has_records(segment));
-        segments.map(|(slot, segment)| (slot, segment.generation)).collect()
+/// Fails if the file of a segment was deleted or replaced. Can run on any thread.
+pub(crate) fn check_present(dir: &Path, index: &Mutex<Index>) -> io::Result<()> {
+    let file_in_use = |slot: Slot| {
+        let segment = &index.lock().segments[slot as usize];
+        segment.file.clone().filter(|_| segment.state != SegmentState::Retiring)
     };
-    // The worker can create and remove segments during the listing.
-    let before = in_use();
-    let present: BTreeSet<Slot> =
-        disk.list(dir)?.iter().filter_map(|name| parse_slot(name)).collect();
-    match before.intersection(&in_use()).find(|(slot, _)| !present.contains(slot)) {
-        Some((slot, _)) => {
-            Err(io::Error::other(format!("{} was deleted", dir.join(file_name(*slot)).display())))
+    let slots = index.lock().segments.len();
+    for slot in (0..).take(slots) {
+        let Some(file) = file_in_use(slot) else { continue };
+        let path = dir.join(file_name(slot));
+        // The worker can remove the segment meanwhile.
+        if !file.is_at(&path)? && file_in_use(slot).is_some_and(|now| Arc::ptr_eq(&now, &file)) {
+            return Err(io::Error::other(format!("{} was deleted or replaced", path.display())));
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 impl SegmentWorker {
@@ -131,17 +129,17 @@ impl SegmentWorker {
         Ok(outcome)
     }
 
-    /// Only this worker creates and removes segment files, so the listing cannot be outdated.
+    /// Only this worker creates and removes segment files, so any other change is damage.
     fn check_files(&self, outcome: &mut ScrubOutcome) -> io::Result<()> {
-        let names = self.disk.list(&self.dir)?;
-        let present: BTreeSet<Slot> = names.iter().filter_map(|name| parse_slot(name)).collect();
+        // Fails if the whole directory is gone.
+        self.disk.list(&self.dir)?;
         let files: Vec<(Slot, Arc<dyn File>, u64)> = (0..)
             .zip(&self.index.lock().segments)
             .filter(|(_, segment)| !segment.damaged && segment.state != SegmentState::Retiring)
             .filter_map(|(slot, segment)| Some((slot, segment.file.clone()?, segment.bytes)))
             .collect();
         for (slot, file, bytes) in files {
-            if !present.contains(&slot) || file.length().is_ok_and(|length| length < bytes) {
+            if self.is_unlinked(slot, &*file) || file.length().is_ok_and(|length| length < bytes) {
                 outcome.has_lost_file |= has_records(&self.index.lock().segments[slot as usize]);
                 drop(self.verify_segment(slot, outcome));
                 self.index.lock().mark_damaged(slot);

@@ -48,7 +48,7 @@ const MAX_COLLECT_RECORDS: usize = 8192;
 pub(crate) enum Job {
     /// Create and preallocate a free segment file.
     Prepare { slot: Slot, bytes: u64 },
-    /// Durably mark a segment as free, and delete the file if `remove` is set.
+    /// Durably mark a segment as free, and delete the file if `remove` is set or it was replaced.
     Retire { slot: Slot, file: Arc<dyn File>, header: SegmentHeader, remove: bool },
     /// Remove a free segment.
     Remove { slot: Slot },
@@ -223,10 +223,16 @@ impl SegmentWorker {
                 self.manifest.set(slot, None)?;
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;
-                if remove {
+                let is_unlinked = self.is_unlinked(slot, &*file);
+                let removed = remove || is_unlinked;
+                if removed {
                     self.remove(slot)?;
                 }
-                Ok(JobResult::Retired { slot, removed: remove })
+                // A copy that replaced the file is not marked free, so it must not reappear.
+                match is_unlinked.then(|| self.disk.sync_dir(&self.dir)) {
+                    Some(Err(error)) if !is_out_of_descriptors(&error) => Err(error),
+                    _ => Ok(JobResult::Retired { slot, removed }),
+                }
             }
             Job::Remove { slot } => {
                 self.remove(slot)?;
@@ -251,6 +257,11 @@ impl SegmentWorker {
             Job::Scrub { now } => self.scrub(now).map(JobResult::Scrubbed),
             Job::CheckSpace => Ok(JobResult::FreeSpace { free: self.disk.free_bytes(&self.dir)? }),
         }
+    }
+
+    /// Whether the segment's open file is known to have been deleted or replaced.
+    pub(crate) fn is_unlinked(&self, slot: Slot, file: &dyn File) -> bool {
+        matches!(file.is_at(&self.path(slot)), Ok(false))
     }
 
     fn path(&self, slot: Slot) -> PathBuf {

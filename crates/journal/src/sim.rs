@@ -514,6 +514,10 @@ impl File for SimFile {
         Ok(self.state.lock().inodes[&self.inode].cached.length)
     }
 
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        Ok(self.state.lock().names.get(path) == Some(&self.inode))
+    }
+
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let state = self.state.lock();
         if state.offline || self.epoch != state.epoch {

@@ -80,7 +80,7 @@ pub(crate) struct StepOutput {
     pub(crate) reserved_durable: Option<Lsn>,
     /// Change of the disk-full state for the listener.
     pub(crate) full: Option<bool>,
-    /// A segment in use was deleted or truncated.
+    /// A segment in use was deleted, replaced or truncated.
     pub(crate) has_lost_file: bool,
     /// Damaged live records for the listener.
     pub(crate) damaged_records: Vec<Key>,

@@ -75,6 +75,8 @@ pub trait LockGuard: Send + Sync + fmt::Debug {}
 /// writes is unknown.
 pub trait File: Send + Sync + fmt::Debug {
     fn length(&self) -> io::Result<u64>;
+    /// Returns whether `path` refers to this file; `false` if it was deleted, moved or replaced.
+    fn is_at(&self, path: &Path) -> io::Result<bool>;
     /// Reads at `offset` until the buffer is full or the file ends. Returns the number of bytes
     /// read.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;

@@ -168,18 +168,20 @@ fn backup_is_not_given_up_while_the_active_copy_needs_it() {
 
 /// The active node can still read a deleted segment, but would lose it in a restart.
 #[test]
-fn backup_is_not_given_up_while_a_segment_is_deleted() {
+fn backup_is_not_given_up_while_a_segment_is_deleted_or_replaced() {
     let cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
     publish(&cluster, 0, 0..1);
-    for entry in fs::read_dir(journal_dir(&cluster, 0).join("data")).unwrap() {
-        let path = entry.unwrap().path();
-        if path.extension().is_some_and(|extension| extension == "seg") {
-            fs::remove_file(path).unwrap();
+    let entries = fs::read_dir(journal_dir(&cluster, 0).join("data")).unwrap();
+    let mut segments: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    segments.retain(|path| path.extension().is_some_and(|extension| extension == "seg"));
+    for is_replaced in [false, true] {
+        for path in &segments {
+            if is_replaced { fs::write(path, []) } else { fs::remove_file(path) }.unwrap();
         }
+        let refused = cluster.api(0).delete("journals/j/backup");
+        assert_eq!(refused.status, 412);
+        assert!(refused.json()["reason"].to_string().contains("was deleted or replaced"));
     }
-    let refused = cluster.api(0).delete("journals/j/backup");
-    assert_eq!(refused.status, 412);
-    assert!(refused.json()["reason"].to_string().contains("was deleted"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! them as ordinary corruption and still finds the surrounding records.
 
 use std::io;
+use std::path::Path;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -63,6 +64,10 @@ impl<'a> TolerantReader<'a> {
 impl File for TolerantReader<'_> {
     fn length(&self) -> io::Result<u64> {
         self.file.length()
+    }
+
+    fn is_at(&self, path: &Path) -> io::Result<bool> {
+        self.file.is_at(path)
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {

@@ -106,6 +106,49 @@ fn scrub_reports_only_unreadable_records_and_preserves_the_others() {
     assert!(reported > 0);
 }
 
+fn replace_by_copy(sim: &SimDisk, path: &Path) {
+    let bytes = sim.bytes(path).unwrap();
+    let copy = sim.create(path).unwrap();
+    copy.write_at(&bytes, 0).and_then(|()| copy.sync()).unwrap();
+    sim.sync_dir(path.parent().unwrap()).unwrap();
+}
+
+#[test]
+fn records_survive_the_replacement_of_all_files_by_copies() {
+    for count in [1, 2] {
+        let (sim, dir, mut now) = (SimDisk::new(1), Path::new("/journal"), Duration::ZERO);
+        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+        let options = Options { scrub_rate: u64::MAX, ..options(dir) };
+        let mut journal = InlineJournal::open(options, Arc::clone(&disk)).unwrap().0;
+        apply(&mut journal, &mut now, vec![put(1, 1, b"before")]);
+        sim.paths().iter().for_each(|path| replace_by_copy(&sim, path));
+        if count == 2 {
+            apply(&mut journal, &mut now, vec![put(1, 2, b"after")]);
+        }
+        // The files are checked only once in this time.
+        run_for(&mut journal, &mut now, 8);
+        sim.crash();
+        assert_eq!(recovered_records(open(&disk, dir).1).len(), count);
+    }
+}
+
+#[test]
+fn copy_that_replaced_a_segment_does_not_outlive_it() {
+    for seed in 0..8 {
+        let (sim, dir, mut now) = (SimDisk::new(seed), Path::new("/journal"), Duration::ZERO);
+        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+        let mut journal = open_scrubbed(&disk, dir, 0);
+        apply(&mut journal, &mut now, (1..=100).map(|seq| put(1, seq, &[7; 1500])).collect());
+        let path = dir.join("00000001.seg");
+        replace_by_copy(&sim, &path);
+        let copy = sim.bytes(&path);
+        apply(&mut journal, &mut now, vec![release(1, 1, 100)]);
+        run_for(&mut journal, &mut now, 2);
+        sim.crash();
+        assert!(sim.bytes(&path) != copy, "seed {seed}");
+    }
+}
+
 #[test]
 fn manifest_is_synced_while_the_scrub_is_disabled() {
     for seed in 0..16 {
