@@ -94,6 +94,10 @@ impl Decoder {
         Self { buffer, start: 0, end: 0, expected, consumer_tag, route, last_tag: 0, blocked: None }
     }
 
+    pub(crate) fn capacity(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// The reason from `connection.blocked`, while the connection is blocked.
     pub fn blocked(&self) -> Option<&str> {
         self.blocked.as_deref()

@@ -79,6 +79,7 @@ pub struct Client {
     /// The product name and version that the broker reports, with `?` for a missing part.
     pub server_version: String,
     socket: Box<dyn Socket>,
+    read_since_yield: usize,
     heartbeat: Duration,
     sent_at: Instant,
     received_at: Instant,
@@ -98,6 +99,7 @@ impl Client {
             frame_max: FRAME_MAX_RANGE.1,
             server_version: String::new(),
             socket,
+            read_since_yield: 0,
             heartbeat: Duration::ZERO,
             sent_at: Instant::now(),
             received_at: Instant::now(),
@@ -186,6 +188,12 @@ impl Client {
     /// # Errors
     /// Fails if the connection is lost, or the broker misses two heartbeats.
     pub async fn drive_io(&mut self) -> Result<(), Error> {
+        // Tokio's budget counts reads instead of bytes, so a broker that sends without pause would
+        // hold the thread for megabytes at a time.
+        if self.read_since_yield >= self.input.capacity() {
+            self.read_since_yield = 0;
+            tokio::task::yield_now().await;
+        }
         std::future::poll_fn(|cx| {
             let mut socket = Pin::new(&mut self.socket);
             // Reading comes first, so that a failed write does not hide the broker's reason.
@@ -197,6 +205,7 @@ impl Client {
                 return Poll::Ready(Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()));
             }
             self.input.commit(count);
+            self.read_since_yield += count;
             let mut has_written = false;
             if !self.output.is_empty() {
                 let mut slices = [IoSlice::new(&[]); 16];
@@ -294,7 +303,7 @@ mod tests {
 
     /// Opens a client on a broker that sends `script` and then stays silent.
     async fn open_error(mut script: OutputBuffer) -> Error {
-        let (mut broker, socket) = tokio::io::duplex(1 << 16);
+        let (mut broker, socket) = tokio::io::duplex(1 << 20);
         broker.write_all_buf(&mut script).await.unwrap();
         let options = Options {
             name: "test",
@@ -305,6 +314,21 @@ mod tests {
             tick: Duration::from_millis(500),
         };
         Client::open(Box::new(socket), options).await.unwrap_err()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flooded_client_yields_after_each_read_buffer() {
+        let mut script = OutputBuffer::new();
+        let count = 32 * Decoder::new(0).capacity() / frame::HEARTBEAT.len();
+        script.tail().extend_from_slice(&frame::HEARTBEAT.repeat(count));
+        script.tail().extend_from_slice(b"not a frame");
+        let (mut open, mut polls) = (Box::pin(open_error(script)), 0);
+        let counted = std::future::poll_fn(|cx| {
+            polls += 1;
+            open.as_mut().poll(cx)
+        });
+        assert!(matches!(counted.await, Error::Protocol(_)));
+        assert!(polls >= 32, "{polls}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -86,6 +86,8 @@ async fn forward(
         }
         while let Some(event) = client.input.next_event()? {
             unconfirmed.on_event(&event, |result| channels.emit(result))?;
+            // Each returned message takes a scan of the unconfirmed ones.
+            tokio::task::consume_budget().await;
         }
     }
 }
