@@ -2,7 +2,8 @@
 //!
 //! It has no task of its own. The caller repeatedly fills [`Client::output`], awaits
 //! [`Client::drive_io`] and takes events from [`Client::input`]. The broker is not trusted: whatever
-//! it sends passes through a read buffer of fixed size.
+//! it sends passes through a read buffer of fixed size. Methods are costly to parse, so a caller
+//! yields after each one that it has not requested.
 
 mod decoder;
 
@@ -174,9 +175,12 @@ impl Client {
                 Some(Event::Method(reply @ (AMQPClass::Channel(_) | AMQPClass::Connection(_)))) => {
                     return Ok(reply);
                 }
+                Some(Event::Method(reply)) if !is_closing => return Ok(reply),
+                Some(ignored @ (Event::Method(_) | Event::Blocked)) => {
+                    drop(ignored);
+                    tokio::task::yield_now().await;
+                }
                 Some(_) if is_closing => {}
-                Some(Event::Method(reply)) => return Ok(reply),
-                Some(Event::Blocked) => {}
                 Some(_) => return Err(Error::UNSOLICITED),
             }
         }
@@ -317,10 +321,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn flooded_client_yields_after_each_read_buffer() {
+    async fn flooded_client_yields_after_each_read_buffer_and_unrequested_method() {
+        let heartbeats =
+            frame::HEARTBEAT.repeat(Decoder::new(0).capacity() / frame::HEARTBEAT.len());
+        let unblocked = AMQPClass::Connection(Connection::Unblocked(<_>::default()));
         let mut script = OutputBuffer::new();
-        let count = 32 * Decoder::new(0).capacity() / frame::HEARTBEAT.len();
-        script.tail().extend_from_slice(&frame::HEARTBEAT.repeat(count));
+        for _ in 0..32 {
+            script.tail().extend_from_slice(&heartbeats);
+            method::write_method(script.tail(), 0, &unblocked);
+        }
         script.tail().extend_from_slice(b"not a frame");
         let (mut open, mut polls) = (Box::pin(open_error(script)), 0);
         let counted = std::future::poll_fn(|cx| {
@@ -328,7 +337,8 @@ mod tests {
             open.as_mut().poll(cx)
         });
         assert!(matches!(counted.await, Error::Protocol(_)));
-        assert!(polls >= 32, "{polls}");
+        // A read falls short of a buffer if a partial frame remains, so a turn can take two reads.
+        assert!(polls >= 32 + 16, "{polls}");
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,6 +17,8 @@ use super::budget::HeldMessage;
 use super::stream::Position;
 
 pub(super) const MAX_COMMANDS_PER_BATCH: usize = 1024;
+/// The size of the messages after which a task yields. Dense headers take milliseconds for this.
+pub(super) const YIELD_BYTES: usize = 256 << 10;
 
 /// How often a source without a consumer redeclares its queue, so that `x-expires` does not delete
 /// the messages that wait for the destination.

@@ -159,6 +159,8 @@ pub(super) struct Link {
     resubscribe_at: Option<Duration>,
     /// Since when the shovel has competed for memory, and the last tag that it held then.
     contention: Option<(Duration, u64)>,
+    /// Confirms can end the contention. Checking takes a scan, so it is done once per poll.
+    has_new_confirms: bool,
     /// The last time at which the shovel had a consumer, or an end that was not open.
     responsive_at: Duration,
     /// The tags of the unforwardable messages. A defined stream keeps them without one.
@@ -290,8 +292,7 @@ impl Link {
                 }
                 self.forwarded += 1;
                 self.is_message_at_fault = false;
-                self.contention
-                    .take_if(|(_, last)| self.window.iter().all(|held| held.tag > *last));
+                self.has_new_confirms = true;
                 if self.forwarded >= self.recovered_at {
                     self.stall_timeout = STALL_TIMEOUT;
                 }
@@ -402,6 +403,9 @@ impl Link {
     /// `is_contended` says whether the shovel waits for memory, or holds some that another needs.
     pub(super) fn poll(&mut self, now: Duration, is_contended: bool) -> Vec<Action> {
         self.actions.extend(self.cursor.poll(now).map(Action::Warn));
+        if std::mem::take(&mut self.has_new_confirms) {
+            self.contention.take_if(|(_, last)| self.window.iter().all(|held| held.tag > *last));
+        }
         if !self.is_stopping && !self.is_finished() {
             if self.source.begin_opening(now) {
                 self.actions.push(Action::OpenSource);

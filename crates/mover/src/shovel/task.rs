@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::budget::ShovelBudget;
 use super::endpoint::{
     Channels, DestinationChannels, DestinationEvent, EndpointResult, Publish, PublishRefusal,
-    SourceChannels, SourceCommand, SourceEvent,
+    SourceChannels, SourceCommand, SourceEvent, YIELD_BYTES,
 };
 use super::link::{Action, Link};
 use super::rewrite::Rewriter;
@@ -177,10 +177,11 @@ pub(super) async fn run(
     };
     let mut stop = pin!(stop);
     let exit = loop {
-        driver.poll();
+        driver.poll().await;
         if driver.link.is_finished() {
             break Exit::Finished;
         }
+        tokio::task::yield_now().await;
         tokio::select! {
             biased;
             () = &mut stop => break Exit::Stopped,
@@ -192,7 +193,7 @@ pub(super) async fn run(
     let confirmed = async {
         while driver.link.has_in_flight() {
             driver.wait_for_input().await;
-            driver.poll();
+            driver.poll().await;
         }
     };
     drop(timeout(STOP_TIMEOUT, confirmed).await);
@@ -245,11 +246,12 @@ impl Driver {
         }
     }
 
-    /// Performs the link's actions and publishes its progress.
-    fn poll(&mut self) {
+    /// Performs the link's actions and publishes its progress. Waits only between publishes.
+    async fn poll(&mut self) {
         let Self { cx, link, source, destination, warned_at, .. } = self;
         let (vhost, shovel) = (&*cx.parameter.vhost, &*cx.parameter.name);
         let now_ms = runtime::clock::system_time_ms();
+        let mut bytes = 0;
         for action in link.poll(self.started_at.elapsed(), cx.budget.is_contended()) {
             match action {
                 Action::OpenSource => source.open(cx, ShovelContext::run_source),
@@ -259,6 +261,11 @@ impl Driver {
                 Action::Warn(warning) => tracing::warn!(vhost, shovel, "{warning}"),
                 Action::Source(command) => source.send(command),
                 Action::Publish(mut publish) => {
+                    if bytes >= YIELD_BYTES {
+                        bytes = 0;
+                        tokio::task::yield_now().await;
+                    }
+                    bytes += publish.held.message.encoded_len();
                     publish.held.message = cx.rewriter.apply(&publish.held.message, now_ms / 1000);
                     destination.send(publish);
                 }

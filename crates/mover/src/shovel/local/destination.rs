@@ -10,7 +10,7 @@ use model::message::Message;
 use super::{CHANNEL, Connection, ShovelContext, connect, ensure_queue, failure};
 use crate::shovel::endpoint::{
     DestinationChannels, DestinationEvent, EndpointResult, MAX_COMMANDS_PER_BATCH, Publish,
-    PublishRefusal,
+    PublishRefusal, YIELD_BYTES,
 };
 
 /// Runs a destination in this cluster; see [`crate::shovel::endpoint`].
@@ -34,10 +34,13 @@ pub(in crate::shovel) async fn run_destination(
     let mut confirms = PendingConfirms::default();
     loop {
         backlog.extend(received.drain(..));
+        let mut bytes = 0;
         while !is_blocked
+            && bytes < YIELD_BYTES
             && connection.gateway.has_capacity()
             && let Some(Publish { number, held }) = backlog.pop_front()
         {
+            bytes += held.message.encoded_len();
             match publish(cx, &mut connection, number, &held.message).await? {
                 Some(refusal) => channels.emit(DestinationEvent::Settled(number, Err(refusal))),
                 None => confirms.count += 1,
@@ -46,6 +49,10 @@ pub(in crate::shovel) async fn run_destination(
         }
         connection.channel.unconfirmed = confirms.count as u64;
         connection.gateway.end_of_batch();
+        // Returns are posted at once, so the wait below may not yield.
+        if bytes > 0 {
+            tokio::task::yield_now().await;
+        }
         tokio::select! {
             biased;
             events = connection.wait(!is_blocked && !backlog.is_empty()) => {

@@ -86,8 +86,9 @@ async fn forward(
         }
         while let Some(event) = client.input.next_event()? {
             unconfirmed.on_event(&event, |result| channels.emit(result))?;
-            // Each returned message takes a scan of the unconfirmed ones.
-            tokio::task::consume_budget().await;
+            if matches!(event, Event::Blocked) {
+                tokio::task::yield_now().await;
+            }
         }
     }
 }
@@ -101,8 +102,10 @@ struct Unconfirmed {
     /// By sequence number.
     publishes: BTreeMap<u64, Sent>,
     last_sequence: u64,
-    /// Each return takes a scan, so there may be no more of them than publishes.
-    returns: u64,
+    /// The publishes by checksum.
+    groups: BTreeMap<u32, Group>,
+    /// The last sequence number at the time of a return that matched no publish.
+    returned_through: u64,
     /// The checksum of the message that is being returned.
     returned: Hasher,
 }
@@ -111,7 +114,14 @@ struct Unconfirmed {
 struct Sent {
     number: u64,
     checksum: u32,
-    is_returned: bool,
+}
+
+/// Publishes with the same route and body.
+#[derive(Debug, Default)]
+struct Group {
+    count: usize,
+    /// The last sequence number at the time when one of them was returned.
+    returned_through: u64,
 }
 
 impl Unconfirmed {
@@ -120,7 +130,8 @@ impl Unconfirmed {
         hasher.update(route);
         hasher.update(body);
         self.last_sequence += 1;
-        let sent = Sent { number, checksum: hasher.finalize(), is_returned: false };
+        let sent = Sent { number, checksum: hasher.finalize() };
+        self.groups.entry(sent.checksum).or_default().count += 1;
         self.publishes.insert(self.last_sequence, sent);
     }
 
@@ -134,12 +145,11 @@ impl Unconfirmed {
                 self.returned.update(bytes);
             }
             Event::Properties(_) | Event::Blocked => {}
-            Event::End if self.returns < self.last_sequence => {
-                self.returns += 1;
+            Event::End => {
                 let checksum = std::mem::take(&mut self.returned).finalize();
-                let is_known = self.publishes.values().any(|sent| sent.checksum == checksum);
-                for sent in self.publishes.values_mut() {
-                    sent.is_returned |= !is_known || sent.checksum == checksum;
+                match self.groups.get_mut(&checksum) {
+                    Some(group) => group.returned_through = self.last_sequence,
+                    None => self.returned_through = self.last_sequence,
                 }
             }
             Event::Confirm(
@@ -148,8 +158,14 @@ impl Unconfirmed {
             ) => {
                 let first = if multiple { 0 } else { delivery_tag };
                 while let Some((&sequence, _)) = self.publishes.range(first..=delivery_tag).next()
-                    && let Some(Sent { number, is_returned, .. }) = self.publishes.remove(&sequence)
+                    && let Some(Sent { number, checksum }) = self.publishes.remove(&sequence)
                 {
+                    let group = self.groups.get_mut(&checksum).expect("a publish has a group");
+                    let is_returned = sequence <= group.returned_through.max(self.returned_through);
+                    group.count -= 1;
+                    if group.count == 0 {
+                        self.groups.remove(&checksum);
+                    }
                     let result = match confirm {
                         _ if is_returned => Err(PublishRefusal::Unroutable),
                         Settlement::Ack { .. } => Ok(()),

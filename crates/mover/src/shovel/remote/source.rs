@@ -161,7 +161,7 @@ impl Source<'_> {
                 result = self.client.drive_io() => result?,
             }
             while self.has_memory() {
-                match self.read_event() {
+                match self.read_event().await {
                     Ok(true) => {}
                     Ok(false) => break,
                     Err(error) => self.on_error(error).await?,
@@ -297,7 +297,7 @@ impl Source<'_> {
     }
 
     /// Handles one event. Returns `false` if there is none.
-    fn read_event(&mut self) -> Result<bool, Error> {
+    async fn read_event(&mut self) -> Result<bool, Error> {
         let Some(event) = self.client.input.next_event()? else { return Ok(false) };
         match (event, &mut self.consumer) {
             (Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_))), consumer)
@@ -354,7 +354,11 @@ impl Source<'_> {
                 self.consumer = Consumer::None;
                 self.channels.emit(SourceEvent::Paused);
             }
-            (Event::Method(_) | Event::Confirm(_) | Event::Blocked, _) => {}
+            (ignored @ (Event::Method(_) | Event::Confirm(_) | Event::Blocked), _) => {
+                // Its parsed tables are outside the memory budget.
+                drop(ignored);
+                tokio::task::yield_now().await;
+            }
         }
         Ok(true)
     }
