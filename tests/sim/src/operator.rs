@@ -84,6 +84,8 @@ pub(crate) struct Operator {
     pub(crate) size: Cell<usize>,
     /// Whether the victim's disk may be damaged, which entitles its node to exit.
     pub(crate) is_victim_damaged: Cell<bool>,
+    /// Whether the victim's copy of the pair was damaged while its node was running.
+    pub(crate) has_latent_pair_damage: Cell<bool>,
     /// The lowest and highest clock skew that any node has had, in milliseconds.
     pub(crate) clock_skew_range: Cell<(i64, i64)>,
 }
@@ -94,6 +96,7 @@ impl Operator {
             size: Cell::new(plan.nodes),
             plan,
             is_victim_damaged: Cell::new(false),
+            has_latent_pair_damage: Cell::new(false),
             clock_skew_range: Cell::new((0, 0)),
         }
     }
@@ -162,9 +165,29 @@ impl Operator {
         let restarts = Cell::new(0);
         eventually("become healthy", async || {
             self.restart_failed_node(&restarts);
-            self.check_healthy().await
+            let health = self.check_healthy().await;
+            if let Err(error) = &health {
+                self.adopt_damaged_copy(&format!("{error:#}")).await?;
+            }
+            health
         })
         .await;
+    }
+
+    /// If the other node fails before latent damage is found, the damaged copy becomes the only
+    /// current one. Adopting it, as the manual advises, must recover all messages.
+    async fn adopt_damaged_copy(&self, problem: &str) -> Result<()> {
+        if self.has_latent_pair_damage.get()
+            && problem.contains("an operator must choose")
+            && problem.contains("its copy has lost data")
+        {
+            let victim = self.plan.victim;
+            let body = json!({"node": node_name(victim), "force": true, "confirm": JOURNAL});
+            http::request(victim, "POST", &format!("journals/{JOURNAL}/adopt"), &body).await?;
+            self.has_latent_pair_damage.set(false);
+            trace::count("copies adopted by the operator");
+        }
+        Ok(())
     }
 
     /// Restarts the victim if it has exited, and replaces its disk if that does not help.

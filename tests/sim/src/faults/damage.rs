@@ -45,7 +45,10 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
             others
         }
     };
-    damage_file(&host(victim).disk.borrow(), fault);
+    let path = damage_file(&host(victim).disk.borrow(), fault);
+    if stopped.is_empty() && path.starts_with("/data/journals") {
+        operator.has_latent_pair_damage.set(true);
+    }
     operator.is_victim_damaged.set(true);
     crate::trace::expect_loss();
     for node in stopped {
@@ -54,7 +57,8 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
     }
 }
 
-fn damage_file(disk: &SimDisk, fault: Fault) {
+/// Damages a random file and returns its path.
+fn damage_file(disk: &SimDisk, fault: Fault) -> PathBuf {
     // Segments are preallocated with zeros. Damage matters most where they hold data.
     let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
     let files: Vec<(PathBuf, Vec<u8>)> = disk
@@ -74,6 +78,7 @@ fn damage_file(disk: &SimDisk, fault: Fault) {
         Fault::TruncatedFile => disk.truncate(path, offset as u64),
         _ => disk.remove(path).expect("the file exists"),
     }
+    path.clone()
 }
 
 pub(super) fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
