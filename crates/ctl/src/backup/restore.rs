@@ -30,12 +30,14 @@ use super::{
 };
 use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};
-use crate::exit::{CommandError, Result};
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::to_text;
 use crate::run::CommandContext;
 
 /// Each command takes a disk sync, and a request must finish within `--timeout`.
 const COMMANDS_PER_REQUEST: usize = 64;
+/// How long the final count waits for a queue that is failing over.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far the clock of a backup may be ahead of that of its restore.
 const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
@@ -94,7 +96,7 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
         })
     });
     let mut restore = Restore { run_id, expiring: expiring.collect(), accept_message_loss };
-    let Progress { totals, .. } = restore.execute(cx, &mut backup, &plan).map_err(|error| {
+    let (totals, is_complete) = restore.execute(cx, &mut backup, &plan).map_err(|error| {
         let advice = if restore.run_id.is_empty() {
             "Fix the cause, then repeat the restore"
         } else {
@@ -102,7 +104,13 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
         };
         CommandError::new(error.exit, format!("{}. {advice}", error.reason))
     })?;
-    Progress { totals, ..verified }.print_summary(cx, backup.checksum)
+    Progress { totals, ..verified }.print_summary(cx, backup.checksum)?;
+    if is_complete || accept_message_loss {
+        return Ok(());
+    }
+    let reason = "the restore has finished, but queues may lack messages that have not expired; \
+        read the warnings above, and keep the backup";
+    Err(CommandError::new(Exit::Incomplete, reason))
 }
 
 /// Runs all checks that do not depend on the target.
@@ -300,21 +308,32 @@ fn warn_if_stream_loses(definitions: &State, saved: &SavedQueue) -> bool {
     is_over_limit || is_from_future
 }
 
-/// The number of messages sent to each queue, without dead letters, by virtual host and name.
-type SentCounts = BTreeMap<(String, String), u64>;
+/// The number of messages sent to a queue, without dead letters, by their TTL in whole seconds.
+type SentCount = BTreeMap<u64, u64>;
 
-/// Returns a warning unless a row of the queue listing shows at least the messages sent.
-fn check_count(row: &Value, sent: &SentCounts) -> Option<String> {
-    let (vhost, name) = (row["vhost"].as_str()?, row["name"].as_str()?);
-    let sent = *sent.get(&(vhost.to_owned(), name.to_owned()))?;
-    match row["messages"].as_u64() {
-        Some(count) if count >= sent => None,
-        Some(count) => Some(format!(
-            "queue '{name}' in vhost '{vhost}' has {count} of its {sent} messages; the others were \
-             removed by a length limit, a TTL or a consumer"
-        )),
-        None => Some(format!("failed to count the messages of queue '{name}' in vhost '{vhost}'")),
+/// By virtual host and queue name.
+type ByQueue<T> = BTreeMap<(String, String), T>;
+
+/// Warns about each queue that has fewer messages than were sent. Returns whether all missing
+/// messages can have expired within `elapsed`.
+fn check_counts(counts: &ByQueue<u64>, sent: &ByQueue<SentCount>, elapsed: Duration) -> bool {
+    let mut is_complete = true;
+    for (key @ (vhost, name), by_ttl) in sent {
+        let total: u64 = by_ttl.values().sum();
+        let expired: u64 = by_ttl.range(..=elapsed.as_secs()).map(|(_, count)| count).sum();
+        let queue = format!("queue '{name}' in vhost '{vhost}'");
+        let count = counts.get(key).copied();
+        match count {
+            Some(count) if count >= total => {}
+            Some(count) => eprintln!(
+                "Warning: {queue} has {count} of its {total} messages; the others were removed by \
+                 a length limit, a TTL or a consumer"
+            ),
+            None => eprintln!("Warning: failed to count the messages of {queue}"),
+        }
+        is_complete &= count.unwrap_or(0) >= total - expired;
     }
+    is_complete
 }
 
 /// Checks that the restore may begin. Returns the ID of the run to replace, or an empty string.
@@ -364,12 +383,13 @@ struct Restore {
 }
 
 impl Restore {
+    /// Returns what was sent, and the result of [`check_counts`].
     fn execute(
         &mut self,
         cx: &mut CommandContext<'_>,
         backup: &mut Backup,
         plan: &Plan,
-    ) -> Result<Progress> {
+    ) -> Result<(Totals, bool)> {
         cx.print_info("Restoring definitions ...")?;
         let run_id = format!("{:08x}-{:016x}", backup.checksum, rand::random::<u64>());
         let marker =
@@ -380,7 +400,7 @@ impl Restore {
         let (_, created) = fetch_definitions(cx)?;
 
         let mut progress = Progress::new("Restoring", backup.queues.len());
-        let mut sent = SentCounts::new();
+        let (mut sent, started) = (ByQueue::<SentCount>::new(), Instant::now());
         // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
         let mut order: Vec<usize> = (0..backup.queues.len()).rev().collect();
         // That order is not always known, and an early message would take a stream's offset.
@@ -395,6 +415,8 @@ impl Restore {
                     self.touch_expiring(cx).map(|()| true)
                 })
             };
+            let settings = backup.definitions.effective_queue(&queue);
+            let queue_ttl = settings.max_age.or(settings.ttl);
             backup.read_pages(index, |page| {
                 if !send(cx, "", &page.encode())? {
                     return Ok(false);
@@ -403,8 +425,12 @@ impl Restore {
                 // nothing.
                 if !queue.is_internal() {
                     let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
-                    *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
-                        ready.count() as u64;
+                    let count =
+                        sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default();
+                    for entry in ready {
+                        let ttl = entry.ttl.into_iter().chain(queue_ttl).min();
+                        *count.entry(ttl.map_or(u64::MAX, |ttl| ttl.0 / 1000)).or_default() += 1;
+                    }
                 }
                 progress.add(cx, &queue, page).map(|()| true)
             })?;
@@ -422,15 +448,8 @@ impl Restore {
             thread::sleep(Duration::from_millis(1000 - now_ms() % 1000));
         }
         self.check_queues(cx, backup, &created)?;
-        // Expiry and consumers also remove messages, so a shortfall is not an error.
-        match cx.client.get("queues?columns=vhost,name,messages") {
-            Ok(queues) => {
-                for warning in elements(&queues).iter().filter_map(|row| check_count(row, &sent)) {
-                    eprintln!("Warning: {warning}");
-                }
-            }
-            Err(error) => eprintln!("Warning: failed to count the messages: {}", error.reason),
-        }
+        // A shortfall does not stop the restore, because a repetition could have the same result.
+        let is_complete = check_counts(&self.count_messages(cx, &sent)?, &sent, started.elapsed());
         cx.print_info("Restoring users and permissions ...")?;
         self.apply(cx, &plan.access)?;
         // A queue can also expire while the users are restored.
@@ -438,7 +457,29 @@ impl Restore {
             eprintln!("Warning: {queue} has expired, along with any messages");
         }
         self.send_commands(cx, &plan.finish)?;
-        Ok(progress)
+        Ok((progress.totals, is_complete))
+    }
+
+    /// Returns the lengths of the queues, after waiting briefly for those in `sent`. A queue that is
+    /// still unavailable is left out.
+    fn count_messages(
+        &self,
+        cx: &CommandContext<'_>,
+        sent: &ByQueue<SentCount>,
+    ) -> Result<ByQueue<u64>> {
+        let (mut counts, deadline) = (ByQueue::new(), Instant::now() + COUNT_TIMEOUT);
+        loop {
+            let rows: Value =
+                cx.client.get("queues?columns=vhost,name,messages").unwrap_or_default();
+            counts.extend(elements(&rows).iter().filter_map(|row| {
+                Some(((to_text(&row["vhost"]), to_text(&row["name"])), row["messages"].as_u64()?))
+            }));
+            if sent.keys().all(|queue| counts.contains_key(queue)) || Instant::now() >= deadline {
+                return Ok(counts);
+            }
+            self.touch_expiring(cx)?;
+            thread::sleep(Duration::from_millis(100));
+        }
     }
 
     /// Fails if a queue is no longer the one in `created`, except for the tolerated expired queues,
@@ -520,18 +561,16 @@ impl Restore {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
-    fn missing_messages_are_reported() {
-        let sent = SentCounts::from([(("/".to_owned(), "q".to_owned()), 5)]);
-        let check = |count: Option<u64>| {
-            check_count(&json!({"vhost": "/", "name": "q", "messages": count}), &sent)
-        };
-        assert_eq!((check(Some(5)), check(Some(6))), (None, None));
-        assert!(check(Some(3)).is_some_and(|text| text.contains("has 3 of its 5 messages")));
-        assert!(check(None).is_some());
+    fn only_expired_messages_may_be_missing() {
+        let count = SentCount::from([(0, 1), (2, 1), (3, 1), (u64::MAX, 2)]);
+        let sent = ByQueue::from([(("/".to_owned(), "q".to_owned()), count)]);
+        for (count, expected) in [(Some(6), true), (Some(3), true), (Some(2), false), (None, false)]
+        {
+            let counts = sent.keys().cloned().zip(count).collect();
+            assert_eq!(check_counts(&counts, &sent, Duration::from_secs(2)), expected, "{count:?}");
+        }
     }
 }
