@@ -31,6 +31,7 @@ use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
 use cluster::resource_alarms::ResourceAlarms;
+use cluster::rollback::RollbackDetector;
 use cluster::stored_metadata::AppliedMetadata;
 use cluster::transport::PeerTransport;
 use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
@@ -204,6 +205,7 @@ struct OpenedStorage {
     /// The cluster ID, if the journal is expected to hold a metadata replica.
     cluster_id: Option<u64>,
     clock: Arc<ClusterClock>,
+    rollback: Arc<RollbackDetector>,
     shards: Arc<Shards>,
     resource_alarms: Arc<ResourceAlarms>,
     durable: watch::Receiver<Lsn>,
@@ -268,7 +270,7 @@ impl OpenedStorage {
         })?;
         ballast::release_if_needed(&*disk::current(), &config.data_dir);
         let journal_dir = config.data_dir.join("journal");
-        let journal_uid = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
+        let (journal_uid, history) = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
 
         let shard_count =
             if config.node.shards == 0 { resource_limits.processors } else { config.node.shards };
@@ -294,6 +296,7 @@ impl OpenedStorage {
         options.write_delay = config.journal.write_delay;
         options.scrub_rate = config.journal.scrub_rate;
         options.scrub_interval = config.journal.scrub_interval;
+        let syncs = options.sync_tracker.clone();
         let (journal, recovery) =
             Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
         log_recovery(&recovery);
@@ -323,6 +326,7 @@ impl OpenedStorage {
                 .ok_or_else(|| integrity::lost_identity_error(&config.data_dir))?
         };
         Ok(Self {
+            rollback: Arc::new(RollbackDetector::open(&config.data_dir, &identity, history, syncs)),
             clock: Arc::new(ClusterClock::open(&config.data_dir)),
             config,
             config_file,
@@ -430,6 +434,7 @@ impl OpenedStorage {
             },
             alarms: Arc::clone(&self.resource_alarms),
             clock: Arc::clone(&self.clock),
+            rollback: Arc::clone(&self.rollback),
             boot_nonces: self.identity.boot_nonces.clone(),
             cluster_id: self.cluster_id,
             machine_version: version::LATEST,
@@ -625,6 +630,7 @@ impl OpenedStorage {
             memory: node.memory.clone(),
             publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
             settings: node.config.journal,
+            sync_tracker: self.rollback.sync_tracker.clone(),
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let alarm_forwarder = forward_alarms(alarms, Arc::clone(&resource_alarms));

@@ -25,8 +25,9 @@ use raft::recovered::RecoveredLog;
 use serde::{Deserialize, Serialize};
 
 use crate::Cluster;
+use crate::rollback::SyncReport;
 
-const VERSION: u8 = 4;
+const VERSION: u8 = 5;
 
 /// Application data sent with the node's identity in the link handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +38,8 @@ pub struct HandshakeInfo {
     pub cluster_id: Option<u64>,
     /// Highest supported version of the quorum queue state machine.
     pub machine_version: u8,
+    /// What the other nodes have last reported to this one; see [`crate::rollback`].
+    pub sync_reports: Vec<SyncReport>,
 }
 
 impl HandshakeInfo {
@@ -131,7 +134,9 @@ fn copied_directory_error(cause: &str) -> String {
 
 impl Cluster {
     pub fn handshake_info(&self) -> HandshakeInfo {
+        let state = self.metadata_group.replica.metadata.state();
         HandshakeInfo {
+            sync_reports: self.rollback.peer_reports(&state),
             boot_nonces: self.boot_nonces.clone(),
             cluster_id: *self.cluster_id.lock(),
             machine_version: self.machine_version,
@@ -146,17 +151,15 @@ impl Cluster {
     /// Durably binds this node to a cluster, and starts its member of the metadata group.
     pub(super) async fn enter_cluster(&self, cluster_id: u64) -> Result<(), String> {
         let group = &self.metadata_group;
-        let Some(links) = self.transport.links() else {
+        if self.transport.links().is_none() {
             return Ok(());
-        };
+        }
         group
             .identity
             .update(move |identity| identity.cluster_id = cluster_id)
             .await
             .map_err(|error| error.to_string())?;
         *self.cluster_id.lock() = Some(cluster_id);
-        let info = self.handshake_info().encode();
-        links.set_handshake_info(info).expect("handshake info fits the size limit");
         self.disconnect_foreign_peers();
         self.start_metadata_group(RecoveredLog::default()).await.map_err(|error| error.to_string())
     }
@@ -189,6 +192,32 @@ impl Cluster {
     pub(super) fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
         let group = &self.metadata_group;
         admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
+    }
+
+    /// Refuses `peer` and stops the node if a peer has seen data that the node no longer has.
+    pub(super) fn stop_if_rolled_back(self: Arc<Self>, peer: &Identity) -> Result<(), Refusal> {
+        let info = HandshakeInfo::decode(&peer.handshake_info).unwrap_or_default();
+        if !self.rollback.detect(peer.id, &info.sync_reports) {
+            return Ok(());
+        }
+        let cause = format!(
+            "node {} lacks data that it had synced: it was reverted to a snapshot, or its disk has \
+             lost writes",
+            self.name
+        );
+        let refusal = Refusal::new(Reason::NotAdmitted, &cause);
+        runtime::task::spawn(async move {
+            let identity = &self.metadata_group.identity;
+            // A copy from before the cluster was formed would not ask the others for a resync.
+            if !identity.is_clustered().await {
+                return self.fail_as_superseded(&cause).await;
+            }
+            if let Err(error) = identity.update(|identity| identity.rolled_back = true).await {
+                tracing::error!(%error, "failed to mark the data directory as rolled back");
+            }
+            self.fail(&format!("{cause}; start it again to repair it from the other nodes"));
+        });
+        Err(refusal)
     }
 
     /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
@@ -276,6 +305,7 @@ mod tests {
                 boot_nonces: boot_nonces.to_vec(),
                 cluster_id,
                 machine_version: 1,
+                sync_reports: vec![SyncReport::default()],
             }
             .encode(),
         }
@@ -303,7 +333,12 @@ mod tests {
     #[test]
     fn handshake_info_round_trips_and_rejects_invalid_input() {
         for cluster_id in [None, Some(0), Some(u64::MAX)] {
-            let info = HandshakeInfo { boot_nonces: vec![7, 8], cluster_id, machine_version: 9 };
+            let info = HandshakeInfo {
+                boot_nonces: vec![7, 8],
+                cluster_id,
+                machine_version: 9,
+                sync_reports: vec![SyncReport::default()],
+            };
             let bytes = info.encode();
             assert_eq!(HandshakeInfo::decode(&bytes), Some(info));
             for length in 0..bytes.len() {
@@ -321,6 +356,7 @@ mod tests {
             boot_nonces: vec![7, 8],
             cluster_id,
             machine_version: 1,
+            sync_reports: vec![SyncReport::default()],
         });
         golden::assert_values("handshake-info", &samples, HandshakeInfo::encode, |bytes| {
             HandshakeInfo::decode(&bytes).unwrap()
@@ -393,7 +429,12 @@ mod tests {
 
     #[test]
     fn handshake_info_ignores_appended_fields() {
-        let info = HandshakeInfo { boot_nonces: vec![7], cluster_id: None, machine_version: 2 };
+        let info = HandshakeInfo {
+            boot_nonces: vec![7],
+            cluster_id: None,
+            machine_version: 2,
+            sync_reports: vec![SyncReport::default()],
+        };
         let mut extended = info.encode().to_vec();
         extended.extend_from_slice(b"later fields");
         assert_eq!(HandshakeInfo::decode(&extended), Some(info));

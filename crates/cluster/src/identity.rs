@@ -15,6 +15,7 @@
 //!  resync                the journal has lost data, and its Raft logs must not be used
 //!  metadata-damaged      the metadata log must not be used
 //!  sole                  this node is the only member of the metadata group
+//!  rolled-back           a peer has seen later data, so no journal is complete
 //!                        spaces up to the fixed length of the file
 //!  checksum 9a33…
 //! ```
@@ -93,6 +94,8 @@ pub struct NodeIdentity {
     pub metadata_damaged: bool,
     /// No other node has the metadata log. Cleared before a learner is added.
     pub sole_member: bool,
+    /// All journals must be marked as incomplete; see [`crate::rollback`].
+    pub rolled_back: bool,
 }
 
 impl NodeIdentity {
@@ -102,7 +105,7 @@ impl NodeIdentity {
     }
 
     /// Creates an identity with a random node ID and no boots.
-    fn generate() -> Self {
+    pub(crate) fn generate() -> Self {
         Self {
             local: NodeBoot { node: NodeId(random_nonzero()), boot: 0 },
             boot_nonces: Vec::new(),
@@ -115,6 +118,7 @@ impl NodeIdentity {
             resync: false,
             metadata_damaged: false,
             sole_member: false,
+            rolled_back: false,
         }
     }
 }
@@ -234,6 +238,12 @@ impl IdentityStore {
         self.latest.lock().await.formed
     }
 
+    /// Returns whether the node belongs to a cluster with other nodes.
+    pub(crate) async fn is_clustered(&self) -> bool {
+        let latest = self.latest.lock().await;
+        latest.cluster_id != 0 && !latest.sole_member
+    }
+
     /// Like [`update`], but on a thread that may block, and after restoring the files if both are
     /// damaged or missing.
     pub async fn update(
@@ -290,6 +300,7 @@ fn serialize(identity: &NodeIdentity) -> String {
         identity.resync.then(|| "resync".to_owned()),
         identity.metadata_damaged.then(|| "metadata-damaged".to_owned()),
         identity.sole_member.then(|| "sole".to_owned()),
+        identity.rolled_back.then(|| "rolled-back".to_owned()),
     ];
     lines.extend(optional_lines.into_iter().flatten());
     let body = format!("{:width$}\n", lines.join("\n") + "\n", width = BODY_BYTES - 1);
@@ -327,6 +338,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
     let resync = lines.next_if_eq(&"resync").is_some();
     let metadata_damaged = lines.next_if_eq(&"metadata-damaged").is_some();
     let sole_member = lines.next_if_eq(&"sole").is_some();
+    let rolled_back = lines.next_if_eq(&"rolled-back").is_some();
     let is_valid = lines.next().is_none() && node != 0;
     let local = NodeBoot { node: NodeId(node), boot };
     is_valid.then_some(NodeIdentity {
@@ -341,6 +353,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
         resync,
         metadata_damaged,
         sole_member,
+        rolled_back,
     })
 }
 
@@ -417,6 +430,7 @@ mod tests {
             resync: true,
             metadata_damaged: true,
             sole_member: true,
+            rolled_back: true,
         };
         assert_eq!(serialize(&largest).len(), serialize(&NodeIdentity::generate()).len());
         assert_eq!(parse(&serialize(&largest)), Some(largest));

@@ -15,7 +15,7 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
-//! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
+//! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`], [`rollback`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
@@ -47,6 +47,7 @@ pub mod proposer;
 pub mod read_lease;
 pub mod resource_alarms;
 pub mod resync;
+pub mod rollback;
 mod sole_member;
 pub mod storage_alarms;
 pub mod stored_metadata;
@@ -86,6 +87,7 @@ use crate::metadata_replica::MetadataReplica;
 use crate::observer::{PeerEvent, PeerObserver};
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
+use crate::rollback::RollbackDetector;
 use crate::transport::PeerTransport;
 
 /// ID of the metadata Raft group and of its keyspace.
@@ -115,6 +117,7 @@ pub struct Cluster {
     pub node_grace_period: Duration,
     pub alarms: Arc<ResourceAlarms>,
     pub clock: Arc<ClusterClock>,
+    pub rollback: Arc<RollbackDetector>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
     /// The connected nodes that have announced a clean stop.
@@ -158,6 +161,7 @@ pub struct ClusterDeps {
     /// Provides the local alarms and receives those of peers.
     pub alarms: Arc<ResourceAlarms>,
     pub clock: Arc<ClusterClock>,
+    pub rollback: Arc<RollbackDetector>,
     /// Nonces of earlier boots and of the current one, oldest first.
     pub boot_nonces: Vec<u64>,
     /// `None` if the node has not yet bootstrapped or joined a cluster.
@@ -220,6 +224,7 @@ impl Cluster {
             node_grace_period: deps.node_grace_period,
             alarms: deps.alarms,
             clock: deps.clock,
+            rollback: deps.rollback,
             alarm_send_lock: Mutex::default(),
             stopping_peers: Mutex::default(),
             absences: Mutex::default(),
@@ -568,8 +573,24 @@ impl proposer::ProposalTransport for PeerDispatcher {
 }
 
 impl Handler for PeerDispatcher {
+    fn handshake_info(&self) -> Option<Bytes> {
+        Some(self.0.upgrade()?.handshake_info().encode())
+    }
+
+    fn next_status(&self, to: NodeId, sent_version: &mut u64) -> Option<Bytes> {
+        self.0.upgrade()?.rollback.next_report(to, sent_version)
+    }
+
+    fn on_status(&self, from: NodeId, status: &[u8]) {
+        let Some(cluster) = self.0.upgrade() else { return };
+        let metadata = &cluster.metadata_group.replica.metadata;
+        cluster.rollback.on_report(from, status, || Some(metadata.state().node(from)?.boot_nonce));
+    }
+
     fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
-        self.0.upgrade().map_or(Ok(()), |cluster| cluster.admit(peer))
+        let Some(cluster) = self.0.upgrade() else { return Ok(()) };
+        cluster.admit(peer)?;
+        cluster.stop_if_rolled_back(peer)
     }
 
     fn on_refused(&self, peer: &str, refusal: &Refusal) {

@@ -105,6 +105,12 @@ pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, Declarati
 }
 
 impl AbandonedJournal {
+    /// Returns the directory with the copy's segments, and the copy's position file.
+    pub fn data_paths(&self) -> Option<(PathBuf, PathBuf)> {
+        let data = self.path.join("data");
+        crate::dir::position_file(&data).map(|position_file| (data, position_file))
+    }
+
     /// Returns the content of the state file, or the decoding error. Blocks.
     fn read_state(&self) -> io::Result<Result<StateRecord, StateFileError>> {
         let bytes = atomic_file::peek(&*disk::current(), &self.path, STATE_FILE)?;

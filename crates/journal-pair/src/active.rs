@@ -79,6 +79,8 @@ pub struct PairContext {
     pub memory: runtime::memory::MemoryBudget,
     pub publish_timeout: Millis,
     pub settings: JournalConfig,
+    /// Shared by all journals of the node.
+    pub sync_tracker: journal::position::SyncTracker,
 }
 
 /// Opens the journal in directory `data`. Blocks.
@@ -91,6 +93,7 @@ pub(crate) fn open_journal(
     let listener = Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
     let mut options = journal::options::Options::new(data);
     options.position_file = crate::dir::position_file(&options.dir);
+    options.sync_tracker = cx.sync_tracker.clone();
     options.segment_bytes = cx.settings.segment_size;
     options.reserve_segments = cx.settings.reserve_segments;
     options.sync_delay = cx.settings.sync_delay;

@@ -66,6 +66,7 @@ pub(super) fn isolated_pair_context(
         transport,
         cluster: Arc::new(NoPeers(local)),
         data_dir: "/dev/null".into(),
+        sync_tracker: journal::position::SyncTracker::default(),
         metadata: Arc::new(MetadataStore::new(parts, None)),
         router,
         shards,

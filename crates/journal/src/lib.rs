@@ -48,7 +48,7 @@ pub mod atomic_file;
 pub mod audit;
 pub mod disk;
 mod manifest;
-mod position;
+pub mod position;
 mod scrub;
 mod segment_worker;
 

@@ -18,7 +18,7 @@ use crate::format::{
 };
 use crate::index::Slot;
 use crate::manifest::ManifestEntry;
-use crate::position::{self, Position};
+use crate::position::{self, JournalPosition, Position};
 use crate::recovery::IDENTITY_FILE;
 use crate::recovery::replay::Directory;
 use crate::scan::{read_header, read_segment, read_trailer};
@@ -87,8 +87,8 @@ pub fn describe(losses: &[SegmentLoss]) -> String {
 /// The result of [`check`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckResult {
-    /// The random number that identifies the journal.
-    pub uid: u64,
+    /// Identifies the journal, and its last readable write.
+    pub end: JournalPosition,
     /// Empty if the journal is complete.
     pub losses: Vec<SegmentLoss>,
 }
@@ -116,7 +116,7 @@ pub fn check(
     if losses.is_empty() {
         losses = directory.find_rollback(position_file, uid, position)?;
     }
-    Ok(Some(CheckResult { uid, losses }))
+    Ok(Some(CheckResult { end: JournalPosition { uid, position }, losses }))
 }
 
 /// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its ID.

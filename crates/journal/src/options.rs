@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::error::OpenError;
+use crate::position::SyncTracker;
 
 /// Settings of one journal.
 #[derive(Debug, Clone)]
@@ -14,6 +15,8 @@ pub struct Options {
     /// A file outside `dir` that records how far the journal is synced, so that an earlier copy of
     /// `dir` is [incomplete](crate::loss). Created when missing. Default: none.
     pub position_file: Option<PathBuf>,
+    /// Is told of every sync. Default: a new tracker.
+    pub sync_tracker: SyncTracker,
     /// Size of a segment file, from 64 KiB to 1 GiB. Default: 32 MiB. May change between runs;
     /// existing segments keep their size until they are recycled.
     pub segment_bytes: u64,
@@ -49,6 +52,7 @@ impl Options {
         Self {
             dir: dir.into(),
             position_file: None,
+            sync_tracker: SyncTracker::default(),
             segment_bytes: Self::DEFAULT_SEGMENT_BYTES,
             reserve_segments: 2,
             log_reserve_segments: 0,

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
 use crate::disk::tolerant::TolerantReader;
 use crate::disk::{Access, Disk, File, is_out_of_descriptors};
@@ -19,12 +20,92 @@ use crate::segment_worker::is_disk_full;
 const FILE_LEN: usize = 24;
 
 /// A point in the sequence of a journal's writes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// The generation of a segment.
     pub(crate) generation: u64,
     /// A length in that segment.
     pub(crate) bytes: u32,
+}
+
+/// How far a particular journal is synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JournalPosition {
+    /// The random number that identifies the journal.
+    pub uid: u64,
+    pub(crate) position: Position,
+}
+
+impl JournalPosition {
+    /// Returns whether `other` is a later position of the same journal.
+    pub fn is_before(&self, other: &Self) -> bool {
+        self.uid == other.uid && self.position < other.position
+    }
+}
+
+/// The positions of the journals that were synced last, oldest first, each with the number of its
+/// sync. The numbers are shared by all journals, and start at 1.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Syncs(Vec<(u64, JournalPosition)>);
+
+impl Syncs {
+    /// Older entries are dropped, because deleted and replaced journals would accumulate.
+    pub const MAX_JOURNALS: usize = 32;
+
+    /// Returns the number of the last sync, or 0.
+    pub fn last(&self) -> u64 {
+        self.0.last().map_or(0, |(number, _)| *number)
+    }
+
+    pub fn positions(&self) -> impl Iterator<Item = &JournalPosition> {
+        self.0.iter().map(|(_, position)| position)
+    }
+
+    /// Adds the syncs of `other` that follow the last one.
+    pub fn merge(&mut self, other: &Self) {
+        for &(number, position) in &other.0 {
+            if number > self.last() {
+                self.push(number, position);
+            }
+        }
+    }
+
+    fn push(&mut self, number: u64, position: JournalPosition) {
+        self.0.retain(|(_, known)| known.uid != position.uid);
+        if self.0.len() >= Self::MAX_JOURNALS {
+            self.0.remove(0);
+        }
+        self.0.push((number, position));
+    }
+}
+
+/// Follows the syncs of several journals. It is updated before their listeners are called. Clones
+/// share their state.
+#[derive(Debug, Clone, Default)]
+pub struct SyncTracker(Arc<Mutex<Syncs>>);
+
+impl SyncTracker {
+    /// Returns the journals that were synced after sync `number`.
+    pub fn after(&self, number: u64) -> Syncs {
+        Syncs(self.0.lock().0.iter().copied().filter(|(sync, _)| *sync > number).collect())
+    }
+
+    /// Records that a journal is durable up to `position`.
+    pub fn on_sync(&self, position: JournalPosition) {
+        let mut syncs = self.0.lock();
+        let number = syncs.last() + 1;
+        syncs.push(number, position);
+    }
+}
+
+/// Durably sets the position file `path` beyond `end`, which makes the closed journal that ends
+/// there [incomplete](crate::loss).
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn mark_incomplete(disk: &dyn Disk, path: &Path, end: JournalPosition) -> io::Result<()> {
+    let beyond = Position { generation: end.position.generation + 1, bytes: 0 };
+    store(disk, path, end.uid, beyond).map(drop)
 }
 
 /// The position file of one journal. The writer updates it, and the scrub restores it.

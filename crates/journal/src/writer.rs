@@ -42,7 +42,7 @@ use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::op::{BodyLocation, Key, Lsn, Op, Payload, PutClass, RecordMeta};
 use crate::options::Options;
-use crate::position::PositionFile;
+use crate::position::{JournalPosition, PositionFile};
 use crate::release_batch::ReleaseBatch;
 use crate::scrub::Scrubber;
 use crate::segment_worker::{Job, JobResult};
@@ -743,6 +743,8 @@ impl Writer {
         if let Some(file) = &self.position_file {
             file.write(entry.position())?;
         }
+        let position = JournalPosition { uid: current.header.uid, position: entry.position() };
+        self.options.sync_tracker.on_sync(position);
         tracing::trace!(target: "message_path", "sync");
         current.synced = current.end;
         self.synced = self.written;

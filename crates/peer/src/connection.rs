@@ -47,6 +47,9 @@ const READ_BUFFER_BYTES: usize = 128 * 1024;
 /// The buffer grows if less than this is free, to avoid tiny reads.
 const MIN_READ_BYTES: usize = 16 * 1024;
 
+/// Returns the local [status](crate::handler::Handler::next_status) unless it has been sent.
+type NextStatus = Box<dyn FnMut() -> Option<Bytes> + Send>;
+
 /// An authenticated connection. Dropping it closes the socket and the outbox.
 pub(crate) struct Connection {
     stream: Box<dyn Stream>,
@@ -67,6 +70,7 @@ pub(crate) struct Connection {
     scratch: BytesMut,
     needs_flush: bool,
     traffic: Arc<PeerTraffic>,
+    next_status: NextStatus,
 }
 
 impl Connection {
@@ -78,6 +82,7 @@ impl Connection {
         input: BytesMut,
         output: BytesMut,
         traffic: Arc<PeerTraffic>,
+        next_status: NextStatus,
     ) -> Self {
         let mut staged = VecDeque::new();
         if !output.is_empty() {
@@ -96,6 +101,7 @@ impl Connection {
             scratch: BytesMut::new(),
             needs_flush: false,
             traffic,
+            next_status,
         }
     }
 
@@ -115,6 +121,13 @@ impl Connection {
             return;
         }
         self.outbox.drain_into(&mut self.lanes);
+        let is_idle = self.urgent.is_empty() && self.lanes.iter().all(VecDeque::is_empty);
+        // The status is read after the outbox, so that no frame is newer.
+        if !is_idle && let Some(payload) = (self.next_status)() {
+            let status = Frame { kind: FrameKind::Status, channel: 0, correlation_id: 0, payload };
+            status.put_header(&mut self.scratch);
+            self.scratch.extend_from_slice(&status.payload);
+        }
         let mut bytes = [0; 2];
         for frame in self.urgent.drain(..) {
             frame.put_header(&mut self.scratch);

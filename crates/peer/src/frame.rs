@@ -5,15 +5,15 @@
 //!              └───────────────── length bytes ────────────────────┘
 //! ```
 //!
-//! Integers are big-endian. Messages, pings and pongs have correlation ID 0. Pings and pongs use
-//! channel 0 and have no payload.
+//! Integers are big-endian. Messages, pings, pongs and status frames have correlation ID 0, and
+//! the last three use channel 0. Pings and pongs have no payload.
 //!
 //! A response has the channel of its request. Channels with the [`PRIORITY`] bit form one *lane*,
 //! and all others a second one. Frames are ordered within their lane.
 //!
 //! A large payload is sent as `Fragment` frames followed by a message, request or response frame
 //! with the remainder. In place of a correlation ID, a fragment has the number of payload bytes
-//! that follow it. Only pings, pongs and the other lane are interleaved with these frames.
+//! that follow it. Only pings, pongs, status frames and the other lane are interleaved with them.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -53,12 +53,14 @@ pub(crate) enum FrameKind {
     Pong = 6,
     /// A non-final piece of a large payload.
     Fragment = 7,
+    /// The sender's [status](crate::handler::Handler::next_status).
+    Status = 8,
 }
 
 impl FrameKind {
     fn from_wire(code: u8) -> Option<Self> {
-        use FrameKind::{Dropped, Fragment, Message, Ping, Pong, Request, Response};
-        let all = [Message, Request, Response, Dropped, Ping, Pong, Fragment];
+        use FrameKind::{Dropped, Fragment, Message, Ping, Pong, Request, Response, Status};
+        let all = [Message, Request, Response, Dropped, Ping, Pong, Fragment, Status];
         all.into_iter().find(|kind| *kind as u8 == code)
     }
 }

@@ -15,6 +15,24 @@ use crate::responder::Responder;
 /// different peers are concurrent. Callbacks must not block, because all I/O with that peer,
 /// including pings, stops while they run. They may call any non-blocking method of `Links`.
 pub trait Handler: Send + Sync + 'static {
+    /// Returns the [`Identity::handshake_info`] for a new handshake, within its size limit, or
+    /// `None` for the one in the options.
+    fn handshake_info(&self) -> Option<Bytes> {
+        None
+    }
+
+    /// Returns the changes to this node's status since `sent_version`, at most 128 KiB, and updates
+    /// that. Each connection has its own version, which starts at 0.
+    ///
+    /// The status precedes every write, including pings, and causes none. A peer that receives a
+    /// payload therefore knows the status from when it was queued, or a later one.
+    fn next_status(&self, _to: NodeId, _sent_version: &mut u64) -> Option<Bytes> {
+        None
+    }
+
+    /// Delivers the status of an admitted peer, possibly before `on_up` or after a newer status.
+    fn on_status(&self, _from: NodeId, _status: &[u8]) {}
+
     /// Decides whether an authenticated node may connect. Called for configured and unknown nodes
     /// alike; an admitted unknown node becomes a peer.
     ///

@@ -135,16 +135,6 @@ impl Links {
         self.shared.local_identity()
     }
 
-    /// Sets [`Identity::handshake_info`] for future handshakes. Connected peers are not updated.
-    ///
-    /// # Errors
-    /// Returns an error and keeps the old value if `info` is too long.
-    pub fn set_handshake_info(&self, info: Bytes) -> Result<(), OutOfRange> {
-        OutOfRange::check_handshake_info(&info)?;
-        self.shared.set_handshake_info(info);
-        Ok(())
-    }
-
     /// Queues a message without blocking. These messages and the requests of a channel arrive in
     /// order. If the connection breaks, a suffix of them may be lost.
     pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {

@@ -58,16 +58,12 @@ impl Options {
         check("node name", self.identity.name.len(), 1, MAX_NAME_BYTES)?;
         check("cluster name", self.cluster.len(), 0, MAX_NAME_BYTES)?;
         check("address", self.identity.address.len(), 0, MAX_ADDRESS_BYTES)?;
-        OutOfRange::check_handshake_info(&self.identity.handshake_info)
+        check("handshake info", self.identity.handshake_info.len(), 0, MAX_HANDSHAKE_INFO_BYTES)
     }
 }
 
 impl OutOfRange {
     fn check(field: &'static str, bytes: usize, min: usize, max: usize) -> Result<(), Self> {
         if (min..=max).contains(&bytes) { Ok(()) } else { Err(Self { field, bytes, min, max }) }
-    }
-
-    pub(crate) fn check_handshake_info(info: &[u8]) -> Result<(), Self> {
-        Self::check("handshake info", info.len(), 0, MAX_HANDSHAKE_INFO_BYTES)
     }
 }

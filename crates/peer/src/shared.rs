@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::mpsc;
@@ -21,8 +20,6 @@ use crate::tls::Tls;
 /// Locks are held briefly and never across handler calls. When nesting locks, take `peers` first.
 pub(crate) struct Shared {
     credentials: Credentials,
-    /// The current value of [`Identity::handshake_info`].
-    handshake_info: Mutex<Bytes>,
     pub(crate) silence_timeout: Duration,
     pub(crate) max_queue_bytes: usize,
     pub(crate) tls: Tls,
@@ -104,10 +101,8 @@ impl Shared {
         max_queue_bytes: usize,
         tls: Tls,
     ) -> Self {
-        let handshake_info = Mutex::new(credentials.local.identity.handshake_info.clone());
         Self {
             credentials,
-            handshake_info,
             silence_timeout,
             max_queue_bytes,
             tls,
@@ -125,15 +120,12 @@ impl Shared {
 
     /// The credentials for a new handshake, with the current handshake info.
     pub(crate) fn credentials(&self) -> Credentials {
-        let handshake_info = self.handshake_info.lock().clone();
+        let current = self.handler.get().and_then(|handler| handler.handshake_info());
+        let Some(handshake_info) = current else { return self.credentials.clone() };
         let identity = Identity { handshake_info, ..self.credentials.local.identity.clone() };
         let local =
             Arc::new(ProcessIdentity { identity, instance: self.credentials.local.instance });
         Credentials { local, ..self.credentials.clone() }
-    }
-
-    pub(crate) fn set_handshake_info(&self, handshake_info: Bytes) {
-        *self.handshake_info.lock() = handshake_info;
     }
 
     /// # Panics

@@ -299,8 +299,10 @@ impl PeerTask {
         }
         let outbox = Outbox::new(Arc::clone(&self.writer_wakeup), self.shared.max_queue_bytes);
         let traffic = Arc::clone(&self.state.lock().traffic);
-        let Authenticated { stream, input, .. } = authenticated;
-        let connection = Connection::new(stream, Arc::new(outbox), input, welcome, traffic);
+        let Authenticated { stream, input, process, .. } = authenticated;
+        let (handler, mut sent_version) = (Arc::clone(self.shared.handler()), 0);
+        let status = Box::new(move || handler.next_status(process.identity.id, &mut sent_version));
+        let connection = Connection::new(stream, Arc::new(outbox), input, welcome, traffic, status);
         let slot = self.connection_mut(side);
         debug_assert!(slot.is_none());
         *slot = Some(connection);
@@ -385,7 +387,7 @@ impl PeerTask {
     }
 
     fn dispatch_responses(&mut self) -> Result<(), DispatchError> {
-        let Some(connection) = &mut self.outbound else { return Ok(()) };
+        let (Some(connection), Some(node)) = (&mut self.outbound, self.node) else { return Ok(()) };
         while let FrameStatus::Complete(kind) = peek_frame(&connection.input)? {
             let frame = split_frame(&mut connection.input, kind);
             match kind {
@@ -403,6 +405,7 @@ impl PeerTask {
                 }
                 FrameKind::Ping => connection.send_urgent(FrameKind::Pong),
                 FrameKind::Pong => {}
+                FrameKind::Status => self.shared.handler().on_status(node, &frame.payload),
                 FrameKind::Message | FrameKind::Request => {
                     return Err(DispatchError::WrongDirection(kind));
                 }
@@ -413,7 +416,7 @@ impl PeerTask {
 
     /// Delivers requests, and collects messages in `batches` for the caller to flush.
     fn dispatch_messages(&mut self) -> Result<(), DispatchError> {
-        let Some(connection) = &mut self.inbound else { return Ok(()) };
+        let (Some(connection), Some(node)) = (&mut self.inbound, self.node) else { return Ok(()) };
         let from = self.link.connected_peer().map(|process| process.identity.id);
         connection.read_paused = false;
         while let FrameStatus::Complete(kind) = peek_frame(&connection.input)? {
@@ -451,6 +454,10 @@ impl PeerTask {
                     connection.send_urgent(FrameKind::Pong);
                 }
                 FrameKind::Pong => drop(split_frame(&mut connection.input, kind)),
+                FrameKind::Status => {
+                    let status = split_frame(&mut connection.input, kind);
+                    self.shared.handler().on_status(node, &status.payload);
+                }
                 FrameKind::Response | FrameKind::Dropped => {
                     return Err(DispatchError::WrongDirection(kind));
                 }

@@ -321,6 +321,83 @@ fn an_earlier_copy_of_the_backup_does_not_take_over() {
     cluster.await_depth(1, "q", 11);
 }
 
+/// Copies the whole data directory of a running node at one instant.
+fn take_snapshot(node: &node::Node) {
+    node.pause();
+    copy_dir(&node.directory, &node.temp_dir().join("snapshot"));
+    node.resume();
+}
+
+fn revert_to_snapshot(node: &node::Node) {
+    fs::remove_dir_all(&node.directory).unwrap();
+    copy_dir(&node.temp_dir().join("snapshot"), &node.directory);
+}
+
+fn await_rollback_exit(node: &mut node::Node) {
+    node.await_log("it was reverted to a snapshot");
+    assert!(!node.await_exit().success());
+}
+
+#[test]
+fn a_node_that_is_reverted_to_a_snapshot_does_not_overwrite_its_backup() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    take_snapshot(cluster.node(0));
+    await_in_sync(&cluster, 0);
+    fill(&cluster, 0, "q", 10);
+    fill(&cluster, 0, "q", 1);
+    // Without a majority, the backup cannot take over and make the snapshot's sequence outdated.
+    cluster.kill(2);
+    cluster.kill(0);
+    revert_to_snapshot(cluster.node(0));
+    cluster.spawn(0);
+    await_rollback_exit(cluster.node(0));
+    cluster.spawn(0);
+    cluster.start(2);
+    await_state(&cluster, 0, &["in_sync", "active_replicated"]);
+    cluster.await_depth(0, "q", 11);
+    assert_eq!(cluster.api(0).get(INTEGRITY_CHECK).status, 503);
+
+    // The repaired rollback is not detected again.
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.await_depth(0, "q", 11);
+}
+
+#[test]
+fn a_restarted_peer_reveals_a_snapshot_that_has_since_run_alone() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    cluster.kill(1);
+    take_snapshot(cluster.node(2));
+    cluster.await_formed();
+    fill(&cluster, 0, "q", 10);
+    let reports = cluster.node(0).directory.join("peer-positions");
+    let mut messages = 10;
+    // The first write may have been in progress before the messages.
+    for _ in 0..2 {
+        let before = fs::read(&reports).ok();
+        until("the reports are saved", || {
+            fill(&cluster, 0, "q", 1);
+            messages += 1;
+            fs::read(&reports).ok() != before
+        });
+    }
+    cluster.kill(0);
+    cluster.kill(2);
+    revert_to_snapshot(cluster.node(2));
+    cluster.spawn(2);
+    until("the node runs", || cluster.api(2).request("GET", "/api/overview", None).is_ok());
+    cluster.node(2).stop();
+
+    cluster.spawn(0);
+    cluster.spawn(2);
+    await_rollback_exit(cluster.node(2));
+    cluster.spawn(2);
+    cluster.start(1);
+    await_three_voters(&cluster, "q");
+    cluster.await_depth(2, "q", messages);
+}
+
 #[test]
 fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
     let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));

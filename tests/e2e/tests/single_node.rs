@@ -166,6 +166,12 @@ fn an_earlier_copy_of_the_journal_is_reported_as_a_loss() {
         if !has_position {
             fs::remove_dir_all(journal.with_file_name("positions")).unwrap();
         }
+        if is_grown {
+            // Without position files, its other journals could be earlier copies too.
+            cluster.spawn(0);
+            cluster.node(0).await_log("it was reverted to a snapshot");
+            cluster.node(0).await_exit();
+        }
         cluster.start(0);
         cluster.node(0).await_log(if has_position {
             "has lost data: it was replaced by an earlier copy"

@@ -4,8 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::identity;
+use cluster::identity::{self, NodeIdentity};
+use cluster::rollback::BootHistory;
+use journal::error::OpenError;
 use journal::loss::{self, CheckResult};
+use journal::position::{self, JournalPosition};
+use journal_pair::abandoned::{self, AbandonedJournal};
 use journal_pair::loss_log;
 use metadata::objects::member::{Member, MemberStage};
 use metadata::state::State;
@@ -16,14 +20,69 @@ use tokio::sync::watch;
 
 use crate::start::StartError;
 
-/// Makes the node's journal ready to open and returns its UID. If it has lost data, the loss is
-/// recorded first, and a cluster node is marked for [`resync`](cluster::resync).
+/// Makes the node's journal in `dir` ready to open. Returns its UID, and where earlier boots have
+/// left the journals. If it has lost data, the loss is recorded first, and a cluster node is marked
+/// for [`resync`](cluster::resync).
 ///
 /// # Errors
 /// The directory has another format version, is in use or cannot be read; it is unchanged then.
-pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartError> {
+pub(super) fn prepare_journal(
+    data_dir: &Path,
+    dir: &Path,
+) -> Result<(u64, BootHistory), StartError> {
     let stored = identity::read(data_dir)?;
-    let expected = stored.as_ref().and_then(|stored| stored.journal);
+    let (uid, end) = check_node_journal(data_dir, dir, stored.as_ref())?;
+    let is_rolled_back = stored.as_ref().is_some_and(|stored| stored.rolled_back);
+    let mut ends = Vec::from_iter(end);
+    // If other nodes have joined since, the node's own journal shows that.
+    if stored.as_ref().is_some_and(|stored| !stored.sole_member) {
+        ends.extend(check_named_journals(data_dir, is_rolled_back)?);
+    }
+    let history = BootHistory::record(&*disk::current(), data_dir, stored.as_ref(), ends);
+    let history = history.map_err(|error| {
+        StartError(format!("failed to write boot-positions in {}: {error}", data_dir.display()))
+    })?;
+    if is_rolled_back {
+        // A second entry is never withdrawn. The node may have voted before a peer revealed this.
+        record_loss(data_dir, dir, "the whole data directory is older than other nodes have seen")?;
+        identity::update(data_dir, |identity| identity.rolled_back = false)?;
+    }
+    Ok((uid, history))
+}
+
+/// Returns the ends of the complete named journals. After a rollback, it marks them as incomplete
+/// instead. Their drivers report and repair all losses.
+fn check_named_journals(
+    data_dir: &Path,
+    is_rolled_back: bool,
+) -> Result<Vec<JournalPosition>, StartError> {
+    let io_error = |path: &Path, error| StartError(format!("{}: {error}", path.display()));
+    let journals = abandoned::list_dirs(data_dir)
+        .map_err(|error| io_error(&data_dir.join("journals"), error))?;
+    let (disk, mut ends) = (disk::current(), Vec::new());
+    for (dir, position_file) in journals.iter().filter_map(AbandonedJournal::data_paths) {
+        match loss::check(&*disk, &dir, Some(&position_file)) {
+            Ok(Some(found)) if is_rolled_back => {
+                position::mark_incomplete(&*disk, &position_file, found.end)
+                    .map_err(|error| io_error(&position_file, error))?;
+            }
+            Ok(Some(found)) if found.losses.is_empty() => ends.push(found.end),
+            Err(error @ OpenError::Io { .. }) if is_rolled_back => {
+                return Err(StartError::new(error));
+            }
+            _ => {}
+        }
+    }
+    Ok(ends)
+}
+
+/// Records and accepts any loss. Returns the journal's UID, and its end if there was no loss.
+fn check_node_journal(
+    data_dir: &Path,
+    dir: &Path,
+    stored: Option<&NodeIdentity>,
+) -> Result<(u64, Option<JournalPosition>), StartError> {
+    let expected = stored.and_then(|stored| stored.journal);
     let position_file = position_file(data_dir);
     let loss = match (
         loss::check(&*disk::current(), dir, Some(&position_file)).map_err(StartError::new)?,
@@ -31,10 +90,15 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
     ) {
         (None, None) => None,
         (None, Some(_)) => Some("the directory is missing or empty".to_owned()),
-        (Some(found), Some(uid)) if found.uid != uid => {
+        (Some(found), Some(uid)) if found.end.uid != uid => {
             Some("it was replaced by another journal".to_owned())
         }
-        (Some(CheckResult { uid, losses }), _) if losses.is_empty() => return Ok(uid),
+        (Some(_), _) if stored.is_some_and(|stored| stored.rolled_back) => {
+            Some("it was replaced by an earlier copy".to_owned())
+        }
+        (Some(CheckResult { end, losses }), _) if losses.is_empty() => {
+            return Ok((end.uid, Some(end)));
+        }
         (Some(found), _) => Some(loss::describe(&found.losses)),
     };
     if let Some(loss) = loss {
@@ -43,7 +107,8 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
         }
         record_loss(data_dir, dir, &loss)?;
     }
-    loss::accept(&*disk::current(), dir, Some(&position_file)).map_err(StartError::new)
+    let accepted = loss::accept(&*disk::current(), dir, Some(&position_file));
+    Ok((accepted.map_err(StartError::new)?, None))
 }
 
 /// The position file of the node's journal.

@@ -124,6 +124,11 @@ pub(super) async fn join(
     let mut tasks = vec![
         spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop),
         spawn_critical("cluster clock", &opened.failed_sender, Arc::clone(&cluster).keep_time()),
+        spawn_critical(
+            "peer positions",
+            &opened.failed_sender,
+            Arc::clone(&opened.rollback).save_reports(),
+        ),
         spawn_critical("read lease", &opened.failed_sender, Arc::clone(&cluster).hold_read_lease()),
         spawn_critical(
             "link probes",

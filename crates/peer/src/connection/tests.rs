@@ -11,7 +11,8 @@ fn connection(capacity: usize) -> (Connection, DuplexStream) {
     let (local, remote) = duplex(capacity);
     let outbox = Arc::new(Outbox::new(Arc::new(Notify::new()), 1_000_000));
     let (input, output) = (BytesMut::new(), BytesMut::new());
-    (Connection::new(Box::new(local), outbox, input, output, Arc::default()), remote)
+    let no_status = Box::new(|| None);
+    (Connection::new(Box::new(local), outbox, input, output, Arc::default(), no_status), remote)
 }
 
 /// Drives the connection until `count` frames have been read at the remote end.
@@ -48,6 +49,17 @@ async fn frames_queued_while_socket_is_full_are_written_in_order() {
     // Only the socket wakes the task now, as if the outbox notification had already been consumed.
     let frames = read_frames(&mut connection, &mut remote, 2).await;
     assert_eq!(frames.iter().map(|frame| frame.payload[0]).collect::<Vec<_>>(), [1, 2]);
+}
+
+#[tokio::test]
+async fn the_status_precedes_other_frames_and_is_not_sent_alone() {
+    let (mut connection, mut remote) = connection(1000);
+    connection.next_status = Box::new(|| Some(Bytes::from_static(b"status")));
+    connection.stage();
+    assert!(connection.staged.is_empty());
+    connection.outbox.push_message(PRIORITY, Bytes::new()).unwrap();
+    let frames = read_frames(&mut connection, &mut remote, 2).await;
+    assert_eq!((frames[0].kind, &*frames[0].payload), (FrameKind::Status, &b"status"[..]));
 }
 
 #[tokio::test]

@@ -54,11 +54,12 @@ fn decode(bytes: &[u8], chunk_sizes: &[usize]) -> (Vec<Frame>, Result<usize, Fra
 
 fn frames() -> impl Strategy<Value = Vec<Frame>> {
     let payload = prop::collection::vec(any::<u8>(), 0..300);
-    let frame = (0..7u8, any::<u8>(), any::<u64>(), payload).prop_map(
+    let frame = (0..8u8, any::<u8>(), any::<u64>(), payload).prop_map(
         |(code, channel, correlation, payload)| match FrameKind::from_wire(code + 1).unwrap() {
             kind @ (FrameKind::Message
             | FrameKind::Request
             | FrameKind::Response
+            | FrameKind::Status
             | FrameKind::Fragment) => frame(kind, channel, correlation, &payload),
             kind @ (FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong) => {
                 frame(kind, channel, correlation, b"")
@@ -101,7 +102,7 @@ fn invalid_header_is_rejected_before_payload() {
     assert_eq!(peek_frame(&too_long), Err(FrameError::TooLong { bytes, max }));
     assert_eq!(peek_frame(b"GET / HTTP/1.1"), Err(FrameError::TooLong { bytes: 0x4745_5420, max }));
     assert_eq!(peek_frame(&[0, 0, 0, 9]), Err(FrameError::TooShort(9)));
-    assert_eq!(peek_frame(&[0, 0, 0, 10, 8]), Err(FrameError::UnknownKind(8)));
+    assert_eq!(peek_frame(&[0, 0, 0, 10, 9]), Err(FrameError::UnknownKind(9)));
     assert_eq!(peek_frame(&[0, 0, 0, 11, 5]), Err(FrameError::UnexpectedPayload(FrameKind::Ping)));
     let longest = u32::try_from(max).unwrap().to_be_bytes();
     assert_eq!(peek_frame(&[&longest[..], &[1]].concat()), Ok(FrameStatus::Partial(max - 1)));
@@ -137,6 +138,7 @@ fn frames_match_golden() {
     for kind in (0..=u8::MAX).filter_map(FrameKind::from_wire) {
         let sample = match kind {
             FrameKind::Ping | FrameKind::Pong => frame(kind, 0, 0, b""),
+            FrameKind::Status => frame(kind, 0, 0, b"payload"),
             FrameKind::Dropped => frame(kind, 8, 9, b""),
             FrameKind::Message => frame(kind, PRIORITY | 2, 0, b"payload"),
             FrameKind::Request | FrameKind::Response | FrameKind::Fragment => {

@@ -1,0 +1,281 @@
+//! Detects that the whole data directory was reverted to a snapshot (ADR 0101).
+//!
+//! Such a directory is consistent in itself, so only other nodes can reveal it:
+//!
+//! 1. A node reports how far its journals are synced, ahead of anything else that it sends.
+//! 2. Its peers store the last report, and return it in every handshake.
+//! 3. Before it opens its journals, a node records where its previous boot has left them. If a
+//!    report of that boot is further ahead, the node accepts no link and stops.
+//! 4. The next boot treats all its journals as incomplete.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use journal::atomic_file;
+use journal::disk::{self, Access, Disk};
+use journal::position::{JournalPosition, SyncTracker, Syncs};
+use metadata::state::State;
+use model::codec;
+use model::id::NodeId;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use crate::identity::NodeIdentity;
+
+#[cfg(test)]
+mod tests;
+
+/// Two copies, so that they can be overwritten in place on a full disk.
+const HISTORY_FILES: [&str; 2] = ["boot-positions", "boot-positions.copy"];
+/// The history is padded to a multiple of this, which has room for about 100 journals.
+const HISTORY_BYTES: usize = 16 << 10;
+const REPORTS_FILE: &str = "peer-positions";
+/// A peer that has been offline for more boots than this no longer reveals a rollback.
+const MAX_BOOTS: usize = 8;
+/// Keeps the reports within the size limit of a handshake.
+const MAX_REPORTS: usize = 48;
+/// Bounds the reports that a crash loses.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// Bounds the reports that a power failure loses.
+const SYNC_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How far one boot of a node has synced its journals.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncReport {
+    boot_nonce: u64,
+    syncs: Syncs,
+}
+
+/// The positions at which earlier boots have left the journals, by boot nonce and oldest first.
+///
+/// The current positions would not do: a node that runs without its peers can pass their reports.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct BootHistory(Vec<(u64, Vec<JournalPosition>)>);
+
+impl BootHistory {
+    /// Loads the history, and durably adds `positions` for the last boot of `identity`. The caller
+    /// omits journals whose loss is already known, and has not opened any yet. Blocks.
+    ///
+    /// # Errors
+    /// If a file cannot be written. The node must not start, because it could hide a rollback.
+    pub fn record(
+        disk: &dyn Disk,
+        directory: &Path,
+        identity: Option<&NodeIdentity>,
+        positions: Vec<JournalPosition>,
+    ) -> io::Result<Self> {
+        let stored = HISTORY_FILES.iter().find_map(|name| load(disk, directory, name));
+        let mut history: Self = stored.unwrap_or_default();
+        if let Some(NodeIdentity { rolled_back, boot_nonces, registered_index, .. }) = identity {
+            // A rollback must not be detected twice.
+            if *rolled_back {
+                history.0.clear();
+            }
+            if let Some(&last) = boot_nonces.last() {
+                history.insert(last, positions, boot_nonces[*registered_index]);
+            }
+        }
+        let mut bytes = encode(&history).to_vec();
+        bytes.resize(bytes.len().next_multiple_of(HISTORY_BYTES), 0);
+        let [first, second] = HISTORY_FILES;
+        atomic_file::replace_mirrored(disk, directory, first, second, &bytes)?;
+        atomic_file::replace_mirrored(disk, directory, second, first, &bytes)?;
+        Ok(history)
+    }
+
+    /// Keeps an existing entry, because offline commands write without beginning a boot.
+    fn insert(&mut self, boot_nonce: u64, positions: Vec<JournalPosition>, registered_nonce: u64) {
+        if self.0.iter().all(|(nonce, _)| *nonce != boot_nonce) {
+            self.0.push((boot_nonce, positions));
+        }
+        if self.0.len() > MAX_BOOTS {
+            self.0.remove(usize::from(self.0[0].0 == registered_nonce));
+        }
+    }
+
+    fn is_behind(&self, report: &SyncReport) -> bool {
+        let boots = self.0.iter().filter(|(nonce, _)| *nonce == report.boot_nonce);
+        boots
+            .flat_map(|(_, positions)| positions)
+            .any(|found| report.syncs.positions().any(|reported| found.is_before(reported)))
+    }
+}
+
+/// The reports of each peer's latest boot and of its registered boot, least recently updated first.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct PeerReports(Vec<(NodeId, SyncReport)>);
+
+impl PeerReports {
+    /// `registered_nonce` returns the boot of `from` in the local metadata. Without one, no earlier
+    /// boot is dropped, because this node may be resynchronising.
+    fn insert(
+        &mut self,
+        from: NodeId,
+        report: SyncReport,
+        registered_nonce: impl FnOnce() -> Option<u64>,
+    ) {
+        if let Some(index) =
+            self.0.iter().position(|(_, known)| known.boot_nonce == report.boot_nonce)
+        {
+            self.0[index].1.syncs.merge(&report.syncs);
+            self.0[index..].rotate_left(1);
+            return;
+        }
+        if let Some(nonce) = registered_nonce() {
+            self.0.retain(|(node, known)| *node != from || known.boot_nonce == nonce);
+        }
+        if self.0.len() >= MAX_REPORTS {
+            self.0.remove(0);
+        }
+        self.0.push((from, report));
+    }
+}
+
+/// The state with which a node detects its own rollback and reveals those of its peers.
+#[derive(Debug)]
+pub struct RollbackDetector {
+    directory: PathBuf,
+    boot_nonce: u64,
+    history: BootHistory,
+    /// See [`NodeIdentity::formed`].
+    was_formed: bool,
+    /// Must be in the options of every journal of the node.
+    pub sync_tracker: SyncTracker,
+    /// The number of the last sync that was reported to each peer.
+    sent: Mutex<BTreeMap<NodeId, u64>>,
+    reports: Mutex<PeerReports>,
+    reports_changed: Notify,
+    is_detected: AtomicBool,
+}
+
+impl RollbackDetector {
+    /// Loads the reports of the peers from the data directory. Blocks.
+    pub fn open(
+        directory: &Path,
+        identity: &NodeIdentity,
+        history: BootHistory,
+        sync_tracker: SyncTracker,
+    ) -> Self {
+        Self {
+            directory: directory.to_owned(),
+            boot_nonce: identity.boot_nonces.last().copied().unwrap_or_default(),
+            history,
+            was_formed: identity.formed,
+            sync_tracker,
+            sent: Mutex::default(),
+            reports: Mutex::new(
+                load(&*disk::current(), directory, REPORTS_FILE).unwrap_or_default(),
+            ),
+            reports_changed: Notify::new(),
+            is_detected: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns an encoded report of the syncs after `last_sent`, if there are any, and updates that.
+    pub(crate) fn next_report(&self, to: NodeId, last_sent: &mut u64) -> Option<Bytes> {
+        let syncs = Some(self.sync_tracker.after(*last_sent)).filter(|syncs| syncs.last() > 0)?;
+        *last_sent = syncs.last();
+        self.sent.lock().insert(to, *last_sent);
+        Some(codec::encode(&SyncReport { boot_nonce: self.boot_nonce, syncs }))
+    }
+
+    /// Stores an encoded report. See [`PeerReports::insert`] for `registered_nonce`.
+    pub(crate) fn on_report(
+        &self,
+        from: NodeId,
+        report: &[u8],
+        registered_nonce: impl FnOnce() -> Option<u64>,
+    ) {
+        if let Ok(report) = codec::peek(report) {
+            self.reports.lock().insert(from, report, registered_nonce);
+            self.reports_changed.notify_one();
+        }
+    }
+
+    /// Returns the reports for a handshake. A node that has failed to join returns none, so that it
+    /// cannot stop a single node that is restored from a snapshot.
+    pub(crate) fn peer_reports(&self, state: &State) -> Vec<SyncReport> {
+        if !self.was_formed && !state.is_bootstrapped() {
+            return Vec::new();
+        }
+        self.reports.lock().0.iter().map(|(_, report)| report.clone()).collect()
+    }
+
+    /// Returns whether the `reports` of `peer`, or those of an earlier call, show syncs that this
+    /// node has lost.
+    pub(crate) fn detect(&self, peer: NodeId, reports: &[SyncReport]) -> bool {
+        // A peer with a new identity can have kept the reports that its old identity received.
+        let sent = self.sent.lock().get(&peer).copied();
+        let sent = sent.unwrap_or_else(|| self.sync_tracker.after(0).last());
+        let is_behind = reports.iter().any(|report| {
+            // A snapshot that includes the machine's memory continues the same boot.
+            (report.boot_nonce == self.boot_nonce && report.syncs.last() > sent)
+                || self.history.is_behind(report)
+        });
+        self.is_detected.fetch_or(is_behind, Ordering::Relaxed) || is_behind
+    }
+
+    /// Saves the reports of the peers until the node stops.
+    pub async fn save_reports(self: Arc<Self>) {
+        let (mut sync_at, mut has_failed) = (Instant::now(), false);
+        loop {
+            self.reports_changed.notified().await;
+            let (this, must_sync) = (Arc::clone(&self), Instant::now() >= sync_at);
+            let written = runtime::task::spawn_blocking(move || this.write_reports(must_sync));
+            if let Ok(Err(error)) = written.await {
+                if !std::mem::replace(&mut has_failed, true) {
+                    tracing::warn!(
+                        file = %self.directory.join(REPORTS_FILE).display(), %error,
+                        "failed to save the positions of peers, without which a peer that is \
+                         reverted to a snapshot can go unnoticed; check this node's disk"
+                    );
+                }
+                self.reports_changed.notify_one();
+            } else if must_sync {
+                (sync_at, has_failed) = (Instant::now() + SYNC_INTERVAL, false);
+            }
+            sleep(WRITE_INTERVAL).await;
+        }
+    }
+
+    /// Overwrites the file in place, because a rename would delay the syncs of the journals.
+    fn write_reports(&self, must_sync: bool) -> io::Result<()> {
+        let (disk, bytes) = (disk::current(), encode(&*self.reports.lock()));
+        let overwrite = || {
+            let file = disk.open(&self.directory.join(REPORTS_FILE), Access::Write)?;
+            file.write_at(&bytes, 0)?;
+            if must_sync { file.sync() } else { Ok(()) }
+        };
+        overwrite().or_else(|_| atomic_file::replace(&*disk, &self.directory, REPORTS_FILE, &bytes))
+    }
+}
+
+/// Encodes the content of a file: a CRC-32, a length and the value. Later bytes are ignored.
+fn encode(value: &impl Serialize) -> Bytes {
+    let body = codec::encode(value);
+    codec::encode(&(crc32fast::hash(&body), &body[..]))
+}
+
+fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let (checksum, body): (u32, &[u8]) = codec::peek(bytes).ok()?;
+    codec::decode(body).ok().filter(|_| checksum == crc32fast::hash(body))
+}
+
+/// Returns `None` if the file is missing or unreadable.
+fn load<T: DeserializeOwned>(disk: &dyn Disk, directory: &Path, name: &str) -> Option<T> {
+    let read = atomic_file::peek(disk, directory, name).transpose()?;
+    let value = read.ok().as_deref().and_then(decode);
+    if value.is_none() {
+        let file = directory.join(name);
+        tracing::warn!(file = %file.display(), "ignoring an unreadable position file");
+    }
+    value
+}

@@ -1,0 +1,145 @@
+use journal::sim::SimDisk;
+
+use super::*;
+use crate::golden;
+
+fn position(uid: u64, generation: u64, bytes: u32) -> JournalPosition {
+    codec::decode(&codec::encode(&(uid, generation, bytes))).unwrap()
+}
+
+fn report(boot_nonce: u64, number: u64, position: JournalPosition) -> SyncReport {
+    codec::decode(&codec::encode(&(boot_nonce, vec![(number, position)]))).unwrap()
+}
+
+fn detector(boot_nonce: u64, history: BootHistory) -> RollbackDetector {
+    RollbackDetector {
+        directory: PathBuf::new(),
+        boot_nonce,
+        history,
+        was_formed: true,
+        sync_tracker: SyncTracker::default(),
+        sent: Mutex::default(),
+        reports: Mutex::default(),
+        reports_changed: Notify::new(),
+        is_detected: AtomicBool::new(false),
+    }
+}
+
+#[test]
+fn a_resynchronising_peer_reveals_a_journal_that_was_not_synced_last() {
+    let [node, peer] = [7, 70].map(|nonce| detector(nonce, BootHistory::default()));
+    let mut last_sent = 0;
+    for synced in [position(1, 1, 16), position(2, 1, 8), position(2, 1, 16)] {
+        node.sync_tracker.on_sync(synced);
+        peer.on_report(NodeId(1), &node.next_report(NodeId(2), &mut last_sent).unwrap(), || None);
+        assert_eq!(node.next_report(NodeId(2), &mut last_sent), None);
+    }
+    let reports = peer.peer_reports(&State::new());
+    assert!(!node.detect(NodeId(2), &reports));
+    let reverted = detector(8, BootHistory(vec![(7, vec![position(1, 1, 8)])]));
+    assert!(reverted.detect(NodeId(2), &reports));
+}
+
+#[test]
+fn the_largest_reports_fit_in_a_handshake() {
+    let mut reports = PeerReports::default();
+    for nonce in u64::MAX - 99..=u64::MAX {
+        for uid in u64::MAX - 99..=u64::MAX {
+            let report = report(nonce, uid, position(uid, u64::MAX, u32::MAX));
+            reports.insert(NodeId(nonce), report, || None);
+        }
+    }
+    let boot_nonces = vec![u64::MAX; 512];
+    assert!(codec::encoded_len(&(boot_nonces, reports)) < peer::identity::MAX_HANDSHAKE_INFO_BYTES);
+}
+
+#[test]
+fn only_a_later_position_of_the_same_boot_and_journal_reveals_a_rollback() {
+    let history = BootHistory(vec![(7, vec![position(1, 9, 8), position(2, 5, 80)])]);
+    for (boot_nonce, reported, expected) in [
+        (7, position(2, 5, 88), true),
+        (7, position(2, 6, 8), true),
+        (7, position(2, 5, 80), false),
+        (7, position(2, 4, 88), false),
+        (7, position(3, 6, 8), false),
+        (8, position(2, 6, 8), false),
+    ] {
+        let report = report(boot_nonce, 1, reported);
+        assert_eq!(history.is_behind(&report), expected, "{report:?}");
+    }
+}
+
+#[test]
+fn boots_without_the_cluster_do_not_hide_a_rollback() {
+    let mut history = BootHistory::default();
+    history.insert(7, vec![position(1, 1, 8)], 7);
+    for boot_nonce in 7..100 {
+        history.insert(boot_nonce, vec![position(1, boot_nonce, 8)], 7);
+    }
+    assert_eq!(history.0.len(), MAX_BOOTS);
+    assert!(history.is_behind(&report(7, 1, position(1, 1, 16))));
+}
+
+#[test]
+fn a_full_disk_and_a_damaged_file_do_not_hide_a_rollback() {
+    for damaged in HISTORY_FILES {
+        let (disk, directory) = (SimDisk::new(0), Path::new("/data"));
+        disk.create_dir(directory).unwrap();
+        BootHistory::record(&disk, directory, None, Vec::new()).unwrap();
+        disk.set_capacity(disk.used_bytes());
+        let mut identity = NodeIdentity::generate();
+        for nonce in [7, 8] {
+            identity.boot_nonces.push(nonce);
+            let positions = vec![position(1, nonce, 8)];
+            let history = BootHistory::record(&disk, directory, Some(&identity), positions);
+            assert!(history.unwrap().is_behind(&report(7, 1, position(1, 7, 16))));
+            disk.crash();
+            let file = disk.open(&directory.join(damaged), Access::Write).unwrap();
+            file.write_at(b"damage", 0).unwrap();
+        }
+    }
+}
+
+#[test]
+fn peers_keep_the_last_reports_of_the_registered_and_the_latest_boot() {
+    let mut reports = PeerReports::default();
+    for (node, nonce, syncs) in
+        [(2, 21, 1), (1, 10, 1), (1, 10, 3), (1, 10, 2), (1, 11, 1), (1, 12, 1)]
+    {
+        reports.insert(NodeId(node), report(nonce, syncs, position(1, 1, 8)), || Some(node * 10));
+    }
+    let kept: Vec<_> =
+        reports.0.iter().map(|(_, kept)| (kept.boot_nonce, kept.syncs.last())).collect();
+    assert_eq!(kept, [(21, 1), (10, 3), (12, 1)]);
+}
+
+#[test]
+fn a_process_that_resumes_from_a_snapshot_refuses_all_peers() {
+    let detector = detector(7, BootHistory::default());
+    detector.sync_tracker.on_sync(position(1, 1, 8));
+    detector.next_report(NodeId(2), &mut 0);
+    // It has synced as often as the original before it reconnects.
+    detector.sync_tracker.on_sync(position(1, 1, 16));
+    assert!(detector.detect(NodeId(2), &[report(7, 2, position(1, 1, 16))]));
+    assert!(detector.detect(NodeId(3), &[]));
+}
+
+#[test]
+fn a_damaged_file_yields_no_other_report() {
+    let report = report(7, 1, position(1, 1, 8));
+    let bytes = [&encode(&report)[..], b"the rest of a longer version"].concat();
+    assert_eq!(decode(&bytes).as_ref(), Some(&report));
+    for bit in 0..bytes.len() * 8 {
+        let mut damaged = bytes.clone();
+        damaged[bit / 8] ^= 1 << (bit % 8);
+        assert!(decode::<SyncReport>(&damaged).is_none_or(|decoded| decoded == report));
+    }
+}
+
+#[test]
+fn reports_match_golden() {
+    let samples = [report(7, 6, position(5, 4, 8))];
+    golden::assert_values("sync-report", &samples, codec::encode, |bytes| {
+        codec::peek(&bytes).unwrap()
+    });
+}
