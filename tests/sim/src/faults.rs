@@ -9,7 +9,7 @@ mod wrong_clock;
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use journal::sim::{Fault as DiskFault, SimDisk};
+use journal::sim::Fault as DiskFault;
 use rand::seq::{IndexedRandom, SliceRandom};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
@@ -84,8 +84,10 @@ faults! {
     TruncatedFile,
     MissingFile,
     Wipe,
-    /// The data directory is replaced with an earlier copy.
+    /// The data directory is replaced with a copy from an earlier boot.
     Restore,
+    /// The data directory is replaced with a copy from the last boot.
+    Revert,
     Forget,
 }
 
@@ -375,10 +377,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         }
         Fault::Restore => {
             victim.terminate().await;
-            let (disk, copy) = (victim.disk.borrow().clone(), SimDisk::new(rand::random()));
-            for path in disk.paths() {
-                damage::write_file(&copy, &path, &disk.bytes(&path).expect("the file exists"));
-            }
+            let copy = damage::copy_disk(&victim.disk.borrow());
             operator.start(victim.index);
             sleep(Duration::from_secs(3)).await;
             operator.wait_until_healthy().await;

@@ -7,13 +7,14 @@ use futures_util::future::join_all;
 use journal::sim::SimDisk;
 use rand::seq::IndexedRandom;
 use runtime::disk::Disk;
+use serde_json::json;
 use tokio::time::sleep;
 
 use super::{Fault, outage};
 use crate::operator::Operator;
-use crate::world::host;
+use crate::world::{self, host};
 
-/// Damages a file while the victim runs, while it is stopped, or in the worst case for Raft: the
+/// Damages files while the victim runs, while it is stopped, or in the worst case for Raft: the
 /// victim and a lagging node form a majority before the node with the intact log returns.
 pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
     let victim = operator.plan.victim;
@@ -21,7 +22,15 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
     let pair = operator.plan.pair.filter(|pair| pair.contains(&victim));
     let mut others = operator.nodes_except(victim);
     others.sort_by_key(|node| pair.is_some_and(|pair| pair.contains(node)));
-    let stopped = match rand::random_range(0..4) {
+    let snapshot = (fault == Fault::Revert).then(|| copy_disk(&host(victim).disk.borrow()));
+    if snapshot.is_some() {
+        // Even the lagging node must see a later write, or nothing could reveal the snapshot.
+        let path = format!("exchanges/%2F/snapshot{}", world::now());
+        operator.apply("PUT", &path, json!({"type": "fanout", "durable": true})).await;
+        sleep(Duration::from_secs(2)).await;
+        operator.wait_until_healthy().await;
+    }
+    let stopped = match rand::random_range(u8::from(snapshot.is_some())..4) {
         0 => vec![],
         1 => {
             host(victim).terminate().await;
@@ -45,8 +54,11 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
             others
         }
     };
-    let path = damage_file(&host(victim).disk.borrow(), fault);
-    if stopped.is_empty() && path.starts_with("/data/journals") {
+    if let Some(snapshot) = snapshot {
+        host(victim).disk.replace(snapshot);
+    } else if damage_file(&host(victim).disk.borrow(), fault).starts_with("/data/journals")
+        && stopped.is_empty()
+    {
         operator.has_latent_pair_damage.set(true);
     }
     operator.is_victim_damaged.set(true);
@@ -79,6 +91,14 @@ fn damage_file(disk: &SimDisk, fault: Fault) -> PathBuf {
         _ => disk.remove(path).expect("the file exists"),
     }
     path.clone()
+}
+
+pub(super) fn copy_disk(disk: &SimDisk) -> SimDisk {
+    let copy = SimDisk::new(rand::random());
+    for path in disk.paths() {
+        write_file(&copy, &path, &disk.bytes(&path).expect("the file exists"));
+    }
+    copy
 }
 
 pub(super) fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
