@@ -35,8 +35,8 @@ mod tests;
 
 /// Two copies, so that they can be overwritten in place on a full disk.
 const HISTORY_FILES: [&str; 2] = ["boot-positions", "boot-positions.copy"];
-/// The history is padded to a multiple of this, which has room for about 100 journals.
-const HISTORY_BYTES: usize = 16 << 10;
+/// The history is padded to a multiple of this, which has room for two boots of 1,000 journals.
+const HISTORY_BYTES: usize = 32 << 10;
 const REPORTS_FILE: &str = "peer-positions";
 /// A peer that has been offline for more boots than this no longer reveals a rollback.
 const MAX_BOOTS: usize = 8;
@@ -61,34 +61,44 @@ pub struct SyncReport {
 pub struct BootHistory(Vec<(u64, Vec<JournalPosition>)>);
 
 impl BootHistory {
-    /// Loads the history, and durably adds `positions` for the last boot of `identity`. The caller
-    /// omits journals whose loss is already known, and has not opened any yet. Blocks.
+    /// Loads the history. Returns `None` if it is lost and the last boot did not reach the
+    /// cluster, in which case a rollback cannot be ruled out. Blocks.
+    pub fn load(
+        disk: &dyn Disk,
+        directory: &Path,
+        identity: Option<&NodeIdentity>,
+    ) -> Option<Self> {
+        let is_needed = identity.is_some_and(|identity| {
+            let has_run_alone = identity.registered_index + 1 < identity.boot_nonces.len();
+            has_run_alone && identity.formed && !identity.sole_member
+        });
+        let stored = HISTORY_FILES.iter().find_map(|name| load(disk, directory, name));
+        stored.or_else(|| (!is_needed).then(Self::default))
+    }
+
+    /// Durably adds `positions` for the last boot of `identity`. The caller omits journals whose
+    /// loss is already known, and has not opened any yet. Blocks.
     ///
     /// # Errors
     /// If a file cannot be written. The node must not start, because it could hide a rollback.
     pub fn record(
+        mut self,
         disk: &dyn Disk,
         directory: &Path,
         identity: Option<&NodeIdentity>,
         positions: Vec<JournalPosition>,
     ) -> io::Result<Self> {
-        let stored = HISTORY_FILES.iter().find_map(|name| load(disk, directory, name));
-        let mut history: Self = stored.unwrap_or_default();
-        if let Some(NodeIdentity { rolled_back, boot_nonces, registered_index, .. }) = identity {
-            // A rollback must not be detected twice.
-            if *rolled_back {
-                history.0.clear();
-            }
-            if let Some(&last) = boot_nonces.last() {
-                history.insert(last, positions, boot_nonces[*registered_index]);
-            }
+        if let Some(NodeIdentity { boot_nonces, registered_index, .. }) = identity
+            && let Some(&last) = boot_nonces.last()
+        {
+            self.insert(last, positions, boot_nonces[*registered_index]);
         }
-        let mut bytes = encode(&history).to_vec();
+        let mut bytes = encode(&self).to_vec();
         bytes.resize(bytes.len().next_multiple_of(HISTORY_BYTES), 0);
         let [first, second] = HISTORY_FILES;
         atomic_file::replace_mirrored(disk, directory, first, second, &bytes)?;
         atomic_file::replace_mirrored(disk, directory, second, first, &bytes)?;
-        Ok(history)
+        Ok(self)
     }
 
     /// Keeps an existing entry, because offline commands write without beginning a boot.
@@ -96,7 +106,7 @@ impl BootHistory {
         if self.0.iter().all(|(nonce, _)| *nonce != boot_nonce) {
             self.0.push((boot_nonce, positions));
         }
-        if self.0.len() > MAX_BOOTS {
+        while self.0.len() > MAX_BOOTS || (self.0.len() > 2 && encode(self).len() > HISTORY_BYTES) {
             self.0.remove(usize::from(self.0[0].0 == registered_nonce));
         }
     }

@@ -31,20 +31,27 @@ pub(super) fn prepare_journal(
     dir: &Path,
 ) -> Result<(u64, BootHistory), StartError> {
     let stored = identity::read(data_dir)?;
-    let (uid, end) = check_node_journal(data_dir, dir, stored.as_ref())?;
-    let is_rolled_back = stored.as_ref().is_some_and(|stored| stored.rolled_back);
+    // The history is discarded after a rollback, which would otherwise be detected again.
+    let history = match &stored {
+        Some(stored) if stored.rolled_back => Err("it is older than other nodes have seen"),
+        _ => BootHistory::load(&*disk::current(), data_dir, stored.as_ref())
+            .ok_or("it may be an earlier copy, because both boot-positions files are lost"),
+    };
+    let rollback = history.as_ref().err().copied();
+    let (uid, end) = check_node_journal(data_dir, dir, stored.as_ref(), rollback)?;
     let mut ends = Vec::from_iter(end);
     // If other nodes have joined since, the node's own journal shows that.
     if stored.as_ref().is_some_and(|stored| !stored.sole_member) {
-        ends.extend(check_named_journals(data_dir, is_rolled_back)?);
+        ends.extend(check_named_journals(data_dir, rollback.is_some())?);
     }
-    let history = BootHistory::record(&*disk::current(), data_dir, stored.as_ref(), ends);
+    let history =
+        history.unwrap_or_default().record(&*disk::current(), data_dir, stored.as_ref(), ends);
     let history = history.map_err(|error| {
         StartError(format!("failed to write boot-positions in {}: {error}", data_dir.display()))
     })?;
-    if is_rolled_back {
+    if rollback.is_some() {
         // A second entry is never withdrawn. The node may have voted before a peer revealed this.
-        record_loss(data_dir, dir, "the whole data directory is older than other nodes have seen")?;
+        record_loss(data_dir, dir, "the same applies to the whole data directory")?;
         identity::update(data_dir, |identity| identity.rolled_back = false)?;
     }
     Ok((uid, history))
@@ -81,6 +88,7 @@ fn check_node_journal(
     data_dir: &Path,
     dir: &Path,
     stored: Option<&NodeIdentity>,
+    rollback: Option<&str>,
 ) -> Result<(u64, Option<JournalPosition>), StartError> {
     let expected = stored.and_then(|stored| stored.journal);
     let position_file = position_file(data_dir);
@@ -93,9 +101,7 @@ fn check_node_journal(
         (Some(found), Some(uid)) if found.end.uid != uid => {
             Some("it was replaced by another journal".to_owned())
         }
-        (Some(_), _) if stored.is_some_and(|stored| stored.rolled_back) => {
-            Some("it was replaced by an earlier copy".to_owned())
-        }
+        (Some(_), _) if rollback.is_some() => rollback.map(str::to_owned),
         (Some(CheckResult { end, losses }), _) if losses.is_empty() => {
             return Ok((end.uid, Some(end)));
         }

@@ -85,18 +85,36 @@ fn a_full_disk_and_a_damaged_file_do_not_hide_a_rollback() {
     for damaged in HISTORY_FILES {
         let (disk, directory) = (SimDisk::new(0), Path::new("/data"));
         disk.create_dir(directory).unwrap();
-        BootHistory::record(&disk, directory, None, Vec::new()).unwrap();
+        BootHistory::default().record(&disk, directory, None, Vec::new()).unwrap();
         disk.set_capacity(disk.used_bytes());
         let mut identity = NodeIdentity::generate();
-        for nonce in [7, 8] {
+        for nonce in 7..12 {
             identity.boot_nonces.push(nonce);
-            let positions = vec![position(1, nonce, 8)];
-            let history = BootHistory::record(&disk, directory, Some(&identity), positions);
-            assert!(history.unwrap().is_behind(&report(7, 1, position(1, 7, 16))));
+            let positions = vec![position(u64::MAX, nonce, 8); 1000];
+            let history = BootHistory::load(&disk, directory, Some(&identity)).unwrap();
+            let history = history.record(&disk, directory, Some(&identity), positions);
+            assert!(history.unwrap().is_behind(&report(7, 1, position(u64::MAX, 7, 16))));
             disk.crash();
             let file = disk.open(&directory.join(damaged), Access::Write).unwrap();
             file.write_at(b"damage", 0).unwrap();
         }
+    }
+}
+
+#[test]
+fn a_lost_history_matters_only_after_a_boot_without_the_cluster() {
+    for (registered_index, sole_member, is_needed) in
+        [(0, false, true), (1, false, false), (0, true, false)]
+    {
+        let identity = NodeIdentity {
+            boot_nonces: vec![7, 8],
+            registered_index,
+            sole_member,
+            formed: true,
+            ..NodeIdentity::generate()
+        };
+        let history = BootHistory::load(&SimDisk::new(0), Path::new("/data"), Some(&identity));
+        assert_eq!(history.is_none(), is_needed, "{identity:?}");
     }
 }
 
