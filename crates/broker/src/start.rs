@@ -354,9 +354,9 @@ impl OpenedStorage {
     fn ensure_startable(self) -> Result<Self, StartError> {
         if self.identity.superseded {
             return Err(StartError(format!(
-                "data_dir {0} is a copy or was restored from a backup: the cluster refused it \
-                 because the node has since run from another directory; start the node from that \
-                 directory, or run `leveret reincarnate {0}`",
+                "the cluster has refused data_dir {0}. If it is a copy or was restored from a \
+                 backup, start the node from its current directory, or run `leveret reincarnate \
+                 {0}`. Otherwise it has diverged from the cluster; see 'Reverted nodes' in the manual",
                 self.config.data_dir.display()
             )));
         }

@@ -38,7 +38,7 @@ pub struct HandshakeInfo {
     pub cluster_id: Option<u64>,
     /// Highest supported version of the quorum queue state machine.
     pub machine_version: u8,
-    /// What the other nodes have last reported to this one; see [`crate::rollback`].
+    /// The last reports that this node has received; see [`crate::rollback`].
     pub sync_reports: Vec<SyncReport>,
 }
 
@@ -109,7 +109,7 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
 /// records the current boot, so a duplicate identity means that the other process is the copy.
 fn is_fatal(reason: Reason, is_registered: bool) -> bool {
     match reason {
-        Reason::StaleBoot | Reason::Removed => true,
+        Reason::StaleBoot | Reason::Removed | Reason::Diverged => true,
         Reason::DuplicateIdentity => !is_registered,
         Reason::WrongVersion
         | Reason::OtherCluster
@@ -194,9 +194,28 @@ impl Cluster {
         admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
     }
 
-    /// Refuses `peer` and stops the node if a peer has seen data that the node no longer has.
+    /// Returns the nonces of the boots after which a majority has registered this node again.
+    fn replaced_boots(&self) -> &[u64] {
+        let state = self.metadata_group.replica.metadata.state();
+        // With fewer nodes, a majority without the peer is a copy from before the cluster grew.
+        let record = state.node(self.local.node).filter(|_| state.nodes().count() > 2);
+        let registered = record.map(|record| record.boot_nonce);
+        let index = self.boot_nonces.iter().position(|nonce| Some(*nonce) == registered);
+        &self.boot_nonces[..index.unwrap_or(0)]
+    }
+
+    /// Refuses `peer` if it has seen data that this node no longer has. This node then stops, or the
+    /// peer does if a majority has already continued without that data.
     pub(super) fn stop_if_rolled_back(self: Arc<Self>, peer: &Identity) -> Result<(), Refusal> {
         let info = HandshakeInfo::decode(&peer.handshake_info).unwrap_or_default();
+        if self.rollback.has_lost_syncs(self.replaced_boots(), &info.sync_reports) {
+            let detail = format!(
+                "node {} was reverted to a snapshot or has lost writes, and a majority has \
+                 continued without the data that node {} has seen",
+                self.name, peer.name
+            );
+            return Err(Refusal::new(Reason::Diverged, detail));
+        }
         if !self.rollback.detect(peer.id, &info.sync_reports) {
             return Ok(());
         }
@@ -210,7 +229,7 @@ impl Cluster {
             let identity = &self.metadata_group.identity;
             // A copy from before the cluster was formed would not ask the others for a resync.
             if !identity.is_clustered().await {
-                return self.fail_as_superseded(&cause).await;
+                return self.fail_as_superseded(&copied_directory_error(&cause)).await;
             }
             if let Err(error) = identity.update(|identity| identity.rolled_back = true).await {
                 tracing::error!(%error, "failed to mark the data directory as rolled back");
@@ -240,7 +259,12 @@ impl Cluster {
                 "{message}; this data directory no longer belongs to the cluster: run \
                  `leveretctl reset DIRECTORY` to empty it and join as a new node"
             )),
+            Reason::Diverged => {
+                let message = format!("{message}; see 'Reverted nodes' in the manual");
+                runtime::task::spawn(async move { self.fail_as_superseded(&message).await });
+            }
             Reason::StaleBoot => {
+                let message = copied_directory_error(&message);
                 runtime::task::spawn(async move { self.fail_as_superseded(&message).await });
             }
             _ => self.fail(&copied_directory_error(&message)),
@@ -258,17 +282,17 @@ impl Cluster {
                  directory (current boot: {boot})",
                 record.boot
             );
-            self.fail_as_superseded(&cause).await;
+            self.fail_as_superseded(&copied_directory_error(&cause)).await;
         }
     }
 
-    /// Persists that the node has since booted from another data directory, and stops it.
-    async fn fail_as_superseded(&self, cause: &str) {
+    /// Persists that the cluster has continued without this data directory, and stops the node.
+    async fn fail_as_superseded(&self, reason: &str) {
         let updated = self.metadata_group.identity.update(|identity| identity.superseded = true);
         if let Err(error) = updated.await {
             tracing::error!(%error, "failed to mark the data directory as superseded");
         }
-        self.fail(&copied_directory_error(cause));
+        self.fail(reason);
     }
 
     fn fail(&self, reason: &str) {

@@ -7,7 +7,7 @@
 //!  nonce 5b90…           boot nonces, oldest first
 //!  registered 77d1…      … the latest nonce known to be registered with the cluster
 //!  nonce 03ab…           … the last nonce belongs to the current boot
-//!  superseded            the cluster has recorded a later boot from another directory
+//!  superseded            the cluster has continued without this directory
 //!  formed                the journal contains a replica of the metadata group
 //!  cluster 51c8…         cluster ID
 //!  recovering            metadata recovery has started but not finished
@@ -78,7 +78,7 @@ pub struct NodeIdentity {
     pub boot_nonces: Vec<u64>,
     /// Index in `boot_nonces` of the latest boot known to be registered with the cluster.
     pub registered_index: usize,
-    /// The cluster has permanently refused this directory as a copy or a restored backup.
+    /// The cluster has permanently refused this directory as a copy, or because it has diverged.
     pub superseded: bool,
     /// The journal must contain a replica of the metadata group.
     pub formed: bool,

@@ -7,6 +7,8 @@
 //! 3. Before it opens its journals, a node records where its previous boot has left them. If a
 //!    report of that boot is further ahead, the node accepts no link and stops.
 //! 4. The next boot treats all its journals as incomplete.
+//!
+//! If a majority has already continued with the reverted node, the peer stops instead.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -68,12 +70,20 @@ impl BootHistory {
         directory: &Path,
         identity: Option<&NodeIdentity>,
     ) -> Option<Self> {
-        let is_needed = identity.is_some_and(|identity| {
-            let has_run_alone = identity.registered_index + 1 < identity.boot_nonces.len();
-            has_run_alone && identity.formed && !identity.sole_member
-        });
         let stored = HISTORY_FILES.iter().find_map(|name| load(disk, directory, name));
-        stored.or_else(|| (!is_needed).then(Self::default))
+        let history: Self = stored.unwrap_or_default();
+        let is_lost = identity.is_some_and(|identity| {
+            let has_run_alone = identity.registered_index + 1 < identity.boot_nonces.len();
+            // Every boot begins by recording the one before it.
+            let mut recent = identity.boot_nonces.iter().rev().take(2);
+            let is_current = recent.any(|nonce| history.contains(*nonce));
+            has_run_alone && !is_current && identity.formed && !identity.sole_member
+        });
+        (!is_lost).then_some(history)
+    }
+
+    fn contains(&self, boot_nonce: u64) -> bool {
+        self.0.iter().any(|(nonce, _)| *nonce == boot_nonce)
     }
 
     /// Durably adds `positions` for the last boot of `identity`. The caller omits journals whose
@@ -103,7 +113,7 @@ impl BootHistory {
 
     /// Keeps an existing entry, because offline commands write without beginning a boot.
     fn insert(&mut self, boot_nonce: u64, positions: Vec<JournalPosition>, registered_nonce: u64) {
-        if self.0.iter().all(|(nonce, _)| *nonce != boot_nonce) {
+        if !self.contains(boot_nonce) {
             self.0.push((boot_nonce, positions));
         }
         while self.0.len() > MAX_BOOTS || (self.0.len() > 2 && encode(self).len() > HISTORY_BYTES) {
@@ -174,6 +184,8 @@ impl RollbackDetector {
         history: BootHistory,
         sync_tracker: SyncTracker,
     ) -> Self {
+        // A new identity does not have the data to which the stored reports refer.
+        let reports = load(&*disk::current(), directory, REPORTS_FILE).filter(|_| identity.formed);
         Self {
             directory: directory.to_owned(),
             boot_nonce: identity.boot_nonces.last().copied().unwrap_or_default(),
@@ -181,9 +193,7 @@ impl RollbackDetector {
             was_formed: identity.formed,
             sync_tracker,
             sent: Mutex::default(),
-            reports: Mutex::new(
-                load(&*disk::current(), directory, REPORTS_FILE).unwrap_or_default(),
-            ),
+            reports: Mutex::new(reports.unwrap_or_default()),
             reports_changed: Notify::new(),
             is_detected: AtomicBool::new(false),
         }
@@ -217,6 +227,12 @@ impl RollbackDetector {
             return Vec::new();
         }
         self.reports.lock().0.iter().map(|(_, report)| report.clone()).collect()
+    }
+
+    /// Returns whether `reports` show that this node has lost syncs of one of `boot_nonces`.
+    pub(crate) fn has_lost_syncs(&self, boot_nonces: &[u64], reports: &[SyncReport]) -> bool {
+        let mut reports = reports.iter().filter(|report| boot_nonces.contains(&report.boot_nonce));
+        reports.any(|report| self.history.is_behind(report))
     }
 
     /// Returns whether the `reports` of `peer`, or those of an earlier call, show syncs that this

@@ -28,6 +28,8 @@ pub enum Reason {
     StaleBoot = 10,
     /// The node was removed from the cluster or replaced.
     Removed = 11,
+    /// The cluster has continued from an earlier state than the node has seen.
+    Diverged = 12,
     /// A code that this version does not recognize.
     Unknown = 255,
 }
@@ -46,6 +48,7 @@ impl Reason {
             9 => Self::NotAdmitted,
             10 => Self::StaleBoot,
             11 => Self::Removed,
+            12 => Self::Diverged,
             _ => Self::Unknown,
         }
     }
@@ -65,6 +68,7 @@ impl fmt::Display for Reason {
             Self::NotAdmitted => "not admitted",
             Self::StaleBoot => "a later boot of the node is known",
             Self::Removed => "removed from the cluster",
+            Self::Diverged => "diverged from the cluster",
             Self::Unknown => "unknown reason",
         })
     }

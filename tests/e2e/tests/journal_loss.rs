@@ -364,6 +364,28 @@ fn a_node_that_is_reverted_to_a_snapshot_does_not_overwrite_its_backup() {
 }
 
 #[test]
+fn a_node_stops_if_a_majority_has_continued_from_a_snapshot() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    await_three_voters(&cluster, "q");
+    cluster.kill(1);
+    cluster.await_formed();
+    fill(&cluster, 0, "q", 1);
+    take_snapshot(cluster.node(2));
+    fill(&cluster, 0, "q", 10);
+    cluster.pause(0);
+    cluster.kill(2);
+    revert_to_snapshot(cluster.node(2));
+    cluster.spawn(2);
+    cluster.start(1);
+
+    cluster.resume(0);
+    cluster.node(0).await_log("diverged from the cluster");
+    assert!(!cluster.node(0).await_exit().success());
+    fill(&cluster, 1, "q", 1);
+}
+
+#[test]
 fn a_restarted_peer_reveals_a_snapshot_that_has_since_run_alone() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();

@@ -102,7 +102,10 @@ fn a_full_disk_and_a_damaged_file_do_not_hide_a_rollback() {
 }
 
 #[test]
-fn a_lost_history_matters_only_after_a_boot_without_the_cluster() {
+fn a_lost_or_outdated_history_matters_only_after_a_boot_without_the_cluster() {
+    let (outdated, directory) = (SimDisk::new(0), Path::new("/data"));
+    outdated.create_dir(directory).unwrap();
+    BootHistory(vec![(6, Vec::new())]).record(&outdated, directory, None, Vec::new()).unwrap();
     for (registered_index, sole_member, is_needed) in
         [(0, false, true), (1, false, false), (0, true, false)]
     {
@@ -113,8 +116,10 @@ fn a_lost_history_matters_only_after_a_boot_without_the_cluster() {
             formed: true,
             ..NodeIdentity::generate()
         };
-        let history = BootHistory::load(&SimDisk::new(0), Path::new("/data"), Some(&identity));
-        assert_eq!(history.is_none(), is_needed, "{identity:?}");
+        for disk in [&SimDisk::new(0), &outdated] {
+            let history = BootHistory::load(disk, directory, Some(&identity));
+            assert_eq!(history.is_none(), is_needed, "{identity:?}");
+        }
     }
 }
 
