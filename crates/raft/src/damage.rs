@@ -24,15 +24,16 @@ enum Condition {
     /// The positions of the damaged records.
     Records(BTreeSet<Seq>),
     Failed,
-    /// The replica has stopped because it needs a newer release, as a replacement would.
-    NeedsUpgrade,
+    /// The replica has stopped and must not be replaced: it needs a newer release, or has committed
+    /// entries that its leader lacks.
+    Halted,
 }
 
 impl DamagedKeyspaces {
     /// Marks a keyspace until it is removed.
     pub fn insert(&self, keyspace: KeyspaceId) {
         let mut keyspaces = self.0.lock();
-        if keyspaces.get(&keyspace) != Some(&Condition::NeedsUpgrade) {
+        if keyspaces.get(&keyspace) != Some(&Condition::Halted) {
             keyspaces.insert(keyspace, Condition::Failed);
         }
     }
@@ -46,8 +47,8 @@ impl DamagedKeyspaces {
         }
     }
 
-    pub(crate) fn mark_needs_upgrade(&self, keyspace: KeyspaceId) {
-        self.0.lock().insert(keyspace, Condition::NeedsUpgrade);
+    pub(crate) fn mark_halted(&self, keyspace: KeyspaceId) {
+        self.0.lock().insert(keyspace, Condition::Halted);
     }
 
     pub fn remove(&self, keyspace: KeyspaceId) {
@@ -55,7 +56,7 @@ impl DamagedKeyspaces {
     }
 
     pub fn contains(&self, keyspace: KeyspaceId) -> bool {
-        self.0.lock().get(&keyspace).is_some_and(|condition| *condition != Condition::NeedsUpgrade)
+        self.0.lock().get(&keyspace).is_some_and(|condition| *condition != Condition::Halted)
     }
 
     pub fn contains_record(&self, keyspace: KeyspaceId, position: Seq) -> bool {
@@ -66,8 +67,7 @@ impl DamagedKeyspaces {
 
     pub fn to_set(&self) -> BTreeSet<KeyspaceId> {
         let keyspaces = self.0.lock();
-        let damaged =
-            keyspaces.iter().filter(|(_, condition)| **condition != Condition::NeedsUpgrade);
+        let damaged = keyspaces.iter().filter(|(_, condition)| **condition != Condition::Halted);
         damaged.map(|(keyspace, _)| *keyspace).collect()
     }
 
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn outdated_replica_is_not_repaired() {
         let (damaged, keyspace) = (DamagedKeyspaces::default(), KeyspaceId(9));
-        damaged.mark_needs_upgrade(keyspace);
+        damaged.mark_halted(keyspace);
         damaged.insert(keyspace);
         assert!(!damaged.contains(keyspace) && damaged.to_set().is_empty());
     }

@@ -710,8 +710,8 @@ impl GroupLog {
         }
     }
 
-    pub(crate) fn mark_needs_upgrade(&self) {
-        self.storage.watermark.damaged.mark_needs_upgrade(self.keyspace);
+    pub(crate) fn mark_halted(&self) {
+        self.storage.watermark.damaged.mark_halted(self.keyspace);
     }
 
     /// Stores the vote and the commit index in new records.

@@ -44,7 +44,7 @@ impl GroupRecords {
 
     /// Exempts the replica from repair, because it is stopping at data of a newer release.
     pub fn mark_needs_upgrade(&self) {
-        self.log.mark_needs_upgrade();
+        self.log.mark_halted();
     }
 
     /// Releases entry or body records. Entries must have been purged first

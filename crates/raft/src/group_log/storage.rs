@@ -134,6 +134,7 @@ impl RaftLogStorage<Types> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         // openraft would keep the state that it has built from the removed entries.
         if self.0.committed().map(|id| id.index) > last_log_id.map(|id| id.index) {
+            self.0.mark_halted();
             return Err(io::Error::other(
                 "this replica has diverged from the cluster, whose leader lacks committed entries; \
                  see 'Reverted nodes' in the manual",

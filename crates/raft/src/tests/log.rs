@@ -438,11 +438,14 @@ async fn large_entry_applied_before_sync_is_evicted_after_sync() {
 
 #[tokio::test]
 async fn committed_entries_are_never_truncated() {
-    let mut store = open(&MemoryJournal::new(), 1 << 20);
+    let journal = MemoryJournal::new();
+    let mut store = open(&journal, 1 << 20);
     append(&mut store, 1, 0..4).await;
     store.save_committed(Some(log_id(1, 1))).await.unwrap();
     store.truncate_after(None).await.unwrap_err();
     store.truncate_after(Some(log_id(1, 0))).await.unwrap_err();
+    store.0.mark_damaged();
+    assert!(journal.watermark().damaged.to_set().is_empty(), "a repair would discard them");
     store.truncate_after(Some(log_id(1, 1))).await.unwrap();
     assert_eq!(ids(&mut store).await, [(1, 0), (1, 1)]);
 }
