@@ -354,9 +354,10 @@ impl OpenedStorage {
     fn ensure_startable(self) -> Result<Self, StartError> {
         if self.identity.superseded {
             return Err(StartError(format!(
-                "the cluster has refused data_dir {0}. If it is a copy or was restored from a \
-                 backup, start the node from its current directory, or run `leveret reincarnate \
-                 {0}`. Otherwise it has diverged from the cluster; see 'Reverted nodes' in the manual",
+                "the cluster has refused data_dir {0}. If it has diverged from the cluster, it may \
+                 hold the only copy of some messages; see 'Reverted nodes' in the manual. If it is \
+                 a copy or was restored from a backup, start the node from its current directory, \
+                 or run `leveret reincarnate {0}`",
                 self.config.data_dir.display()
             )));
         }
@@ -420,6 +421,7 @@ impl OpenedStorage {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
             node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
+            startup_wait: self.config.cluster.startup_wait,
             segment_bytes: self.config.journal.segment_size,
             entry_cache_bytes: self.resource_limits.entry_cache(),
             hibernation: HibernationPolicy {

@@ -11,11 +11,15 @@
 //! metadata, even if that record is outdated. Otherwise the directory is a copy or a restored
 //! backup, and the node could vote twice in a term. The refused node persists the refusal so that a
 //! peer with older metadata cannot admit it later.
+//!
+//! If a majority continues with such a directory, it has *diverged* from the nodes that have seen
+//! the original. The two sides refuse each other, and a node stops once the other side is serving.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use metadata::objects::node::Node;
 use metadata::state::State;
 use model::codec;
 use model::sequencing::NodeBoot;
@@ -23,11 +27,14 @@ use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 use raft::recovered::RecoveredLog;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use crate::Cluster;
 use crate::rollback::SyncReport;
 
-const VERSION: u8 = 5;
+const VERSION: u8 = 6;
+/// Keeps the registered boots within the size limit of a handshake.
+pub(crate) const MAX_LISTED_NODES: usize = 128;
 
 /// Application data sent with the node's identity in the link handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,6 +47,10 @@ pub struct HandshakeInfo {
     pub machine_version: u8,
     /// The last reports that this node has received; see [`crate::rollback`].
     pub sync_reports: Vec<SyncReport>,
+    /// The boot of each member in this node's metadata, with its nonce.
+    pub registered_boots: Vec<(NodeBoot, u64)>,
+    /// Whether this node holds a read lease, and so belongs to a working majority.
+    pub is_current: bool,
 }
 
 impl HandshakeInfo {
@@ -52,13 +63,46 @@ impl HandshakeInfo {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         codec::peek(bytes.strip_prefix(&[VERSION])?).ok()
     }
+
+    /// Returns the reports of the boots that have not been replaced in the sender's metadata.
+    fn latest_reports(&self) -> impl Iterator<Item = &SyncReport> {
+        self.sync_reports.iter().filter(|SyncReport { source, .. }| {
+            let mut boots = self.registered_boots.iter();
+            boots.any(|(known, _)| known.node == source.node && known.boot <= source.boot)
+        })
+    }
+
+    /// Returns a node of which the sender has seen a boot or a write that `state` has left out.
+    fn diverged_node<'a>(&self, state: &'a State) -> Option<&'a Node> {
+        self.registered_boots.iter().find_map(|&(NodeBoot { node, boot }, nonce)| {
+            let record = state.node(node).filter(|_| can_diverge(state))?;
+            let lacks_writes = record.earlier_boots.iter().any(|earlier| {
+                self.latest_reports().any(|report| report.is_beyond(earlier.nonce, &earlier.ends))
+            });
+            (lacks_writes || record.has_skipped(boot, nonce)).then_some(&**record)
+        })
+    }
+}
+
+fn members(state: &State) -> impl Iterator<Item = &Arc<Node>> {
+    state.nodes().filter(|node| !node.lost).take(MAX_LISTED_NODES)
+}
+
+/// With fewer nodes, a majority without a peer is a copy from before the cluster grew.
+fn can_diverge(state: &State) -> bool {
+    members(state).count() > 2
+}
+
+fn registered_boots(state: &State) -> Vec<(NodeBoot, u64)> {
+    let nodes = members(state).filter(|_| can_diverge(state));
+    nodes.map(|node| (NodeBoot { node: node.id, boot: node.boot }, node.boot_nonce)).collect()
 }
 
 /// Checks `peer` against the local cluster ID and metadata.
 ///
 /// # Errors
 /// Refuses a peer that has an incompatible version, belongs to another cluster, was forgotten or
-/// replaced, or runs on an outdated data directory.
+/// replaced, has diverged, or runs on an outdated data directory.
 fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), Refusal> {
     let Some(info) = HandshakeInfo::decode(&peer.handshake_info) else {
         let detail = "handshake info is malformed or has an unsupported version";
@@ -79,12 +123,20 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
         let detail = format!("node {} was forgotten", peer.name);
         return Err(Refusal::new(Reason::Removed, detail));
     }
-    let Some(record) = state.node(peer.id) else { return Ok(()) };
-    if record.lost {
+    let record = state.node(peer.id);
+    if record.is_some_and(|record| record.lost) {
         let detail = format!("node {} was replaced by a new node with the same name", peer.name);
         return Err(Refusal::new(Reason::Removed, detail));
     }
-    if record.supersedes(peer.boot, &info.boot_nonces) {
+    if let Some(reverted) = info.diverged_node(state) {
+        let detail = format!(
+            "node {} was reverted to a snapshot or has lost writes, and only some nodes have \
+             continued from there; see 'Reverted nodes' in the manual",
+            reverted.name
+        );
+        return Err(Refusal::new(Reason::Diverged, detail));
+    }
+    if let Some(record) = record.filter(|record| record.supersedes(peer.boot, &info.boot_nonces)) {
         if !record.is_within_boot_history(peer.boot, &info.boot_nonces) {
             // Either side may be the outdated one, so use a reason that does not stop the peer.
             let detail = format!(
@@ -119,6 +171,7 @@ fn is_fatal(reason: Reason, is_registered: bool) -> bool {
         | Reason::StaleSession
         | Reason::SelfConnection
         | Reason::NotAdmitted
+        | Reason::Starting
         | Reason::Unknown => false,
     }
 }
@@ -136,6 +189,8 @@ impl Cluster {
     pub fn handshake_info(&self) -> HandshakeInfo {
         let state = self.metadata_group.replica.metadata.state();
         HandshakeInfo {
+            registered_boots: registered_boots(&state),
+            is_current: self.read_lease().is_valid(),
             sync_reports: self.rollback.peer_reports(&state),
             boot_nonces: self.boot_nonces.clone(),
             cluster_id: *self.cluster_id.lock(),
@@ -189,33 +244,82 @@ impl Cluster {
             && self.metadata_leader().is_none()
     }
 
-    pub(super) fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
+    fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
         let group = &self.metadata_group;
         admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
     }
 
-    /// Returns the nonces of the boots after which a majority has registered this node again.
-    fn replaced_boots(&self) -> &[u64] {
+    /// Decides whether to accept a connection with `peer`, and stops this node if the handshake
+    /// shows that it must not continue.
+    pub(super) fn on_handshake(self: Arc<Self>, peer: &Identity) -> Result<(), Refusal> {
+        let info = HandshakeInfo::decode(&peer.handshake_info).unwrap_or_default();
+        match self.admit(peer) {
+            Err(refusal) if refusal.reason == Reason::Diverged => {
+                return Err(self.on_diverged(peer, &info, refusal));
+            }
+            admitted => admitted?,
+        }
+        Arc::clone(&self).stop_if_rolled_back(peer, &info)?;
         let state = self.metadata_group.replica.metadata.state();
-        // With fewer nodes, a majority without the peer is a copy from before the cluster grew.
-        let record = state.node(self.local.node).filter(|_| state.nodes().count() > 2);
-        let registered = record.map(|record| record.boot_nonce);
-        let index = self.boot_nonces.iter().position(|nonce| Some(*nonce) == registered);
-        &self.boot_nonces[..index.unwrap_or(0)]
+        self.check_startup_wait(peer, &info, &state)
     }
 
-    /// Refuses `peer` if it has seen data that this node no longer has. This node then stops, or the
-    /// peer does if a majority has already continued without that data.
-    pub(super) fn stop_if_rolled_back(self: Arc<Self>, peer: &Identity) -> Result<(), Refusal> {
-        let info = HandshakeInfo::decode(&peer.handshake_info).unwrap_or_default();
-        if self.rollback.has_lost_syncs(self.replaced_boots(), &info.sync_reports) {
-            let detail = format!(
-                "node {} was reverted to a snapshot or has lost writes, and a majority has \
-                 continued without the data that node {} has seen",
-                self.name, peer.name
-            );
-            return Err(Refusal::new(Reason::Diverged, detail));
+    /// Stops whichever node is outside a working majority, but only if the other is inside one.
+    fn on_diverged(
+        self: Arc<Self>,
+        peer: &Identity,
+        info: &HandshakeInfo,
+        refusal: Refusal,
+    ) -> Refusal {
+        match (self.read_lease().is_valid(), info.is_current) {
+            (true, false) => return refusal,
+            (false, true) => self.on_refused(&peer.name, &refusal),
+            _ => {}
         }
+        Refusal { reason: Reason::NotAdmitted, ..refusal }
+    }
+
+    /// Keeps the reports of a peer whose link is up. Both sides have then ruled out a divergence.
+    pub(super) fn adopt_reports(&self, info: &HandshakeInfo) {
+        let state = self.metadata_group.replica.metadata.state();
+        for report in info.latest_reports() {
+            self.rollback.on_relayed_report(report, &state);
+        }
+    }
+
+    /// Refuses `peer` during the [startup wait](crate::startup_wait).
+    fn check_startup_wait(
+        &self,
+        peer: &Identity,
+        info: &HandshakeInfo,
+        state: &State,
+    ) -> Result<(), Refusal> {
+        let node = self.local.node;
+        let others = members(state).filter(|member| member.id != node);
+        let mut wait = self.startup_wait.lock();
+        // A peer that knows another boot of this node is about to refuse it.
+        let mut own_boots = info.registered_boots.iter().filter(|(known, _)| known.node == node);
+        if own_boots.all(|(_, nonce)| self.boot_nonces.contains(nonce)) {
+            wait.on_checked(&peer.name);
+        }
+        let missing = wait.missing(others.map(|member| &*member.name), Instant::now());
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let detail = format!(
+            "{} waits up to cluster.startup_wait for nodes that may have later data: {}",
+            self.name,
+            missing.join(", ")
+        );
+        Err(Refusal::new(Reason::Starting, detail))
+    }
+
+    /// Refuses `peer` and stops if the peer has seen data that this node no longer has.
+    fn stop_if_rolled_back(
+        self: Arc<Self>,
+        peer: &Identity,
+        info: &HandshakeInfo,
+    ) -> Result<(), Refusal> {
         if !self.rollback.detect(peer.id, &info.sync_reports) {
             return Ok(());
         }
@@ -260,7 +364,6 @@ impl Cluster {
                  `leveretctl reset DIRECTORY` to empty it and join as a new node"
             )),
             Reason::Diverged => {
-                let message = format!("{message}; see 'Reverted nodes' in the manual");
                 runtime::task::spawn(async move { self.fail_as_superseded(&message).await });
             }
             Reason::StaleBoot => {
@@ -318,6 +421,7 @@ mod tests {
 
     use super::*;
     use crate::golden;
+    use crate::rollback::tests::{position, report, state_with_boots};
 
     fn peer(boot: u64, boot_nonces: &[u64], cluster_id: Option<u64>) -> Identity {
         Identity {
@@ -329,7 +433,7 @@ mod tests {
                 boot_nonces: boot_nonces.to_vec(),
                 cluster_id,
                 machine_version: 1,
-                sync_reports: vec![SyncReport::default()],
+                ..HandshakeInfo::default()
             }
             .encode(),
         }
@@ -345,6 +449,7 @@ mod tests {
             role,
             boot,
             boot_nonces,
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         })
@@ -361,7 +466,7 @@ mod tests {
                 boot_nonces: vec![7, 8],
                 cluster_id,
                 machine_version: 9,
-                sync_reports: vec![SyncReport::default()],
+                ..HandshakeInfo::default()
             };
             let bytes = info.encode();
             assert_eq!(HandshakeInfo::decode(&bytes), Some(info));
@@ -380,7 +485,9 @@ mod tests {
             boot_nonces: vec![7, 8],
             cluster_id,
             machine_version: 1,
-            sync_reports: vec![SyncReport::default()],
+            sync_reports: vec![report(7, 6, position(5, 4, 8))],
+            registered_boots: vec![(NodeBoot { node: NodeId(1), boot: 2 }, 3)],
+            is_current: true,
         });
         golden::assert_values("handshake-info", &samples, HandshakeInfo::encode, |bytes| {
             HandshakeInfo::decode(&bytes).unwrap()
@@ -429,6 +536,32 @@ mod tests {
         assert_eq!(refusal_reason(&peer(7, &[66, 77], None), None, &state), Some(Reason::Removed));
     }
 
+    #[test]
+    fn a_peer_has_diverged_if_it_has_seen_a_boot_or_write_that_was_left_out() {
+        let long: Vec<u64> = (1..30).collect();
+        for (local_boots, peer_boots, (reported_boot, bytes), expected) in [
+            (&[1, 2][..], &[1][..], (1, 8), false),
+            (&[1, 2], &[1], (1, 16), true),
+            (&[1, 2, 3], &[1], (2, 16), true),
+            // The metadata agrees, so the reverted node can repair itself.
+            (&[1], &[1], (1, 16), false),
+            (&[1, 2], &[1, 2], (1, 16), false),
+            (&[1], &[1, 2], (2, 16), false),
+            (&[1, 3], &[1, 2], (1, 8), true),
+            (&[1, 102], &[1, 2], (1, 8), true),
+            (&long, &[1, 2], (2, 8), false),
+        ] {
+            let info = HandshakeInfo {
+                registered_boots: registered_boots(&state_with_boots(peer_boots)),
+                sync_reports: vec![report(reported_boot, 1, position(1, 1, bytes))],
+                ..HandshakeInfo::default()
+            };
+            let peer = Identity { handshake_info: info.encode(), ..peer(1, &[], None) };
+            let reason = refusal_reason(&peer, None, &state_with_boots(local_boots));
+            assert_eq!(reason, expected.then_some(Reason::Diverged), "{local_boots:?} {info:?}");
+        }
+    }
+
     /// The refusal also applies if the node presents no cluster ID.
     #[test]
     fn forgotten_node_is_refused_permanently() {
@@ -457,7 +590,7 @@ mod tests {
             boot_nonces: vec![7],
             cluster_id: None,
             machine_version: 2,
-            sync_reports: vec![SyncReport::default()],
+            ..HandshakeInfo::default()
         };
         let mut extended = info.encode().to_vec();
         extended.extend_from_slice(b"later fields");

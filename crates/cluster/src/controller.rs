@@ -235,6 +235,7 @@ impl ClusterController {
             role: self.role,
             boot: self.cluster.local.boot,
             boot_nonces: self.cluster.boot_nonces.clone(),
+            boot_ends: self.cluster.rollback.boot_ends(),
             zone: self.zone.clone(),
             feature_level: Some(self.cluster.machine_version),
         })
@@ -667,6 +668,7 @@ mod tests {
             role,
             boot,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         })
@@ -686,6 +688,7 @@ mod tests {
                 boot: 1,
                 zone: None,
                 boot_nonces,
+                boot_ends: Vec::new(),
                 feature_level: None,
             };
             state.apply(Command::PutNode(put)).expect("register node");

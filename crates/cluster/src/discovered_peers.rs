@@ -80,6 +80,7 @@ mod tests {
                 role,
                 boot: 1,
                 boot_nonces: Vec::new(),
+                boot_ends: Vec::new(),
                 zone: None,
                 feature_level: None,
             };

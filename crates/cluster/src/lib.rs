@@ -49,6 +49,7 @@ pub mod resource_alarms;
 pub mod resync;
 pub mod rollback;
 mod sole_member;
+mod startup_wait;
 pub mod storage_alarms;
 pub mod stored_metadata;
 pub mod transport;
@@ -88,6 +89,7 @@ use crate::observer::{PeerEvent, PeerObserver};
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
 use crate::rollback::RollbackDetector;
+use crate::startup_wait::StartupWait;
 use crate::transport::PeerTransport;
 
 /// ID of the metadata Raft group and of its keyspace.
@@ -118,6 +120,7 @@ pub struct Cluster {
     pub alarms: Arc<ResourceAlarms>,
     pub clock: Arc<ClusterClock>,
     pub rollback: Arc<RollbackDetector>,
+    startup_wait: Mutex<StartupWait>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
     /// The connected nodes that have announced a clean stop.
@@ -153,6 +156,8 @@ pub struct ClusterDeps {
     pub watermark: Arc<Watermark>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub node_grace_period: Duration,
+    /// How long a starting node waits for all members before it accepts links to some of them.
+    pub startup_wait: Duration,
     pub hibernation: HibernationPolicy,
     /// The journal's segment size, which determines how much Raft log a group keeps.
     pub segment_bytes: u64,
@@ -225,6 +230,7 @@ impl Cluster {
             alarms: deps.alarms,
             clock: deps.clock,
             rollback: deps.rollback,
+            startup_wait: Mutex::new(StartupWait::new(deps.startup_wait)),
             alarm_send_lock: Mutex::default(),
             stopping_peers: Mutex::default(),
             absences: Mutex::default(),
@@ -443,6 +449,7 @@ impl Cluster {
         tracing::info!(node = %peer.name, boot = peer.boot, "peer connected");
         if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
             self.feature_levels().on_announced(peer.id, info.machine_version);
+            self.adopt_reports(&info);
         }
         self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);
@@ -581,16 +588,14 @@ impl Handler for PeerDispatcher {
         self.0.upgrade()?.rollback.next_report(to, sent_version)
     }
 
-    fn on_status(&self, from: NodeId, status: &[u8]) {
-        let Some(cluster) = self.0.upgrade() else { return };
-        let metadata = &cluster.metadata_group.replica.metadata;
-        cluster.rollback.on_report(from, status, || Some(metadata.state().node(from)?.boot_nonce));
+    fn on_status(&self, _from: NodeId, status: &[u8]) {
+        if let (Some(cluster), Ok(report)) = (self.0.upgrade(), codec::peek(status)) {
+            cluster.rollback.on_report(report, &cluster.metadata_group.replica.metadata.state());
+        }
     }
 
     fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
-        let Some(cluster) = self.0.upgrade() else { return Ok(()) };
-        cluster.admit(peer)?;
-        cluster.stop_if_rolled_back(peer)
+        self.0.upgrade().map_or(Ok(()), |cluster| cluster.on_handshake(peer))
     }
 
     fn on_refused(&self, peer: &str, refusal: &Refusal) {

@@ -3,12 +3,13 @@
 //! Such a directory is consistent in itself, so only other nodes can reveal it:
 //!
 //! 1. A node reports how far its journals are synced, ahead of anything else that it sends.
-//! 2. Its peers store the last report, and return it in every handshake.
+//! 2. Its peers store the last report, and pass it on in every handshake.
 //! 3. Before it opens its journals, a node records where its previous boot has left them. If a
 //!    report of that boot is further ahead, the node accepts no link and stops.
 //! 4. The next boot treats all its journals as incomplete.
 //!
-//! If a majority has already continued with the reverted node, the peer stops instead.
+//! If a majority has already continued with the reverted node, the metadata records from where.
+//! Every node then refuses the peers that have seen more; see [`crate::admission`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,6 +25,7 @@ use journal::position::{JournalPosition, SyncTracker, Syncs};
 use metadata::state::State;
 use model::codec;
 use model::id::NodeId;
+use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -33,7 +35,7 @@ use tokio::time::{Instant, sleep};
 use crate::identity::NodeIdentity;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 /// Two copies, so that they can be overwritten in place on a full disk.
 const HISTORY_FILES: [&str; 2] = ["boot-positions", "boot-positions.copy"];
@@ -43,17 +45,30 @@ const REPORTS_FILE: &str = "peer-positions";
 /// A peer that has been offline for more boots than this no longer reveals a rollback.
 const MAX_BOOTS: usize = 8;
 /// Keeps the reports within the size limit of a handshake.
-const MAX_REPORTS: usize = 48;
+const MAX_REPORTS: usize = 44;
+/// The reports to keep of one node, in addition to that of its registered boot.
+const MAX_RECENT_BOOTS: usize = 3;
 /// Bounds the reports that a crash loses.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// Bounds the reports that a power failure loses.
 const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How far one boot of a node has synced its journals.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncReport {
+    pub(crate) source: NodeBoot,
     boot_nonce: u64,
     syncs: Syncs,
+    /// The number of the last sync that the source itself has sent to the holder of the report.
+    last_sent: u64,
+}
+
+impl SyncReport {
+    /// Returns whether this report is of the given boot, and beyond one of its `ends`.
+    pub(crate) fn is_beyond(&self, boot_nonce: u64, ends: &[JournalPosition]) -> bool {
+        self.boot_nonce == boot_nonce
+            && ends.iter().any(|end| self.syncs.positions().any(|reported| end.is_before(reported)))
+    }
 }
 
 /// The positions at which earlier boots have left the journals, by boot nonce and oldest first.
@@ -122,40 +137,40 @@ impl BootHistory {
     }
 
     fn is_behind(&self, report: &SyncReport) -> bool {
-        let boots = self.0.iter().filter(|(nonce, _)| *nonce == report.boot_nonce);
-        boots
-            .flat_map(|(_, positions)| positions)
-            .any(|found| report.syncs.positions().any(|reported| found.is_before(reported)))
+        self.0.iter().any(|(nonce, ends)| report.is_beyond(*nonce, ends))
     }
 }
 
-/// The reports of each peer's latest boot and of its registered boot, least recently updated first.
+/// The reports of each peer's latest boots and of its registered boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct PeerReports(Vec<(NodeId, SyncReport)>);
+struct PeerReports(Vec<SyncReport>);
 
 impl PeerReports {
-    /// `registered_nonce` returns the boot of `from` in the local metadata. Without one, no earlier
-    /// boot is dropped, because this node may be resynchronising.
-    fn insert(
-        &mut self,
-        from: NodeId,
-        report: SyncReport,
-        registered_nonce: impl FnOnce() -> Option<u64>,
-    ) {
-        if let Some(index) =
-            self.0.iter().position(|(_, known)| known.boot_nonce == report.boot_nonce)
-        {
-            self.0[index].1.syncs.merge(&report.syncs);
-            self.0[index..].rotate_left(1);
+    fn insert(&mut self, report: SyncReport, state: &State) {
+        if let Some(known) = self.0.iter_mut().find(|known| known.boot_nonce == report.boot_nonce) {
+            known.syncs.merge(&report.syncs);
+            known.last_sent = known.last_sent.max(report.last_sent);
             return;
         }
-        if let Some(nonce) = registered_nonce() {
-            self.0.retain(|(node, known)| *node != from || known.boot_nonce == nonce);
+        self.0.push(report);
+        let ages = self.0.iter().map(|known| self.age(known, state));
+        let (age, oldest) = ages.zip(0..).max().expect("a report was just added");
+        if age > MAX_RECENT_BOOTS || self.0.len() > MAX_REPORTS {
+            self.0.remove(oldest);
         }
-        if self.0.len() >= MAX_REPORTS {
-            self.0.remove(0);
+    }
+
+    /// Returns 0 for a registered boot, and otherwise counts back from the node's latest boot.
+    fn age(&self, report: &SyncReport, state: &State) -> usize {
+        let NodeBoot { node, boot } = report.source;
+        let record = state.node(node);
+        if state.was_forgotten(node) || record.is_some_and(|record| record.lost) {
+            return usize::MAX;
         }
-        self.0.push((from, report));
+        if record.is_some_and(|record| record.boot_nonce == report.boot_nonce) {
+            return 0;
+        }
+        self.0.iter().filter(|other| other.source.node == node && other.source.boot >= boot).count()
     }
 }
 
@@ -163,6 +178,7 @@ impl PeerReports {
 #[derive(Debug)]
 pub struct RollbackDetector {
     directory: PathBuf,
+    local: NodeBoot,
     boot_nonce: u64,
     history: BootHistory,
     /// See [`NodeIdentity::formed`].
@@ -188,6 +204,7 @@ impl RollbackDetector {
         let reports = load(&*disk::current(), directory, REPORTS_FILE).filter(|_| identity.formed);
         Self {
             directory: directory.to_owned(),
+            local: identity.local,
             boot_nonce: identity.boot_nonces.last().copied().unwrap_or_default(),
             history,
             was_formed: identity.formed,
@@ -204,19 +221,24 @@ impl RollbackDetector {
         let syncs = Some(self.sync_tracker.after(*last_sent)).filter(|syncs| syncs.last() > 0)?;
         *last_sent = syncs.last();
         self.sent.lock().insert(to, *last_sent);
-        Some(codec::encode(&SyncReport { boot_nonce: self.boot_nonce, syncs }))
+        Some(codec::encode(&SyncReport {
+            source: self.local,
+            boot_nonce: self.boot_nonce,
+            syncs,
+            last_sent: *last_sent,
+        }))
     }
 
-    /// Stores an encoded report. See [`PeerReports::insert`] for `registered_nonce`.
-    pub(crate) fn on_report(
-        &self,
-        from: NodeId,
-        report: &[u8],
-        registered_nonce: impl FnOnce() -> Option<u64>,
-    ) {
-        if let Ok(report) = codec::peek(report) {
-            self.reports.lock().insert(from, report, registered_nonce);
-            self.reports_changed.notify_one();
+    /// Stores a report that its source has sent.
+    pub(crate) fn on_report(&self, report: SyncReport, state: &State) {
+        self.reports.lock().insert(report, state);
+        self.reports_changed.notify_one();
+    }
+
+    /// Stores a report from a peer's handshake, because this node may receive the data as well.
+    pub(crate) fn on_relayed_report(&self, report: &SyncReport, state: &State) {
+        if report.source.node != self.local.node {
+            self.on_report(SyncReport { last_sent: 0, ..report.clone() }, state);
         }
     }
 
@@ -226,13 +248,16 @@ impl RollbackDetector {
         if !self.was_formed && !state.is_bootstrapped() {
             return Vec::new();
         }
-        self.reports.lock().0.iter().map(|(_, report)| report.clone()).collect()
+        self.reports.lock().0.clone()
     }
 
-    /// Returns whether `reports` show that this node has lost syncs of one of `boot_nonces`.
-    pub(crate) fn has_lost_syncs(&self, boot_nonces: &[u64], reports: &[SyncReport]) -> bool {
-        let mut reports = reports.iter().filter(|report| boot_nonces.contains(&report.boot_nonce));
-        reports.any(|report| self.history.is_behind(report))
+    /// Returns the history for this boot's registration. The node's own journal comes first.
+    pub(crate) fn boot_ends(&self) -> Vec<(u64, Vec<JournalPosition>)> {
+        let mut boots = self.history.0.clone();
+        for (_, ends) in &mut boots {
+            ends.truncate(Syncs::MAX_JOURNALS);
+        }
+        boots
     }
 
     /// Returns whether the `reports` of `peer`, or those of an earlier call, show syncs that this
@@ -243,7 +268,7 @@ impl RollbackDetector {
         let sent = sent.unwrap_or_else(|| self.sync_tracker.after(0).last());
         let is_behind = reports.iter().any(|report| {
             // A snapshot that includes the machine's memory continues the same boot.
-            (report.boot_nonce == self.boot_nonce && report.syncs.last() > sent)
+            (report.boot_nonce == self.boot_nonce && report.last_sent > sent)
                 || self.history.is_behind(report)
         });
         self.is_detected.fetch_or(is_behind, Ordering::Relaxed) || is_behind

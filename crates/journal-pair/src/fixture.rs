@@ -109,6 +109,7 @@ pub(super) fn state_with_pair(primary: NodeId, backup: NodeId) -> State {
             zone: None,
             feature_level: None,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
         };
         state.apply(Command::PutNode(node)).unwrap();
     }

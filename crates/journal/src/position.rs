@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+pub use model::position::{JournalPosition, Position};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -18,30 +19,6 @@ use crate::segment_worker::is_disk_full;
 
 /// The journal ID, the generation, the length and a CRC-32 of these, all little-endian.
 const FILE_LEN: usize = 24;
-
-/// A point in the sequence of a journal's writes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Position {
-    /// The generation of a segment.
-    pub(crate) generation: u64,
-    /// A length in that segment.
-    pub(crate) bytes: u32,
-}
-
-/// How far a particular journal is synced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JournalPosition {
-    /// The random number that identifies the journal.
-    pub uid: u64,
-    pub(crate) position: Position,
-}
-
-impl JournalPosition {
-    /// Returns whether `other` is a later position of the same journal.
-    pub fn is_before(&self, other: &Self) -> bool {
-        self.uid == other.uid && self.position < other.position
-    }
-}
 
 /// The positions of the journals that were synced last, oldest first, each with the number of its
 /// sync. The numbers are shared by all journals, and start at 1.

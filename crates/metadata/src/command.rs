@@ -10,6 +10,7 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use model::id::{ConnectionId, NodeId, QueueId};
+use model::position::JournalPosition;
 use serde::{Deserialize, Serialize};
 
 use crate::boot::Bootstrap;
@@ -299,6 +300,9 @@ pub struct PutNode {
     /// empty list skips the check.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub boot_nonces: Vec<u64>,
+    /// Where earlier boots have left the node's journals, by boot nonce.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boot_ends: Vec<(u64, Vec<JournalPosition>)>,
     /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,

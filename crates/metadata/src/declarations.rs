@@ -143,6 +143,7 @@ mod tests {
             zone: None,
             feature_level: None,
             boot_nonces,
+            boot_ends: Vec::new(),
         };
         state.apply(Command::PutNode(put)).unwrap();
         state

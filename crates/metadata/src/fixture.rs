@@ -214,6 +214,7 @@ pub(crate) fn put_node(id: u64, name: &str, boot: u64) -> Command {
         role: NodeRole::Full,
         boot,
         boot_nonces: Vec::new(),
+        boot_ends: Vec::new(),
         zone: None,
         feature_level: None,
     })

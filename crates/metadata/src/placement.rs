@@ -223,6 +223,7 @@ mod tests {
                 role,
                 boot: 1,
                 boot_nonces: Vec::new(),
+                boot_ends: Vec::new(),
                 zone: None,
                 feature_level: None,
             };
@@ -315,6 +316,7 @@ mod tests {
                 role,
                 boot: 1,
                 boot_nonces: Vec::new(),
+                boot_ends: Vec::new(),
                 zone,
                 feature_level: None,
             };

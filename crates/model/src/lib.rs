@@ -14,6 +14,7 @@ pub mod latency;
 pub mod message;
 pub mod mqtt;
 pub mod packed;
+pub mod position;
 pub mod refusal;
 pub mod sequencing;
 pub mod settings;

@@ -430,6 +430,7 @@ mod tests {
             zone: None,
             feature_level: None,
             boot_nonces,
+            boot_ends: Vec::new(),
         };
         state.apply(Command::PutNode(put)).unwrap();
         let before = ReconcileInputs::from_state(&state);

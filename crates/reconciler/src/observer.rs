@@ -118,6 +118,7 @@ mod tests {
                 role,
                 boot: 1,
                 boot_nonces: Vec::new(),
+                boot_ends: Vec::new(),
                 zone,
                 feature_level: None,
             };

@@ -363,26 +363,77 @@ fn a_node_that_is_reverted_to_a_snapshot_does_not_overwrite_its_backup() {
     cluster.await_depth(0, "q", 11);
 }
 
-#[test]
-fn a_node_stops_if_a_majority_has_continued_from_a_snapshot() {
-    let mut cluster = ClusterBuilder::new().start();
+/// Leaves node 0 paused with 11 messages, node 1 stopped with none, and node 2 reverted to one.
+fn revert_beside_a_lagging_node(startup_wait: &str, to_earlier_boot: bool) -> Cluster {
+    let mut cluster = ClusterBuilder::new().set("cluster.startup_wait", startup_wait).start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     await_three_voters(&cluster, "q");
     cluster.kill(1);
     cluster.await_formed();
     fill(&cluster, 0, "q", 1);
     take_snapshot(cluster.node(2));
+    if to_earlier_boot {
+        for _ in 0..2 {
+            cluster.kill(2);
+            cluster.start(2);
+        }
+        cluster.await_formed();
+    }
     fill(&cluster, 0, "q", 10);
     cluster.pause(0);
     cluster.kill(2);
     revert_to_snapshot(cluster.node(2));
+    cluster
+}
+
+#[test]
+fn a_reverted_node_and_a_lagging_node_wait_for_the_intact_node() {
+    let mut cluster = revert_beside_a_lagging_node("1h", false);
+    cluster.spawn(2);
+    cluster.spawn(1);
+    cluster.node(1).await_log("nodes that may have later data: n0");
+    cluster.resume(0);
+    await_rollback_exit(cluster.node(2));
+    cluster.start(2);
+    cluster.await_depth(2, "q", 11);
+}
+
+#[test]
+fn a_node_that_has_caught_up_reveals_a_snapshot() {
+    let mut cluster = revert_beside_a_lagging_node("0", false);
+    cluster.resume(0);
+    cluster.start(1);
+    cluster.kill(0);
+    cluster.spawn(2);
+    await_rollback_exit(cluster.node(2));
+}
+
+fn assert_diverged_node_is_refused(to_earlier_boot: bool) {
+    let mut cluster = revert_beside_a_lagging_node("0", to_earlier_boot);
     cluster.spawn(2);
     cluster.start(1);
+    fill(&cluster, 2, "q", 2);
+    cluster.kill(2);
+    until("the lease has expired", || channel(cluster.nodes[1].amqp).is_err());
 
     cluster.resume(0);
+    cluster.node(0).await_log("only some nodes have continued");
+    assert!(channel(cluster.nodes[0].amqp).is_err());
+    cluster.spawn(2);
     cluster.node(0).await_log("diverged from the cluster");
     assert!(!cluster.node(0).await_exit().success());
-    fill(&cluster, 1, "q", 1);
+    cluster.await_formed();
+    cluster.await_depth(1, "q", 3);
+}
+
+#[test]
+fn a_majority_that_has_continued_from_a_snapshot_refuses_the_other_node() {
+    assert_diverged_node_is_refused(false);
+}
+
+#[test]
+fn a_majority_that_has_continued_from_an_earlier_boot_refuses_the_other_node() {
+    assert_diverged_node_is_refused(true);
 }
 
 #[test]

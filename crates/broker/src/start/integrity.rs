@@ -242,6 +242,7 @@ mod tests {
                 role: NodeRole::Full,
                 boot: 1,
                 boot_nonces: Vec::new(),
+                boot_ends: Vec::new(),
                 zone: None,
                 feature_level: None,
             };

@@ -145,6 +145,7 @@ pub(crate) fn recover(
         role: local_record.role,
         boot: local.boot,
         boot_nonces,
+        boot_ends: Vec::new(),
         zone: local_record.zone.clone(),
         feature_level: Some(queue_shard::rpc::version::LATEST),
     };
@@ -400,6 +401,7 @@ mod tests {
             role: NodeRole::Full,
             boot,
             boot_nonces: boot_nonces.to_vec(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         }

@@ -65,6 +65,7 @@ async fn commands_apply_exactly_once_and_in_order() {
     let next_boot = NodeBoot { boot: 2, ..SENDER };
     let put = Command::PutNode(PutNode {
         boot_nonces: Vec::new(),
+        boot_ends: Vec::new(),
         id: 7,
         name: "seven".into(),
         address: String::new(),

@@ -1,19 +1,49 @@
+use journal::position::Position;
 use journal::sim::SimDisk;
+use metadata::command::{Command, PutNode};
+use metadata::objects::node::NodeRole;
 
 use super::*;
+use crate::admission::{HandshakeInfo, MAX_LISTED_NODES};
 use crate::golden;
 
-fn position(uid: u64, generation: u64, bytes: u32) -> JournalPosition {
-    codec::decode(&codec::encode(&(uid, generation, bytes))).unwrap()
+pub(crate) fn position(uid: u64, generation: u64, bytes: u32) -> JournalPosition {
+    JournalPosition { uid, position: Position { generation, bytes } }
 }
 
-fn report(boot_nonce: u64, number: u64, position: JournalPosition) -> SyncReport {
-    codec::decode(&codec::encode(&(boot_nonce, vec![(number, position)]))).unwrap()
+/// A report of node 1, whose boot number equals the nonce.
+pub(crate) fn report(boot_nonce: u64, number: u64, position: JournalPosition) -> SyncReport {
+    let syncs = codec::decode(&codec::encode(&vec![(number, position)])).unwrap();
+    let source = NodeBoot { node: NodeId(1), boot: boot_nonce };
+    SyncReport { source, boot_nonce, syncs, last_sent: number }
+}
+
+/// Three nodes, of which node 1 has registered `nonces`. Their last two digits are the boot number.
+/// Every boot has ended at `position(1, 1, 8)`.
+pub(crate) fn state_with_boots(nonces: &[u64]) -> State {
+    let mut state = State::new();
+    let boots = (1..=nonces.len()).map(|count| (1, &nonces[..count]));
+    for (id, nonces) in boots.chain([(2, &[201][..]), (3, &[301])]) {
+        let put = PutNode {
+            id,
+            name: id.to_string().into(),
+            address: String::new(),
+            role: NodeRole::Full,
+            boot: nonces.last().unwrap() % 100,
+            boot_nonces: nonces.to_vec(),
+            boot_ends: nonces.iter().map(|nonce| (*nonce, vec![position(1, 1, 8)])).collect(),
+            zone: None,
+            feature_level: None,
+        };
+        state.apply(Command::PutNode(put)).unwrap();
+    }
+    state
 }
 
 fn detector(boot_nonce: u64, history: BootHistory) -> RollbackDetector {
     RollbackDetector {
         directory: PathBuf::new(),
+        local: NodeBoot { node: NodeId(boot_nonce), boot: 1 },
         boot_nonce,
         history,
         was_formed: true,
@@ -31,7 +61,8 @@ fn a_resynchronising_peer_reveals_a_journal_that_was_not_synced_last() {
     let mut last_sent = 0;
     for synced in [position(1, 1, 16), position(2, 1, 8), position(2, 1, 16)] {
         node.sync_tracker.on_sync(synced);
-        peer.on_report(NodeId(1), &node.next_report(NodeId(2), &mut last_sent).unwrap(), || None);
+        let report = node.next_report(NodeId(2), &mut last_sent).unwrap();
+        peer.on_report(codec::peek(&report).unwrap(), &State::new());
         assert_eq!(node.next_report(NodeId(2), &mut last_sent), None);
     }
     let reports = peer.peer_reports(&State::new());
@@ -42,15 +73,34 @@ fn a_resynchronising_peer_reveals_a_journal_that_was_not_synced_last() {
 
 #[test]
 fn the_largest_reports_fit_in_a_handshake() {
-    let mut reports = PeerReports::default();
+    let (mut reports, state) = (PeerReports::default(), State::new());
     for nonce in u64::MAX - 99..=u64::MAX {
         for uid in u64::MAX - 99..=u64::MAX {
             let report = report(nonce, uid, position(uid, u64::MAX, u32::MAX));
-            reports.insert(NodeId(nonce), report, || None);
+            let source = NodeBoot { node: NodeId(nonce), boot: u64::MAX };
+            reports.insert(SyncReport { source, ..report }, &state);
         }
     }
-    let boot_nonces = vec![u64::MAX; 512];
-    assert!(codec::encoded_len(&(boot_nonces, reports)) < peer::identity::MAX_HANDSHAKE_INFO_BYTES);
+    let boot = NodeBoot { node: NodeId(u64::MAX), boot: u64::MAX };
+    let info = HandshakeInfo {
+        boot_nonces: vec![u64::MAX; 512],
+        cluster_id: Some(u64::MAX),
+        sync_reports: reports.0,
+        registered_boots: vec![(boot, u64::MAX); MAX_LISTED_NODES],
+        ..HandshakeInfo::default()
+    };
+    assert!(info.encode().len() < peer::identity::MAX_HANDSHAKE_INFO_BYTES);
+}
+
+#[test]
+fn a_relayed_report_reveals_a_reverted_node_but_not_a_running_one() {
+    let [node, peer] = [7, 70].map(|nonce| detector(nonce, BootHistory::default()));
+    peer.on_relayed_report(&report(7, 2, position(1, 1, 16)), &State::new());
+    let reports = peer.peer_reports(&State::new());
+    assert!(!node.detect(NodeId(2), &reports));
+    assert!(
+        detector(8, BootHistory(vec![(7, vec![position(1, 1, 8)])])).detect(NodeId(2), &reports)
+    );
 }
 
 #[test]
@@ -124,16 +174,13 @@ fn a_lost_or_outdated_history_matters_only_after_a_boot_without_the_cluster() {
 }
 
 #[test]
-fn peers_keep_the_last_reports_of_the_registered_and_the_latest_boot() {
-    let mut reports = PeerReports::default();
-    for (node, nonce, syncs) in
-        [(2, 21, 1), (1, 10, 1), (1, 10, 3), (1, 10, 2), (1, 11, 1), (1, 12, 1)]
-    {
-        reports.insert(NodeId(node), report(nonce, syncs, position(1, 1, 8)), || Some(node * 10));
+fn peers_keep_the_last_reports_of_the_registered_and_the_latest_boots() {
+    let (mut reports, state) = (PeerReports::default(), state_with_boots(&[10]));
+    for (nonce, syncs) in [(10, 1), (10, 3), (10, 2), (11, 1), (12, 1), (13, 1), (14, 1), (9, 1)] {
+        reports.insert(report(nonce, syncs, position(1, 1, 8)), &state);
     }
-    let kept: Vec<_> =
-        reports.0.iter().map(|(_, kept)| (kept.boot_nonce, kept.syncs.last())).collect();
-    assert_eq!(kept, [(21, 1), (10, 3), (12, 1)]);
+    let kept: Vec<_> = reports.0.iter().map(|kept| (kept.boot_nonce, kept.syncs.last())).collect();
+    assert_eq!(kept, [(10, 3), (12, 1), (13, 1), (14, 1)]);
 }
 
 #[test]

@@ -50,6 +50,7 @@ impl Plan {
             role: NodeRole::Full,
             boot: 1,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         });

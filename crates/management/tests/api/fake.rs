@@ -193,6 +193,7 @@ impl FakeNode {
             zone: None,
             feature_level: None,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
         };
         self.apply(Command::PutNode(put)).unwrap();
         if id != LOCAL_ID {

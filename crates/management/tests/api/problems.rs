@@ -28,6 +28,7 @@ fn setup_cluster() -> TestApi {
             role: NodeRole::Full,
             boot: 1,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         };

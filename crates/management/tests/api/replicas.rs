@@ -22,6 +22,7 @@ fn register_node(api: &TestApi, node: NodeId, name: &str) {
         role: NodeRole::Full,
         boot: 1,
         boot_nonces: Vec::new(),
+        boot_ends: Vec::new(),
         zone: None,
         feature_level: None,
     };

@@ -196,6 +196,7 @@ fn new_boot_releases_locks_of_previous_boot() {
             role,
             boot,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         })

@@ -1,6 +1,7 @@
 //! Cluster nodes.
 
 use model::id::NodeId;
+use model::position::JournalPosition;
 use serde::{Deserialize, Serialize};
 
 use crate::ids;
@@ -23,6 +24,9 @@ pub struct Node {
     /// The random nonce of that boot, or 0 if the node did not report a nonce.
     #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub boot_nonce: u64,
+    /// The boots that were registered just before that one, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_boots: Vec<EarlierBoot>,
     /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
@@ -38,7 +42,41 @@ pub struct Node {
     pub feature_level: Option<u8>,
 }
 
+/// A registered boot that has ended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierBoot {
+    pub boot: u64,
+    pub nonce: u64,
+    /// The positions from which the node has continued, as far as it has reported them.
+    pub ends: Vec<JournalPosition>,
+}
+
 impl Node {
+    const MAX_EARLIER_BOOTS: usize = 16;
+
+    /// Returns [`Self::earlier_boots`] for a registration of `boot`.
+    pub(crate) fn boots_before(
+        &self,
+        boot: u64,
+        boot_ends: Vec<(u64, Vec<JournalPosition>)>,
+    ) -> Vec<EarlierBoot> {
+        let mut boots = self.earlier_boots.clone();
+        if self.boot < boot && self.boot_nonce != 0 {
+            let ends = boot_ends.into_iter().find(|(nonce, _)| *nonce == self.boot_nonce);
+            let (_, ends) = ends.unwrap_or_default();
+            boots.push(EarlierBoot { boot: self.boot, nonce: self.boot_nonce, ends });
+        }
+        boots.split_off(boots.len().saturating_sub(Self::MAX_EARLIER_BOOTS))
+    }
+
+    /// Whether this record proves that the given boot was never registered, and never will be.
+    pub fn has_skipped(&self, boot: u64, nonce: u64) -> bool {
+        let oldest = self.earlier_boots.first().map_or(self.boot, |earlier| earlier.boot);
+        (oldest..=self.boot).contains(&boot)
+            && self.boot_nonce != nonce
+            && self.earlier_boots.iter().all(|earlier| earlier.nonce != nonce)
+    }
+
     /// Whether the registered boot is later than `boot` or ran on a different copy of the data
     /// directory. See [`PutNode`](crate::command::PutNode) for `boot_nonces`.
     pub fn supersedes(&self, boot: u64, boot_nonces: &[u64]) -> bool {

@@ -206,6 +206,7 @@ mod tests {
             role,
             boot: 1,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         };

@@ -18,7 +18,8 @@ impl State {
     pub const MAX_NODES: u16 = 4095;
 
     pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result {
-        let PutNode { id, name, address, role, boot, boot_nonces, zone, feature_level } = put;
+        let PutNode { id, name, address, role, boot, boot_nonces, boot_ends, zone, feature_level } =
+            put;
         let id = NodeId(id);
         if self.was_forgotten(id) {
             return Err(Refusal::not_allowed(format!("node '{name}' was forgotten")));
@@ -72,6 +73,7 @@ impl State {
         // A command without nonces keeps the recorded nonce.
         let recorded_nonce = same_boot.map_or(0, |existing| existing.boot_nonce);
         let boot_nonce = boot_nonces.last().copied().unwrap_or(recorded_nonce);
+        let earlier_boots = self.node(id).map(|existing| existing.boots_before(boot, boot_ends));
         let node = Node {
             id,
             name,
@@ -80,6 +82,7 @@ impl State {
             role,
             boot,
             boot_nonce,
+            earlier_boots: earlier_boots.unwrap_or_default(),
             zone,
             lost,
             maintenance,

@@ -342,8 +342,17 @@ fn is_unstarted(stage: MemberStage) -> bool {
 fn put_node(state: &mut State, id: u64, name: &str) {
     let (name, address) = (name.into(), String::new());
     let (role, boot_nonces) = (NodeRole::Full, Vec::new());
-    let put =
-        PutNode { id, name, address, role, boot: 1, zone: None, feature_level: None, boot_nonces };
+    let put = PutNode {
+        id,
+        name,
+        address,
+        role,
+        boot: 1,
+        zone: None,
+        feature_level: None,
+        boot_nonces,
+        boot_ends: Vec::new(),
+    };
     state.apply(Command::PutNode(put)).expect("register node");
 }
 

@@ -25,6 +25,7 @@ fn three_node_state() -> State {
             zone: None,
             feature_level: None,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
         };
         state.apply(Command::PutNode(put)).unwrap();
     }
@@ -336,6 +337,7 @@ fn put_node(id: u64, name: &str, role: NodeRole) -> Command {
         zone: None,
         feature_level: None,
         boot_nonces: Vec::new(),
+        boot_ends: Vec::new(),
     })
 }
 

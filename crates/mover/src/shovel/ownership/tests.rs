@@ -53,6 +53,7 @@ impl TestCluster {
             role,
             boot: 1,
             boot_nonces: Vec::new(),
+            boot_ends: Vec::new(),
             zone: None,
             feature_level: None,
         }));
