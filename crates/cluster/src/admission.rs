@@ -295,14 +295,16 @@ impl Cluster {
         state: &State,
     ) -> Result<(), Refusal> {
         let node = self.local.node;
-        let others = members(state).filter(|member| member.id != node);
+        let others = || members(state).filter(|it| it.id != node).map(|it| &*it.name);
         let mut wait = self.startup_wait.lock();
         // A peer that knows another boot of this node is about to refuse it.
         let mut own_boots = info.registered_boots.iter().filter(|(known, _)| known.node == node);
         if own_boots.all(|(_, nonce)| self.boot_nonces.contains(nonce)) {
             wait.on_checked(&peer.name);
         }
-        let missing = wait.missing(others.map(|member| &*member.name), Instant::now());
+        let has_checked_all = others().all(|name| wait.has_checked(name));
+        self.transport.set_abstaining(!has_checked_all && !self.is_registered());
+        let missing = wait.missing(others(), Instant::now());
         if missing.is_empty() {
             return Ok(());
         }
@@ -343,18 +345,20 @@ impl Cluster {
         Err(refusal)
     }
 
+    /// Returns whether the local metadata records the current boot.
+    fn is_registered(&self) -> bool {
+        let state = self.metadata_group.replica.metadata.state();
+        state.node(self.local.node).is_some_and(|record| {
+            (record.boot, record.boot_nonce) == (self.local.boot, self.boot_nonce())
+        })
+    }
+
     /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
     pub(super) fn on_refused(self: Arc<Self>, peer: &str, refusal: &Refusal) {
-        let group = &self.metadata_group;
-        let state = group.replica.metadata.state();
-        let local = self.local;
-        let is_registered = state.node(local.node).is_some_and(|record| {
-            (record.boot, record.boot_nonce) == (local.boot, self.boot_nonce())
-        });
         if refusal.reason == Reason::OtherCluster {
             self.refused_as_foreign.store(true, Ordering::Relaxed);
         }
-        if !is_fatal(refusal.reason, is_registered) {
+        if !is_fatal(refusal.reason, self.is_registered()) {
             return;
         }
         let message = format!("refused by node {peer}: {refusal}");

@@ -149,7 +149,11 @@ impl ClusterController {
             }
             return false;
         }
-        let done = self.register_boot().await
+        let is_registered = self.register_boot().await;
+        if is_registered {
+            self.cluster.transport.set_abstaining(false);
+        }
+        let done = is_registered
             && self.ensure_voter().await
             && self.create_default_definitions().await
             && self.publish_node_number();

@@ -656,6 +656,7 @@ impl Handler for PeerDispatcher {
     fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
         let Some(cluster) = self.0.upgrade() else { return };
         match channel {
+            channel::RAFT_ELECTIONS if cluster.transport.abstains_from(&payload) => {}
             channel::RAFT_REQUESTS | channel::RAFT_ELECTIONS => {
                 let respond = Box::new(move |bytes| responder.send(bytes));
                 cluster.host.on_request(from, payload, respond);

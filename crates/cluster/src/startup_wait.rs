@@ -1,7 +1,8 @@
 //! Delays the links of a starting node until its peers could reveal a [rollback](crate::rollback).
 //!
 //! Otherwise, a reverted node and a lagging node could form a majority just before the node with
-//! the latest data connects.
+//! the latest data connects. If the wait expires, the node abstains from the elections of queues
+//! until its boot is registered, so that no queue diverges without a record in the metadata.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +26,11 @@ impl StartupWait {
 
     /// Records that the handshake of `peer` has revealed no rollback.
     pub(crate) fn on_checked(&mut self, peer: &Arc<str>) {
-        if !self.has_ended {
-            self.checked.insert(Arc::clone(peer));
-        }
+        self.checked.insert(Arc::clone(peer));
+    }
+
+    pub(crate) fn has_checked(&self, peer: &str) -> bool {
+        self.checked.contains(peer)
     }
 
     /// Returns those of `members` for which a link must still wait.
@@ -38,7 +41,7 @@ impl StartupWait {
     ) -> Vec<&'a str> {
         self.has_ended |= now - *self.first_handshake.get_or_insert(now) >= self.limit;
         let missing: Vec<_> =
-            members.filter(|name| !self.has_ended && !self.checked.contains(*name)).collect();
+            members.filter(|name| !self.has_ended && !self.has_checked(name)).collect();
         self.has_ended = missing.is_empty();
         missing
     }

@@ -1,5 +1,6 @@
 //! Sends Raft and other cluster traffic over the peer links.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use peer::links::Links;
 use peer::outbox::SendError;
 use raft::api::{
     BoxedFuture, NotConnected, RequestError, Transport, is_election_request, message_group,
+    vote_group,
 };
 use raft::group::GroupId;
 
@@ -16,16 +18,30 @@ use crate::{METADATA_GROUP, channel};
 
 /// Shared handle to the peer links. Empty during early startup and without a peer listener.
 #[derive(Debug, Clone, Default)]
-pub struct PeerTransport(Arc<OnceLock<Arc<Links>>>);
+pub struct PeerTransport {
+    links: Arc<OnceLock<Arc<Links>>>,
+    is_abstaining: Arc<AtomicBool>,
+}
 
 impl PeerTransport {
     /// Installs the links. Must be called at most once.
     pub fn set_links(&self, links: Arc<Links>) {
-        self.0.set(links).expect("links are set only once");
+        self.links.set(links).expect("links are set only once");
     }
 
     pub fn links(&self) -> Option<&Arc<Links>> {
-        self.0.get()
+        self.links.get()
+    }
+
+    /// Keeps this node out of the elections of queues; see [`crate::startup_wait`].
+    pub(crate) fn set_abstaining(&self, is_abstaining: bool) {
+        self.is_abstaining.store(is_abstaining, Ordering::Release);
+    }
+
+    /// Returns whether a Raft request must be neither sent nor answered.
+    pub(crate) fn abstains_from(&self, request: &[u8]) -> bool {
+        self.is_abstaining.load(Ordering::Acquire)
+            && vote_group(request).is_some_and(|group| group != METADATA_GROUP)
     }
 
     /// Sends a message on a best-effort basis. Returns `false` if the link is disconnected or full.
@@ -96,7 +112,7 @@ impl Transport for PeerTransport {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxedFuture<Result<Bytes, RequestError>> {
-        let links = self.links().map(Arc::clone);
+        let links = self.links().filter(|_| !self.abstains_from(&payload)).map(Arc::clone);
         Box::pin(async move {
             let links = links.ok_or(RequestError::NotConnected)?;
             let channel = if is_election_request(&payload) {
