@@ -132,3 +132,19 @@ impl Transport for PeerTransport {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_abstaining_node_votes_only_in_the_metadata_group() {
+        let vote = |group: GroupId| model::codec::encode(&(0_u8, group));
+        let transport = PeerTransport::default();
+        for is_abstaining in [true, false] {
+            transport.set_abstaining(is_abstaining);
+            assert_eq!(transport.abstains_from(&vote(GroupId(9))), is_abstaining);
+            assert!(!transport.abstains_from(&vote(METADATA_GROUP)));
+        }
+    }
+}
