@@ -346,7 +346,7 @@ impl Cluster {
     }
 
     /// Returns whether the local metadata records the current boot.
-    fn is_registered(&self) -> bool {
+    pub(crate) fn is_registered(&self) -> bool {
         let state = self.metadata_group.replica.metadata.state();
         state.node(self.local.node).is_some_and(|record| {
             (record.boot, record.boot_nonce) == (self.local.boot, self.boot_nonce())

@@ -139,6 +139,10 @@ impl ClusterController {
         for node in self.metadata.state().nodes().filter(|node| !node.lost) {
             self.cluster.start_grace_period(NodeBoot { node: node.id, boot: node.boot });
         }
+        // A node that reaches the leader is registered even if it reaches no majority.
+        if self.cluster.is_registered() {
+            self.cluster.transport.set_abstaining(false);
+        }
         self.resume_first_join().await;
         if !group.proposer.is_available() {
             // If the previous boot ended right after joining, the leader may be in neither the
@@ -149,11 +153,7 @@ impl ClusterController {
             }
             return false;
         }
-        let is_registered = self.register_boot().await;
-        if is_registered {
-            self.cluster.transport.set_abstaining(false);
-        }
-        let done = is_registered
+        let done = self.register_boot().await
             && self.ensure_voter().await
             && self.create_default_definitions().await
             && self.publish_node_number();
