@@ -261,6 +261,13 @@ impl Cluster {
         }
         Arc::clone(&self).stop_if_rolled_back(peer, &info)?;
         let state = self.metadata_group.replica.metadata.state();
+        // The startup wait of either node can delay the link until the peer is gone.
+        for report in info.latest_reports() {
+            self.rollback.on_relayed_report(report, &state);
+        }
+        if !self.read_lease().is_valid() {
+            self.check_peer_boots(peer, &info, &state)?;
+        }
         self.check_startup_wait(peer, &info, &state)
     }
 
@@ -279,12 +286,29 @@ impl Cluster {
         Refusal { reason: Reason::NotAdmitted, ..refusal }
     }
 
-    /// Keeps the reports of a peer whose link is up. Both sides have then ruled out a divergence.
-    pub(super) fn adopt_reports(&self, info: &HandshakeInfo) {
-        let state = self.metadata_group.replica.metadata.state();
-        for report in info.latest_reports() {
-            self.rollback.on_relayed_report(report, &state);
+    /// Refuses the link if either end lacks a [boot that a peer has registered](crate::peer_boots).
+    fn check_peer_boots(
+        &self,
+        peer: &Identity,
+        info: &HandshakeInfo,
+        state: &State,
+    ) -> Result<(), Refusal> {
+        let mut peer_boots = self.peer_boots.lock();
+        peer_boots.on_handshake(&peer.name, info.registered_boots.clone());
+        let local = (self.local.node, self.local.boot, &self.boot_nonces);
+        for (node, boot, boot_nonces) in [(peer.id, peer.boot, &info.boot_nonces), local] {
+            if let Some(record) = state.node(node)
+                && let Some(source) = peer_boots.superseded_on(record, boot, boot_nonces)
+            {
+                let detail = format!(
+                    "node {} seems to be reverted or copied, because it lacks a boot that node \
+                     {source} has recorded; start {source}, and see 'Reverted nodes' in the manual",
+                    record.name
+                );
+                return Err(Refusal::new(Reason::NotAdmitted, detail));
+            }
         }
+        Ok(())
     }
 
     /// Refuses `peer` during the [startup wait](crate::startup_wait).
@@ -355,6 +379,7 @@ impl Cluster {
 
     /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
     pub(super) fn on_refused(self: Arc<Self>, peer: &str, refusal: &Refusal) {
+        self.peer_boots.lock().on_refused(peer, refusal.reason);
         if refusal.reason == Reason::OtherCluster {
             self.refused_as_foreign.store(true, Ordering::Relaxed);
         }

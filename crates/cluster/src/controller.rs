@@ -143,6 +143,9 @@ impl ClusterController {
         if self.cluster.is_registered() {
             self.cluster.transport.set_abstaining(false);
         }
+        if self.cluster.read_lease().is_valid() {
+            self.cluster.peer_boots.lock().clear();
+        }
         self.resume_first_join().await;
         if !group.proposer.is_available() {
             // If the previous boot ended right after joining, the leader may be in neither the

@@ -42,6 +42,7 @@ pub mod metadata_replica;
 pub mod metadata_store;
 pub mod observer;
 mod partial_partition;
+mod peer_boots;
 pub mod proposal;
 pub mod proposer;
 pub mod read_lease;
@@ -86,6 +87,7 @@ use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
 use crate::formation::{FormationRequest, FormationStatus};
 use crate::metadata_replica::MetadataReplica;
 use crate::observer::{PeerEvent, PeerObserver};
+use crate::peer_boots::PeerBoots;
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
 use crate::rollback::RollbackDetector;
@@ -121,6 +123,7 @@ pub struct Cluster {
     pub clock: Arc<ClusterClock>,
     pub rollback: Arc<RollbackDetector>,
     startup_wait: Mutex<StartupWait>,
+    peer_boots: Mutex<PeerBoots>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
     /// The connected nodes that have announced a clean stop.
@@ -231,6 +234,7 @@ impl Cluster {
             clock: deps.clock,
             rollback: deps.rollback,
             startup_wait: Mutex::new(StartupWait::new(deps.startup_wait)),
+            peer_boots: Mutex::default(),
             alarm_send_lock: Mutex::default(),
             stopping_peers: Mutex::default(),
             absences: Mutex::default(),
@@ -449,7 +453,6 @@ impl Cluster {
         tracing::info!(node = %peer.name, boot = peer.boot, "peer connected");
         if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
             self.feature_levels().on_announced(peer.id, info.machine_version);
-            self.adopt_reports(&info);
         }
         self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);

@@ -235,7 +235,7 @@ impl RollbackDetector {
         self.reports_changed.notify_one();
     }
 
-    /// Stores a report from a peer's handshake, because this node may receive the data as well.
+    /// Stores a report from a peer's handshake, because its source may reach only this node.
     pub(crate) fn on_relayed_report(&self, report: &SyncReport, state: &State) {
         if report.source.node != self.local.node {
             self.on_report(SyncReport { last_sent: 0, ..report.clone() }, state);

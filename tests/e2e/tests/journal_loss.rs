@@ -398,14 +398,26 @@ fn a_reverted_node_and_a_lagging_node_wait_for_the_intact_node() {
     cluster.await_depth(2, "q", 11);
 }
 
-#[test]
-fn a_node_that_has_caught_up_reveals_a_snapshot() {
-    let mut cluster = revert_beside_a_lagging_node("0", false);
+/// Starts the reverted node after the other two have exchanged only a handshake.
+fn revert_beside_a_waiting_node(to_earlier_boot: bool) -> Cluster {
+    let mut cluster = revert_beside_a_lagging_node("0", to_earlier_boot);
     cluster.resume(0);
-    cluster.start(1);
+    cluster.node(1).set("cluster.startup_wait", "1h");
+    cluster.spawn(1);
+    cluster.node(1).await_log("nodes that may have later data: n2");
     cluster.kill(0);
     cluster.spawn(2);
-    await_rollback_exit(cluster.node(2));
+    cluster
+}
+
+#[test]
+fn a_waiting_node_reveals_a_snapshot() {
+    await_rollback_exit(revert_beside_a_waiting_node(false).node(2));
+}
+
+#[test]
+fn a_waiting_node_refuses_a_snapshot_of_an_earlier_boot() {
+    revert_beside_a_waiting_node(true).node(1).await_log("seems to be reverted or copied");
 }
 
 fn assert_diverged_node_is_refused(to_earlier_boot: bool) {
