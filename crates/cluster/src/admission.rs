@@ -76,8 +76,8 @@ impl HandshakeInfo {
     fn diverged_node<'a>(&self, state: &'a State) -> Option<&'a Node> {
         self.registered_boots.iter().find_map(|&(NodeBoot { node, boot }, nonce)| {
             let record = state.node(node).filter(|_| can_diverge(state))?;
-            let lacks_writes = record.earlier_boots.iter().any(|earlier| {
-                self.latest_reports().any(|report| report.is_beyond(earlier.nonce, &earlier.ends))
+            let lacks_writes = self.latest_reports().any(|report| {
+                record.earlier_boots.iter().any(|boot| report.is_beyond(boot.nonce, &boot.ends))
             });
             (lacks_writes || record.has_skipped(boot, nonce)).then_some(&**record)
         })
@@ -102,7 +102,7 @@ fn registered_boots(state: &State) -> Vec<(NodeBoot, u64)> {
 ///
 /// # Errors
 /// Refuses a peer that has an incompatible version, belongs to another cluster, was forgotten or
-/// replaced, has diverged, or runs on an outdated data directory.
+/// replaced, may have diverged, or runs on an outdated data directory.
 fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), Refusal> {
     let Some(info) = HandshakeInfo::decode(&peer.handshake_info) else {
         let detail = "handshake info is malformed or has an unsupported version";
@@ -135,6 +135,16 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
             reverted.name
         );
         return Err(Refusal::new(Reason::Diverged, detail));
+    }
+    for (NodeBoot { node, boot }, _) in &info.registered_boots {
+        if let Some(restarted) = state.node(*node).filter(|record| record.has_evicted(*boot)) {
+            let detail = format!(
+                "node {} has missed too many restarts of node {} to rule out a divergence; if it \
+                 was only offline, reset it, and otherwise see 'Reverted nodes' in the manual",
+                peer.name, restarted.name
+            );
+            return Err(Refusal::new(Reason::NotAdmitted, detail));
+        }
     }
     if let Some(record) = record.filter(|record| record.supersedes(peer.boot, &info.boot_nonces)) {
         if !record.is_within_boot_history(peer.boot, &info.boot_nonces) {
@@ -579,6 +589,7 @@ mod tests {
             (&[1, 3], &[1, 2], (1, 8), true),
             (&[1, 102], &[1, 2], (1, 8), true),
             (&long, &[1, 2], (2, 8), false),
+            (&long, &[1, 102], (1, 8), true),
         ] {
             let info = HandshakeInfo {
                 registered_boots: registered_boots(&state_with_boots(peer_boots)),
@@ -588,6 +599,22 @@ mod tests {
             let peer = Identity { handshake_info: info.encode(), ..peer(1, &[], None) };
             let reason = refusal_reason(&peer, None, &state_with_boots(local_boots));
             assert_eq!(reason, expected.then_some(Reason::Diverged), "{local_boots:?} {info:?}");
+        }
+    }
+
+    #[test]
+    fn a_peer_is_refused_if_its_registered_boots_are_too_old_to_compare() {
+        let mut state = State::new();
+        for boot in 1..=514 {
+            let Command::PutNode(put) = put_node(1, boot, boot) else { unreachable!() };
+            let put = PutNode { boot_nonces: vec![boot - 1, boot], ..put };
+            state.apply(Command::PutNode(put)).expect("register boot");
+        }
+        for (boot, expected) in [(1, Some(Reason::NotAdmitted)), (2, None)] {
+            let registered_boots = vec![(NodeBoot { node: NodeId(1), boot }, boot)];
+            let info = HandshakeInfo { registered_boots, ..HandshakeInfo::default() };
+            let peer = Identity { handshake_info: info.encode(), ..peer(1, &[], None) };
+            assert_eq!(refusal_reason(&peer, None, &state), expected, "{boot}");
         }
     }
 

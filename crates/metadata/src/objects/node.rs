@@ -52,7 +52,9 @@ pub struct EarlierBoot {
 }
 
 impl Node {
-    const MAX_EARLIER_BOOTS: usize = 16;
+    const MAX_EARLIER_BOOTS: usize = 512;
+    /// The number of boots that keep their [`EarlierBoot::ends`], which can be large.
+    const MAX_BOOTS_WITH_ENDS: usize = 16;
 
     /// Returns [`Self::earlier_boots`] for a registration of `boot`.
     pub(crate) fn boots_before(
@@ -66,7 +68,15 @@ impl Node {
             let (_, ends) = ends.unwrap_or_default();
             boots.push(EarlierBoot { boot: self.boot, nonce: self.boot_nonce, ends });
         }
+        if let Some(earlier) = boots.iter_mut().nth_back(Self::MAX_BOOTS_WITH_ENDS) {
+            earlier.ends.clear();
+        }
         boots.split_off(boots.len().saturating_sub(Self::MAX_EARLIER_BOOTS))
+    }
+
+    /// Whether `boot` is too old for [`Self::has_skipped`] to decide.
+    pub fn has_evicted(&self, boot: u64) -> bool {
+        self.earlier_boots.len() == Self::MAX_EARLIER_BOOTS && boot < self.earlier_boots[0].boot
     }
 
     /// Whether this record proves that the given boot was never registered, and never will be.
