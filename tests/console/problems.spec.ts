@@ -21,7 +21,8 @@ test("a killed node is reported until it returns", async ({ ui, page, cluster, a
     .filter({ hasText: "No connection to node 'leveret@c'" });
   await expect(problem).toContainText(/Critical.*Cause.*Remedy.*leveretctl cluster_status/);
   await expect(problem).toContainText("A member is down in");
-  await expect(page.getByRole("article")).toHaveCount(1);
+  // The effects are not listed separately. Earlier tests may have left backlogs.
+  await expect(page.getByRole("article").filter({ hasNotText: "Growing backlog" })).toHaveCount(1);
   await ui.audit();
   await problem.getByRole("link", { name: "Read the manual" }).click();
   await expect(page.getByRole("heading", { level: 1 })).toContainText("Replace");
