@@ -27,14 +27,17 @@ pub(crate) fn measure(rounds: usize) -> Measurement {
     let tenth = (rounds / 10).max(1);
     let first: Duration = times.iter().take(tenth).sum();
     let last: Duration = times.iter().rev().take(tenth).sum();
-    let disk_at_start = disk_samples.first().copied().unwrap_or_default();
-    let disk_at_end = disk_samples.last().copied().unwrap_or_default();
+    // Segments are reclaimed in the background, so single samples differ by several segments.
+    let disk_at_start = disk_samples.iter().take(tenth).min().copied().unwrap_or_default();
+    let disk_at_end = disk_samples.iter().rev().take(tenth).min().copied().unwrap_or_default();
+    let disk_peak = disk_samples.iter().max().copied().unwrap_or_default();
     Measurement {
         summary: format!(
-            "{rounds} restarts: first tenth {first:?}, last tenth {last:?}; disk usage {} at the \
-             start, {} at the end",
+            "{rounds} restarts: first tenth {first:?}, last tenth {last:?}; lowest disk usage {} \
+             and {}, peak {}",
             format_mib(disk_at_start),
-            format_mib(disk_at_end)
+            format_mib(disk_at_end),
+            format_mib(disk_peak)
         ),
         passed: last < first * 2 && disk_at_end < disk_at_start + (16 << 20),
     }
