@@ -11,7 +11,8 @@ use crate::client::http;
 use crate::operator::{Operator, eventually};
 use crate::world::host;
 
-/// The most that a journal without messages may occupy, for any number of queues.
+/// The most that a journal without messages may occupy, for any number of queues: five free
+/// segments, the current one, and four sealed ones for under two segments of logs and snapshots.
 const MAX_SEGMENTS: u64 = 10;
 /// The memory reservation of the metrics request itself.
 const SCRAPE_RESERVATION: &str = r#"{pool="handshakes"} 122880"#;
@@ -20,7 +21,7 @@ pub(crate) async fn check(operator: &Operator) {
     eventually("return to the baseline", async || {
         remove_leftovers(operator.intact_node()).await?;
         for node in operator.nodes() {
-            check_disk(node, MAX_SEGMENTS * operator.plan.segment_size)?;
+            check_disk(node, operator.plan.segment_size)?;
         }
         for node in operator.nodes() {
             check_memory_pools(node).await?;
@@ -43,7 +44,7 @@ async fn remove_leftovers(node: usize) -> Result<()> {
 }
 
 /// Each directory holds at most one journal or the metadata store.
-fn check_disk(node: usize, limit: u64) -> Result<()> {
+fn check_disk(node: usize, segment_size: u64) -> Result<()> {
     let (name, disk) = (host(node).name, host(node).disk.borrow());
     let (ballast, files): (Vec<_>, Vec<_>) =
         disk.paths().into_iter().partition(|path| path.ends_with("ballast"));
@@ -54,9 +55,10 @@ fn check_disk(node: usize, limit: u64) -> Result<()> {
         let length = disk.open(path, Access::Read)?.length()?;
         *directories.entry(path.with_file_name("")).or_default() += length;
     }
+    // Rounding down leaves room for the manifest.
     ensure!(
-        directories.values().all(|bytes| *bytes <= limit),
-        "a directory of node {name} holds more than {limit} bytes: {directories:?}"
+        directories.values().all(|bytes| bytes / segment_size <= MAX_SEGMENTS),
+        "a directory of node {name} holds more than {MAX_SEGMENTS} segments: {directories:?}"
     );
     Ok(())
 }
