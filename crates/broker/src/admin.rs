@@ -259,14 +259,12 @@ impl admin_api::AdminApi for AdminBackend {
         memory: &mut runtime::memory::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
         let gateway = self.gateway(&request.user, &request.vhost).await?;
-        let (pool, outcome) = (memory.pool().clone(), Outcome::Return);
-        let mut guard = GetGuard { gateway, unsettled: Vec::new(), outcome, pool, reserved: 0 };
+        let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
         let no_ack = request.mode == GetMode::Ack;
         let mut messages = Vec::new();
         let mut bytes = 0;
         while messages.len() < request.count as usize && bytes < request.max_bytes {
             let max_bytes = (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
-            guard.reserved = max_bytes.min(memory.bytes());
             let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
             match guard.gateway.call(get).await {
                 Reply::Get(Some(fetched)) => {
@@ -504,22 +502,16 @@ impl admin_api::AdminApi for AdminBackend {
     }
 }
 
-/// Ends an HTTP get on drop, so also if the request is cancelled: settles its messages, and charges
-/// the one that may be in transit.
-struct GetGuard {
+/// Settles the messages of an HTTP get on drop, so that they are also settled if the request is
+/// cancelled.
+struct SettleGuard {
     gateway: Gateway,
     unsettled: Vec<Unsettled>,
     outcome: Outcome,
-    pool: runtime::memory::Pool,
-    /// The bytes of `pool` that are reserved for the last message that was requested.
-    reserved: u64,
 }
 
-impl Drop for GetGuard {
+impl Drop for SettleGuard {
     fn drop(&mut self) {
-        if let Some(queue) = self.gateway.unanswered_get().filter(|_| self.reserved > 0) {
-            self.gateway.hold_until_delivered(queue, Box::new(self.pool.charge(self.reserved)));
-        }
         if !self.unsettled.is_empty() {
             let unsettled = std::mem::take(&mut self.unsettled);
             self.gateway.cast(Request::Settle { channel: 0, unsettled, outcome: self.outcome });

@@ -1,10 +1,9 @@
 //! The interface between a client connection and the broker.
 
-use std::any::Any;
 use std::pin::Pin;
 
 use model::cancel::CancelReason;
-use model::id::{ConsumerId, QueueId};
+use model::id::ConsumerId;
 
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
@@ -96,15 +95,6 @@ pub trait ClientSession: Send {
     /// Reports that memory is reserved for the requested deliveries. May be buffered until
     /// [`ClientSession::end_of_batch`].
     fn grant_credit(&mut self, request: CreditRequest);
-
-    /// Drops `memory` once the messages that `queue` has already sent have reached this node, or are
-    /// lost. They may be waiting for a congested link, and new requests must not add to its backlog.
-    fn hold_until_delivered(&self, queue: QueueId, memory: Box<dyn Any + Send>);
-
-    /// The queue of the last get, if that has timed out or was cancelled.
-    fn unanswered_get(&self) -> Option<QueueId> {
-        None
-    }
 
     /// Whether the broker accepts more work, counting buffered work. Checked before each client
     /// request.

@@ -199,8 +199,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 return self.final_flush().await;
             }
-            let deadline = self.memory.on_tick(&mut *self.session, &*self.broker);
-            let deadline = deadline.min(self.session.deadline());
+            let deadline = self.memory.on_tick(&mut *self.session).min(self.session.deadline());
             let now = self.session.core().timers.now();
             let deadline = deadline.min((now + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
@@ -310,14 +309,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Performs a request that has a reply. Returns `None` if it must wait for memory.
     async fn call(&mut self, request: Request) -> Option<Reply> {
-        let max_bytes;
         let (channel, limited) = match request {
             Request::Get { channel, ref queue, no_ack, .. } => {
-                max_bytes = self.memory.take_get_limit(&*self.session);
+                let max_bytes = self.memory.take_get_limit(&*self.session);
                 (channel, Request::Get { channel, queue: queue.clone(), no_ack, max_bytes })
             }
             Request::ReadRetained { channel, ref cursor, .. } => {
-                max_bytes = self.memory.take_get_limit(&*self.session);
+                let max_bytes = self.memory.take_get_limit(&*self.session);
                 (channel, Request::ReadRetained { channel, cursor: cursor.clone(), max_bytes })
             }
             _ => return Some(self.call_broker(request).await),
@@ -332,10 +330,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 self.parked_get = Some(request);
                 None
             }
-            reply => {
-                self.memory.on_get_ended(&*self.broker, max_bytes);
-                Some(reply)
-            }
+            reply => Some(reply),
         }
     }
 
@@ -609,7 +604,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             self.process_events().await;
         }
         self.mailbox.close();
-        self.memory.close(&*self.broker);
+        drop(self.memory);
         self.session.on_unread_input(&mut self.input);
         self.session.on_disconnected();
         while let Some(request) = self.session.queued_request() {

@@ -15,8 +15,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use client_api::request::{CreditRequest, Delivery};
-use client_api::session::ClientSession;
-use model::id::{ConsumerId, QueueId, Seq};
+use model::id::{ConsumerId, Seq};
 use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
 
 use crate::session::Session;
@@ -121,7 +120,7 @@ impl ConnectionMemory {
     }
 
     /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
-    pub(crate) fn on_tick(&mut self, session: &mut dyn Session, broker: &dyn ClientSession) -> u64 {
+    pub(crate) fn on_tick(&mut self, session: &mut dyn Session) -> u64 {
         let now = session.core().timers.now();
         session.core_mut().incoming_capacity = self.input.pool.capacity();
         if now - self.now > STALL_TIMEOUT_MS / 2 {
@@ -139,9 +138,9 @@ impl ConnectionMemory {
                 session.describe_consumer(request.channel, request.consumer).is_some()
             };
             self.waiting.retain(|_, request| has_consumer(request));
-            self.reclaim_grants(broker, |request, expires_at| {
-                expires_at <= now || !has_consumer(request)
-            });
+            self.granted
+                .retain(|_, (request, expires_at)| *expires_at > now && has_consumer(request));
+            self.granted_bytes = self.granted.values().map(|(request, _)| request.bytes).sum();
         }
         let is_active = session.core().outbox.retained_bytes() + session.withheld_bytes()
             > amqp_codec::output::MAX_COPY_LEN as u64
@@ -153,31 +152,6 @@ impl ConnectionMemory {
             self.check_at.get_or_insert(now + CHECK_INTERVAL_MS);
         }
         self.check_at.unwrap_or(u64::MAX)
-    }
-
-    /// Releases the reservations of a connection that has ended.
-    pub(crate) fn close(mut self, broker: &dyn ClientSession) {
-        self.reclaim_grants(broker, |_, _| true);
-    }
-
-    /// Ends the selected grants.
-    fn reclaim_grants(
-        &mut self,
-        broker: &dyn ClientSession,
-        mut is_selected: impl FnMut(&CreditRequest, u64) -> bool,
-    ) {
-        let selected = self.granted.extract_if(.., |_, (request, at)| is_selected(request, *at));
-        for (_, (CreditRequest { queue, bytes, .. }, _)) in selected {
-            self.granted_bytes -= bytes;
-            self.output.hand_over(broker, queue, bytes);
-        }
-    }
-
-    /// Keeps the memory for a get of at most `bytes` reserved if its reply may be in transit.
-    pub(crate) fn on_get_ended(&mut self, broker: &dyn ClientSession, bytes: u64) {
-        if let Some(queue) = broker.unanswered_get() {
-            self.output.hand_over(broker, queue, bytes);
-        }
     }
 
     pub(crate) fn on_credit_request(&mut self, request: CreditRequest) {
@@ -433,15 +407,6 @@ impl MemoryAccount {
     fn resize(&mut self, bytes: u64) {
         self.overflow.resize(self.overflow.bytes().min(bytes.saturating_sub(self.main.bytes())));
         self.main.resize(bytes - self.overflow.bytes());
-    }
-
-    /// Leaves up to `bytes` to the broker until the messages from `queue` have arrived.
-    fn hand_over(&mut self, broker: &dyn ClientSession, queue: QueueId, bytes: u64) {
-        let overflow = self.overflow.split_off(bytes);
-        let main = self.main.split_off(bytes - overflow.bytes());
-        if overflow.bytes() + main.bytes() > 0 {
-            broker.hold_until_delivered(queue, Box::new((overflow, main)));
-        }
     }
 
     /// Reserves `bytes` more; after `false` the task is woken when they are available.

@@ -37,11 +37,6 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A larger message is requested only from a queue that has answered the connection before. Small
-/// gets reserve no memory, so clients that abandon them and reconnect could otherwise add to the
-/// backlog of a congested link without limit.
-const FIRST_GET_BYTES: u64 = 1024;
-
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
 /// A virtual host with `max-storage-bytes` gets this fraction of the pool for consumers and channels.
@@ -278,29 +273,13 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        self.unanswered_get = None;
         let record = self.check_removable(queue, "basic.get").await?;
         let id = record.id;
-        let is_first = !self.used_queues.contains(&id);
         self.track_use(id);
-        let connection = self.id();
         let acks = if no_ack { AckMode::Node } else { AckMode::Client };
-        let get = |max_bytes| QueueCommand::get(connection, acks, max_bytes);
-        let limit = if is_first { max_bytes.min(FIRST_GET_BYTES) } else { max_bytes };
-        self.unanswered_get = Some(id);
-        let mut reply = self.call_shard(id, get(limit)).await?;
-        if matches!(reply, QueueReply::TooLarge(bytes) if bytes <= max_bytes) {
-            self.reauthorize(Right::Read, queue).await?;
-            reply = self.call_shard(id, get(max_bytes)).await?;
-        }
-        let result = match reply {
-            QueueReply::GetOk { seq, .. } => self.accept_fetched(&record, seq, no_ack).await,
-            _ => Ok(()),
-        };
-        self.unanswered_get = None;
-        result?;
-        match reply {
+        match self.call_shard(id, QueueCommand::get(self.id(), acks, max_bytes)).await? {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
+                self.accept_fetched(&record, seq, no_ack).await?;
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -332,7 +311,10 @@ impl Gateway {
     /// Returns a fetched message to its queue if the client may no longer have it. Otherwise
     /// acknowledges it on behalf of a `no_ack` client.
     async fn accept_fetched(&mut self, queue: &Queue, seq: Seq, no_ack: bool) -> Result<(), Error> {
+        // If the get is cancelled meanwhile, dropping the gateway returns the message.
+        self.pending_requests += 1;
         let result = self.reauthorize(Right::Read, &queue.name).await;
+        self.pending_requests -= 1;
         let outcome = match result {
             Ok(()) if no_ack => Settlement::AutoAck,
             Ok(()) => return result,

@@ -40,7 +40,6 @@ pub mod revocation;
 pub mod routing_time;
 mod stream;
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -214,9 +213,8 @@ pub struct Gateway {
     may_own_queues: bool,
     /// Whether the connection has shut down cleanly and released its resources.
     disconnected: bool,
-    /// Number of shard requests that have not received a reply.
+    /// Number of shard requests whose reply has not been handled.
     pending_requests: u32,
-    unanswered_get: Option<QueueId>,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
     /// Counts this connection against the connection limits.
@@ -285,7 +283,6 @@ impl Gateway {
             may_own_queues: false,
             disconnected: false,
             pending_requests: 0,
-            unanswered_get: None,
             client_name: None,
             connection_permits: Vec::new(),
             channel_permits: Vec::new(),
@@ -559,21 +556,6 @@ impl Gateway {
         reply.map(ShardReply::Received).map_err(stopping)
     }
 
-    /// Grants credit as soon as the virtual host's share of the memory for deliveries has room. For
-    /// a caller that will return the deliveries, and so has reserved no memory of its own.
-    pub fn grant_credit_when_reserved(&self, request: CreditRequest) -> Option<AbortOnDrop> {
-        let session = self.session.as_ref()?;
-        let CreditRequest { queue, consumer, last, bytes, .. } = request;
-        let memory = self.cx.memory.deliveries.share(&session.vhost).reserve(bytes);
-        let shards = Arc::clone(&self.cx.shards);
-        let task = runtime::task::spawn(async move {
-            let hold = Command::Queue(queue, QueueOp::Hold(Box::new(memory.await)));
-            let credit = Command::cast(queue, QueueCommand::Credit { consumer, last });
-            shards.post(queue, Batch { connection: None, bytes: 0, commands: vec![credit, hold] });
-        });
-        Some(AbortOnDrop(task.abort_handle()))
-    }
-
     /// Call before requesting a consumer or a message.
     fn track_use(&mut self, queue: QueueId) {
         if self.used_queues.insert(queue) && self.used_queues.len().is_power_of_two() {
@@ -805,14 +787,6 @@ impl ClientSession for Gateway {
         self.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
-    fn hold_until_delivered(&self, queue: QueueId, memory: Box<dyn Any + Send>) {
-        self.cx.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Hold(memory))));
-    }
-
-    fn unanswered_get(&self) -> Option<QueueId> {
-        self.unanswered_get
-    }
-
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
         self.handle.in_flight.bytes() + self.staged_bytes < self.publish_window()
@@ -857,8 +831,7 @@ impl Drop for Gateway {
         }
         self.flush();
         self.post_paced(usize::MAX);
-        let has_abandoned_request = self.pending_requests > 0 || self.unanswered_get.is_some();
-        if has_abandoned_request || !(self.internal || self.disconnected) {
+        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
             self.clean_up_after_abort();
         }
         if self.internal {

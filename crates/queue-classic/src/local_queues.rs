@@ -369,7 +369,7 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            QueueOp::Remove | QueueOp::Response(_) | QueueOp::Hold(_) => {}
+            QueueOp::Remove | QueueOp::Response(_) => {}
         }
     }
 

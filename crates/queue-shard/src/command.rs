@@ -117,9 +117,6 @@ pub enum QueueOp {
     Request(QueueCommand, ReplyTo),
     /// `basic.consume`.
     Consume(Box<ConsumeRequest>),
-    /// Keeps reserved memory until the messages that the queue has sent to this node have arrived,
-    /// or its leader is lost. Dropped at once unless the leader is on another node.
-    Hold(Box<dyn Any + Send>),
     /// Applies an updated spec, for example after a policy change.
     Configure(Box<QueueSpec>),
     /// Drops a queue whose metadata record was deleted. Local classic queues use

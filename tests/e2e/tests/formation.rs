@@ -141,36 +141,6 @@ fn direct_replies_that_wait_for_a_link_stop_their_publisher() {
 }
 
 #[test]
-fn abandoned_gets_do_not_pile_up_on_a_link() {
-    let cluster = ClusterBuilder::new()
-        .proxied()
-        .set("cluster.silence_timeout", "60s")
-        .set("quorum_queue.publish_timeout", "2s")
-        .start();
-    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
-    let far = (near + 1) % 3;
-    let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
-    let mut client = cluster.channel(far);
-    client.declare_queue(1, "q", DURABLE, &sole_member).unwrap();
-    (0..20).for_each(|_| client.publish_to_queue(1, "q", vec![0; 100_000]).unwrap());
-    client.flush().unwrap();
-    cluster.await_depth(near, "q", 20);
-    let before = cluster.peer_bytes();
-
-    cluster.cut(far, near, true);
-    std::thread::scope(|scope| {
-        for mut client in (0..20).map(|_| cluster.channel(near)) {
-            scope.spawn(move || client.get(1, "q", false).unwrap_err());
-        }
-    });
-    cluster.cut(far, near, false);
-
-    cluster.await_depth(near, "q", 20);
-    let sent = cluster.peer_bytes() - before;
-    assert!(sent < 1_000_000, "{sent} bytes");
-}
-
-#[test]
 fn deleting_a_queue_discards_its_publishes_that_wait_for_a_link() {
     let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
     let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());

@@ -1,6 +1,5 @@
 //! A fake broker that accepts and records all requests.
 
-use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,10 +32,6 @@ pub(crate) struct BrokerState {
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
     pub(crate) has_storage_limit: AtomicBool,
-    /// Whether granted deliveries and the replies to gets never arrive.
-    pub(crate) is_congested: AtomicBool,
-    /// The memory for those messages.
-    pub(crate) held: Mutex<Vec<Box<dyn Any + Send>>>,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -150,9 +145,6 @@ impl ClientSession for EchoBroker {
                 {
                     Reply::TooLarge(1 << 20)
                 }
-                Request::Get { .. } if self.unanswered_get().is_some() => {
-                    Reply::Refused(Error::new(541, "timed out"))
-                }
                 Request::Get { channel, .. } => {
                     self.shared.record("get");
                     self.seq += 1;
@@ -209,9 +201,6 @@ impl ClientSession for EchoBroker {
 
     fn grant_credit(&mut self, request: CreditRequest) {
         self.shared.record("credit");
-        if self.shared.is_congested.load(Ordering::SeqCst) {
-            return;
-        }
         let CreditRequest { channel, consumer, queue, last: seq, bytes } = request;
         let message = Message::from_parts("", "q", &[0, 0], &vec![7; bytes as usize]);
         let consumer = Some(consumer);
@@ -223,17 +212,6 @@ impl ClientSession for EchoBroker {
             redelivered: false,
             message,
         }));
-    }
-
-    fn hold_until_delivered(&self, _: QueueId, memory: Box<dyn Any + Send>) {
-        if self.shared.is_congested.load(Ordering::SeqCst) {
-            self.shared.held.lock().unwrap().push(memory);
-            self.shared.record("hold");
-        }
-    }
-
-    fn unanswered_get(&self) -> Option<QueueId> {
-        self.shared.is_congested.load(Ordering::SeqCst).then_some(QueueId(1))
     }
 
     fn has_capacity(&self) -> bool {

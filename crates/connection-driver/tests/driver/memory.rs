@@ -157,35 +157,6 @@ async fn a_virtual_host_with_a_storage_limit_gets_a_share_of_the_pools() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn credit_stays_reserved_while_its_delivery_is_in_transit() {
-    for stays_connected in [false, true] {
-        let memory = budget();
-        let (mut client, server) = connect(&memory).await;
-        server.shared.is_congested.store(true, std::sync::atomic::Ordering::SeqCst);
-        client.consume().await;
-        request_credit(&server, 1).await;
-        server.shared.wait_until(|log| log.iter().any(|line| line == "credit")).await;
-        let _client = stays_connected.then_some(client);
-        server.shared.wait_until(|log| log.iter().any(|line| line == "hold")).await;
-        assert_eq!(memory.deliveries.used(), 1 << 20);
-        server.shared.held.lock().unwrap().clear();
-        assert_eq!(memory.deliveries.used(), 0);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_get_that_has_timed_out_stays_reserved_while_its_reply_is_in_transit() {
-    let memory = budget();
-    let (mut client, server) = connect(&memory).await;
-    server.shared.is_congested.store(true, std::sync::atomic::Ordering::SeqCst);
-    let get = basic::AMQPMethod::Get(basic::Get { queue: "large".into(), no_ack: true });
-    client.call(AMQPClass::Basic(get)).await;
-    assert_eq!(memory.deliveries.used(), 1 << 20);
-    server.shared.held.lock().unwrap().clear();
-    assert_eq!(memory.deliveries.used(), 0);
-}
-
-#[tokio::test(start_paused = true)]
 async fn a_partly_written_body_is_charged_in_full() {
     let memory = budget();
     let (mut client, server) = connect(&memory).await;

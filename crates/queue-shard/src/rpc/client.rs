@@ -19,11 +19,9 @@
 //! | In a journal pair | the messages | [`QueueClient::fail_requests`] | failed if sent | resubscribed |
 //! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
 
-mod in_transit;
 pub mod waiter;
 mod window;
 
-use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -41,7 +39,6 @@ use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
-use crate::rpc::client::in_transit::InTransitMemory;
 pub use crate::rpc::client::waiter::Waiter;
 use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
 use crate::rpc::client::window::SendWindow;
@@ -155,7 +152,6 @@ pub struct QueueClient {
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
-    in_transit: InTransitMemory,
     /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
     auto_acks: Vec<SeqRange>,
     /// The attach in progress, if any.
@@ -190,7 +186,6 @@ impl QueueClient {
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
             consumers: BTreeMap::new(),
-            in_transit: InTransitMemory::default(),
             auto_acks: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
@@ -338,7 +333,7 @@ impl QueueClient {
         }
     }
 
-    fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+    pub(super) fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
         if let Some(mut state) = self.consumers.remove(&consumer) {
             state.deactivate(outboxes);
         }
@@ -354,31 +349,12 @@ impl QueueClient {
         }
     }
 
-    /// The consumers of a connection.
-    pub(super) fn consumers_of(&self, connection: ConnectionId) -> Vec<ConsumerId> {
-        let own = self.consumers.iter().filter(|(_, state)| state.spec.connection == connection);
-        own.map(|(consumer, _)| *consumer).collect()
-    }
-
-    /// Removes a consumer whose channel has closed. The next command must tell the leader.
-    pub(super) fn detach(&mut self, now: Timestamp, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        let Some(mut state) = self.consumers.remove(&consumer) else { return };
-        state.deactivate(outboxes);
-        if self.has_remote_leader() {
-            self.in_transit.push(now, self.resend_buffer.next_number(), Box::new(state.credit));
+    /// Removes the consumers of a closed connection.
+    pub(super) fn remove_connection(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) {
+        let removed = self.consumers.extract_if(.., |_, state| state.spec.connection == connection);
+        for (_, mut state) in removed {
+            state.deactivate(outboxes);
         }
-    }
-
-    /// See [`QueueOp::Hold`](crate::command::QueueOp::Hold).
-    pub(super) fn hold(&mut self, now: Timestamp, memory: Box<dyn Any + Send>) {
-        if self.has_remote_leader() {
-            self.submit(now, QueueCommand::Noop, Waiter::None);
-            self.in_transit.push(now, self.resend_buffer.next_number() - 1, memory);
-        }
-    }
-
-    fn has_remote_leader(&self) -> bool {
-        self.leader.is_some_and(|leader| leader.node != self.local_boot.node)
     }
 
     /// Records a leader change. All pending commands are resent to the new leader in order,
@@ -394,7 +370,6 @@ impl QueueClient {
         self.last_progress = now;
         let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
         self.leader = leader;
-        self.in_transit = InTransitMemory::default();
         self.resend_buffer.rewind();
         if leader.is_some() {
             self.drop_abandoned();
@@ -428,8 +403,7 @@ impl QueueClient {
 
     /// When [`Self::tick`] must be called next.
     pub fn deadline(&self) -> Option<Timestamp> {
-        let all = [self.resend_deadline(), self.deferral_deadline(), self.in_transit.deadline()];
-        all.into_iter().flatten().min()
+        self.resend_deadline().into_iter().chain(self.deferral_deadline()).min()
     }
 
     fn deferral_deadline(&self) -> Option<Timestamp> {
@@ -452,7 +426,6 @@ impl QueueClient {
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
-        self.in_transit.expire(now, self.disk_full_at == now);
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
             for Request { command, reply_to } in std::mem::take(&mut self.deferred) {
                 // The connection may have closed in the meantime.
@@ -559,10 +532,6 @@ impl QueueClient {
             self.on_event(now, outboxes, event);
         }
         self.send_auto_acks(now);
-        let (first, next) = (self.resend_buffer.first_number(), self.resend_buffer.next_number());
-        if self.in_transit.on_applied(first, next) {
-            self.push(now, QueueCommand::Noop, Waiter::None);
-        }
     }
 
     /// Acknowledges the deliveries received for `no_ack` consumers.
@@ -850,7 +819,6 @@ impl QueueClient {
     /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
     /// cancels consumers.
     pub fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
-        self.in_transit = InTransitMemory::default();
         for pending in self.resend_buffer.take_all() {
             self.fail(outboxes, pending.command, pending.waiter);
         }

@@ -24,7 +24,7 @@ pub(super) struct LocalConsumer {
     pub(super) start_offset: Option<u64>,
     /// Whether deliveries are requeued although the consumer is not cancelled yet.
     pub(super) refuses_deliveries: bool,
-    pub(super) credit: BaseCredit,
+    _credit: BaseCredit,
 }
 
 impl LocalConsumer {
@@ -36,7 +36,7 @@ impl LocalConsumer {
             granted: 0,
             start_offset: None,
             refuses_deliveries: false,
-            credit,
+            _credit: credit,
         }
     }
 

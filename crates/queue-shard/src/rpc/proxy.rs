@@ -91,7 +91,6 @@ impl QueueProxy {
                 self.client.add_consumer(&mut cx.outboxes, &connection, spec.clone(), credit);
                 self.submit(cx, QueueCommand::Consume(spec), reply_to);
             }
-            QueueOp::Hold(memory) => self.client.hold(cx.now, memory),
             QueueOp::Response(response) => {
                 self.client.on_response(cx.now, &mut cx.outboxes, *response);
             }
@@ -103,13 +102,11 @@ impl QueueProxy {
         match &command {
             QueueCommand::Detach { detach, .. } => {
                 for &consumer in &detach.consumers {
-                    self.client.detach(cx.now, &mut cx.outboxes, consumer);
+                    self.client.remove_consumer(&mut cx.outboxes, consumer);
                 }
             }
             QueueCommand::ConnectionLost { connection } | QueueCommand::Evict { connection } => {
-                for consumer in self.client.consumers_of(*connection) {
-                    self.client.detach(cx.now, &mut cx.outboxes, consumer);
-                }
+                self.client.remove_connection(&mut cx.outboxes, *connection);
             }
             QueueCommand::Touch if !self.spec.settings.can_expire() => {
                 self.used_at = cx.now;

@@ -283,13 +283,6 @@ impl Reservation {
         self.bytes = 0;
     }
 
-    /// Moves up to `bytes` into a new reservation.
-    pub fn split_off(&mut self, bytes: u64) -> Self {
-        let bytes = bytes.min(self.bytes);
-        self.bytes -= bytes;
-        Self { pool: self.pool.clone(), bytes }
-    }
-
     /// Takes over another reservation from the same pool.
     pub fn merge(&mut self, mut other: Self) {
         debug_assert!(Arc::ptr_eq(&self.pool.0, &other.pool.0), "reservations of different pools");

@@ -13,8 +13,7 @@ use client_api::request::{
     Request, Unsettled, WrittenDeliveries,
 };
 use client_api::session::ClientSession;
-use model::id::{ConsumerId, QueueId};
-use runtime::task::AbortOnDrop;
+use model::id::{ConsumerId, QueueId, Seq};
 use tokio::time::{Instant, sleep_until};
 
 use super::{CHANNEL, Connection, ShovelContext, connect, durable_queue, ensure_queue, failure};
@@ -67,7 +66,6 @@ pub(in crate::shovel) async fn run_source(
         stream,
         active: None,
         suspended: None,
-        suspended_grant: None,
         buffered: VecDeque::new(),
         credit_request: None,
         granted: None,
@@ -115,14 +113,12 @@ struct Source<'a> {
     active: Option<Subscription>,
     /// A consumer that takes no messages, and keeps an auto-delete queue alive during a pause.
     suspended: Option<Subscription>,
-    /// The task that grants credit to that consumer.
-    suspended_grant: Option<AbortOnDrop>,
     /// Deliveries to the active consumer that wait for room in the budget.
     buffered: VecDeque<Delivery>,
     /// The unanswered request of the active consumer.
     credit_request: Option<CreditRequest>,
-    /// The memory for the requested deliveries, until they arrive or the time has come.
-    granted: Option<(CreditRequest, Instant, Charge)>,
+    /// The memory for the deliveries up to this one, until they arrive or the time has come.
+    granted: Option<(Seq, Instant, Charge)>,
     /// The deliveries that have been passed on, by tag.
     unsettled: BTreeMap<u64, Unsettled>,
     /// Acknowledgements that are submitted together at the end of the batch.
@@ -152,7 +148,7 @@ impl Source<'_> {
                 events = self.connection.wait(false) => self.on_events(events)?,
                 () = self.memory.wait() => {}
                 () = sleep_until(self.granted.as_ref().map_or(touch_at, |granted| granted.1)),
-                    if self.granted.is_some() => self.end_credit(),
+                    if self.granted.is_some() => self.granted = None,
                 () = sleep_until(touch_at), if self.active.is_none() => {}
             }
             for command in commands.drain(..) {
@@ -200,7 +196,7 @@ impl Source<'_> {
         }
         if let Some(suspended) = self.suspended {
             self.cancel(suspended).await?;
-            (self.suspended, self.suspended_grant) = (None, None);
+            self.suspended = None;
         }
         Ok(())
     }
@@ -223,27 +219,12 @@ impl Source<'_> {
         let mut requeued: Vec<_> = dropped.map(|(_, message)| message).collect();
         requeued.extend(self.buffered.drain(..).map(|delivery| unsettled(&delivery)));
         self.settle(requeued, Outcome::Return);
-        self.memory = MemoryRequest::default();
-        self.end_credit();
+        (self.memory, self.granted) = (MemoryRequest::default(), None);
         if let Some(request) = self.credit_request.take() {
-            self.grant_if_suspended(request);
+            self.connection.gateway.grant_credit(request);
         }
         self.channels.emit(SourceEvent::Paused);
         Ok(())
-    }
-
-    /// A suspended consumer must receive its assigned messages to return them.
-    fn grant_if_suspended(&mut self, request: CreditRequest) {
-        if self.suspended.is_some_and(|(consumer, _)| consumer == request.consumer) {
-            self.suspended_grant = self.connection.gateway.grant_credit_when_reserved(request);
-        }
-    }
-
-    /// Stops waiting for the deliveries that have been granted credit.
-    fn end_credit(&mut self) {
-        if let Some((request, _, charge)) = self.granted.take() {
-            self.connection.gateway.hold_until_delivered(request.queue, Box::new(charge));
-        }
     }
 
     /// Cancels a consumer and handles the deliveries that were in transit.
@@ -267,7 +248,8 @@ impl Source<'_> {
                 Event::CreditRequest(request) if Some(request.consumer) == active => {
                     self.credit_request = Some(request);
                 }
-                Event::CreditRequest(request) => self.grant_if_suspended(request),
+                // A suspended consumer must receive its assigned messages to return them.
+                Event::CreditRequest(request) => self.connection.gateway.grant_credit(request),
                 Event::ConsumerCancelled { consumer, .. } if Some(consumer) == active => {
                     return Err(self.cancellation("the queue was deleted or is unavailable"));
                 }
@@ -302,7 +284,7 @@ impl Source<'_> {
             }
             && let Some(delivery) = self.buffered.pop_front()
         {
-            self.granted.take_if(|(request, ..)| request.last == delivery.seq);
+            self.granted.take_if(|(last, ..)| *last == delivery.seq);
             gateway.before_delivery(&delivery);
             gateway.on_delivery_sent(&delivery, false);
             written.count += 1;
@@ -330,7 +312,7 @@ impl Source<'_> {
             let Some(charge) = self.memory.try_reserve(&self.cx.budget, request.bytes) else {
                 return;
             };
-            self.granted = Some((request, Instant::now() + CREDIT_TIMEOUT, charge));
+            self.granted = Some((request.last, Instant::now() + CREDIT_TIMEOUT, charge));
             self.credit_request = None;
             gateway.grant_credit(request);
         }
@@ -366,7 +348,6 @@ impl Source<'_> {
             self.connection.gateway.cast(Request::ConsumerEnded { consumer, queue });
         }
         self.connection.gateway.end_of_batch();
-        self.end_credit();
     }
 }
 
