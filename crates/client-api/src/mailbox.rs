@@ -22,19 +22,7 @@ struct Inner {
     waker: Option<Waker>,
     /// Set when the connection has closed; later events are dropped.
     closed: bool,
-    client_state: ClientState,
-}
-
-/// Whether the client of a slow request is still there.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ClientState {
-    /// Also assumed while the request is not slow.
-    #[default]
-    Connected,
-    /// A disconnect would not be seen, because too much unread input precedes it.
-    Unknown,
-    /// The client has disconnected, although its requests are still being processed.
-    Disconnected,
+    is_client_gone: bool,
 }
 
 impl Mailbox {
@@ -118,12 +106,14 @@ impl Mailbox {
         std::mem::swap(&mut self.lock().events, events);
     }
 
-    pub fn set_client_state(&self, state: ClientState) {
-        self.lock().client_state = state;
+    /// Records that the client has disconnected, although its requests are still being processed.
+    pub fn set_client_gone(&self) {
+        self.lock().is_client_gone = true;
     }
 
-    pub fn client_state(&self) -> ClientState {
-        self.lock().client_state
+    /// Whether [`Self::set_client_gone`] has been called.
+    pub fn is_client_gone(&self) -> bool {
+        self.lock().is_client_gone
     }
 
     /// Drops all queued and future events.

@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
-use client_api::mailbox::{ClientState, Mailbox};
+use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Reply, Request, WrittenDeliveries};
 use client_api::session::ClientSession;
 use client_api::status::ConnectionStatus;
@@ -335,24 +335,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     }
 
     /// Calls the broker. Before a slow call continues, the broker learns if the client has left.
-    async fn call_broker(&mut self, request: Request) -> Reply {
+    fn call_broker(&mut self, request: Request) -> impl Future<Output = Reply> {
         let is_logged_in = !self.session.core().user.is_empty();
         let Self { broker, socket, mailbox, input, read_at, .. } = self;
         let mut call = broker.call(request);
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
-        if mailbox.client_state() == ClientState::Unknown {
-            mailbox.set_client_state(ClientState::Connected);
-        }
-        // Input that the client's kernel still holds needs time to arrive, so reading starts early.
-        let mut timer = pin!(tokio::time::sleep_until(*read_at + SLOW_CALL_TIME));
-        poll_fn(|cx| {
-            let is_slow = read_at.elapsed() >= SLOW_CALL_TIME || timer.as_mut().poll(cx).is_ready();
-            if is_logged_in && is_slow {
-                mailbox.set_client_state(socket.stream.look_for_end(cx, room));
+        poll_fn(move |cx| {
+            if is_logged_in
+                && read_at.elapsed() >= SLOW_CALL_TIME
+                && socket.stream.has_ended(cx, room)
+            {
+                mailbox.set_client_gone();
             }
             call.as_mut().poll(cx)
         })
-        .await
     }
 
     /// Pulls the next request. Broker capacity is checked every time, because one read may contain

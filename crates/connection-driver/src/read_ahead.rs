@@ -5,10 +5,9 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, BytesMut};
-use client_api::mailbox::ClientState;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-/// A stream whose reads first return what [`Self::look_for_end`] has read.
+/// A stream whose reads first return what [`Self::has_ended`] has read.
 pub(crate) struct ReadAhead<S> {
     stream: S,
     buffer: BytesMut,
@@ -21,18 +20,18 @@ impl<S: AsyncRead + Unpin> ReadAhead<S> {
         Self { stream, buffer: BytesMut::new(), end: None }
     }
 
-    /// Looks for the end of the stream, or an error, within `max_bytes` of unread input.
-    pub(crate) fn look_for_end(&mut self, cx: &mut Context<'_>, max_bytes: usize) -> ClientState {
+    /// Whether the stream has ended or failed after less than `max_bytes` of unread input.
+    pub(crate) fn has_ended(&mut self, cx: &mut Context<'_>, max_bytes: usize) -> bool {
         while self.end.is_none() && self.buffer.len() < max_bytes {
             let room = max_bytes - self.buffer.len();
             let mut buffer = (&mut self.buffer).limit(room);
             match pin!(self.stream.read_buf(&mut buffer)).poll(cx) {
-                Poll::Pending => return ClientState::Connected,
+                Poll::Pending => break,
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Ready(result) => self.end = Some(result.map(drop)),
             }
         }
-        if self.end.is_some() { ClientState::Disconnected } else { ClientState::Unknown }
+        self.end.is_some()
     }
 }
 
@@ -98,12 +97,12 @@ mod tests {
         let mut stream = ReadAhead::new(server);
         let cx = &mut Context::from_waker(Waker::noop());
         client.write_all(b"abc").await.unwrap();
-        assert_eq!(stream.look_for_end(cx, 5), ClientState::Connected);
+        assert!(!stream.has_ended(cx, 5));
         client.write_all(b"def").await.unwrap();
         drop(client);
-        assert_eq!(stream.look_for_end(cx, 5), ClientState::Unknown);
+        assert!(!stream.has_ended(cx, 5));
         assert_eq!(stream.read_u16().await.unwrap().to_be_bytes(), *b"ab");
-        assert_eq!(stream.look_for_end(cx, 5), ClientState::Disconnected);
+        assert!(stream.has_ended(cx, 5));
         let mut rest = String::new();
         stream.read_to_string(&mut rest).await.unwrap();
         assert_eq!(rest, "cdef");

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_api::mailbox::{ClientState, Mailbox};
+use client_api::mailbox::Mailbox;
 use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Outcome, Reply, Request,
 };
@@ -131,13 +131,6 @@ impl Gateway {
             return Err(self.outdated_error());
         }
         self.reauthorize(Right::Read, queue).await?;
-        if self.client_state() == ClientState::Unknown {
-            return Err(Error::precondition(format!(
-                "queue '{queue}' in vhost '{}' was not purged, because the request was delayed and \
-                 its client may have given up; try again on a connection that is not publishing",
-                record.vhost
-            )));
-        }
         let id = record.id;
         let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
             return Err(self.queue_not_found_error(queue));
@@ -219,13 +212,9 @@ impl Gateway {
         self.check_not_abandoned(queue)
     }
 
-    fn client_state(&self) -> ClientState {
-        self.handle.sink.mailbox().map(Mailbox::client_state).unwrap_or_default()
-    }
-
     /// Fails if the client or the node has closed the connection while a request for `queue` waited.
     pub(super) fn check_not_abandoned(&self, queue: &str) -> Result<(), Error> {
-        if self.client_state() == ClientState::Disconnected {
+        if self.handle.sink.mailbox().is_some_and(Mailbox::is_client_gone) {
             let text = format!(
                 "a request for queue '{queue}' was abandoned, because its client disconnected \
                  while it waited"

@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::{Duration, Instant};
 
 use e2e::client::basic::NO_ACK;
 use e2e::client::connect::ConnectOptions;
@@ -294,26 +293,6 @@ fn a_disconnect_abandons_requests_that_wait_for_their_queue() {
         let code = client.await_close().reply().map(|it| it.0);
         let has_timed_out = code == Some(541) && queue.ends_with("purge");
         assert!(code == Some(320) || has_timed_out, "{queue}: {code:?}");
-        cluster.await_depth(near, &queue, 1);
-    }
-}
-
-#[test]
-fn a_slow_purge_fails_if_input_would_hide_a_disconnect() {
-    let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
-    let sent_at = Instant::now();
-    clients.retain(|(queue, _)| queue.ends_with("purge"));
-    for (_, client) in &mut clients {
-        client.publish_to_queue(1, "nowhere", "x".repeat(130 << 10)).unwrap();
-        client.flush().unwrap();
-    }
-    // A purge is slow after one second, and times out after five.
-    std::thread::sleep(Duration::from_millis(1500));
-    cluster.resume(far);
-    for (queue, mut client) in clients {
-        let code = client.await_failure(1).reply().map(|it| it.0);
-        let has_timed_out = code == Some(541) && sent_at.elapsed() > Duration::from_secs(4);
-        assert!(code == Some(406) || has_timed_out, "{queue}: {code:?}");
         cluster.await_depth(near, &queue, 1);
     }
 }

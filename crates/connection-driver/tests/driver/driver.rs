@@ -7,7 +7,6 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, basic};
 use amqp::config::SessionConfig;
 use amqp::session::Session;
-use client_api::mailbox::ClientState;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
 use connection_driver::driver::{CloseSummary, Connection, serve};
@@ -218,6 +217,6 @@ async fn a_disconnect_is_reported_only_to_a_request_that_has_waited() {
         client.cast(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await;
         drop(client);
         server.task.await.unwrap();
-        assert_eq!(server.mailbox.client_state() == ClientState::Disconnected, is_slow);
+        assert_eq!(server.mailbox.is_client_gone(), is_slow);
     }
 }
