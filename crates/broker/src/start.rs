@@ -525,7 +525,6 @@ impl OpenedStorage {
             connections: gateway::connections::Connections::default(),
             consumer_ids: gateway::id_generator::IdGenerator::default(),
             routing_time: gateway::routing_time::RoutingTime::default(),
-            refusal_rate: gateway::refusal_rate::RefusalRate::default(),
             in_flight: queue_shard::connection_handle::InFlightTotals::default(),
             sizes: gateway::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),

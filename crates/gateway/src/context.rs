@@ -28,7 +28,6 @@ use crate::login::Throttle;
 use crate::message_sizes::SizeHistogram;
 use crate::mqtt::client_ids::ClientIds;
 use crate::mqtt::retained::RetainedReader;
-use crate::refusal_rate::RefusalRate;
 use crate::reply_to::ReplyToRegistry;
 use crate::routing_time::RoutingTime;
 
@@ -90,7 +89,6 @@ pub struct GatewayContext {
     pub connections: Connections,
     pub consumer_ids: IdGenerator,
     pub routing_time: RoutingTime,
-    pub refusal_rate: RefusalRate,
     pub in_flight: queue_shard::connection_handle::InFlightTotals,
     pub sizes: SizeHistogram,
     /// Number of channels that have published.

@@ -34,7 +34,6 @@ pub mod mqtt;
 mod pacing;
 mod publish;
 mod queue_reaper;
-pub mod refusal_rate;
 pub mod reply_to;
 pub mod revocation;
 pub mod routing_time;
@@ -678,12 +677,6 @@ impl ClientSession for Gateway {
                 self.refresh_metadata();
                 self.dispatch_call(request).await
             };
-            if let Some(session) = self.session.as_ref().filter(|_| reply.is_err())
-                && let Some(pause) =
-                    self.cx.refusal_rate.charge(&session.vhost, runtime::clock::now())
-            {
-                tokio::time::sleep(pause).await;
-            }
             reply.unwrap_or_else(Reply::Refused)
         })
     }
