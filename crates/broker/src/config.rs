@@ -104,21 +104,17 @@ pub struct Cluster {
     pub secret: String,
     /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
-    /// How long a starting node waits for all members before it accepts links to some of them.
-    pub startup_wait: Duration,
     /// `cluster.tls.*`; with `None`, links use TLS without certificates.
     pub tls: Option<TlsFiles>,
 }
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, advertised: _, peers, secret: _, silence_timeout, startup_wait, tls } =
-            self;
+        let Self { name, advertised: _, peers, secret: _, silence_timeout, tls } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
             .field("silence_timeout", silence_timeout)
-            .field("startup_wait", startup_wait)
             .field("tls", tls)
             .finish_non_exhaustive()
     }
@@ -406,8 +402,7 @@ type Reject<'a> = &'a mut dyn FnMut(&str, &str);
 
 impl Settings {
     fn cluster(&self, reject: Reject<'_>) -> Cluster {
-        let keys::Cluster { name, peers: entries, secret, silence_timeout, startup_wait } =
-            self.cluster.clone();
+        let keys::Cluster { name, peers: entries, secret, silence_timeout } = self.cluster.clone();
         let mut peers: Vec<Peer> = Vec::new();
         for entry in entries {
             match Peer::parse(&entry) {
@@ -450,7 +445,6 @@ impl Settings {
             peers,
             secret,
             silence_timeout,
-            startup_wait,
             tls,
         }
     }

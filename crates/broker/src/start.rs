@@ -421,7 +421,6 @@ impl OpenedStorage {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
             node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
-            startup_wait: self.config.cluster.startup_wait,
             segment_bytes: self.config.journal.segment_size,
             entry_cache_bytes: self.resource_limits.entry_cache(),
             hibernation: HibernationPolicy {

@@ -27,7 +27,6 @@ use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 use raft::recovered::RecoveredLog;
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
 use crate::Cluster;
 use crate::rollback::SyncReport;
@@ -181,7 +180,6 @@ fn is_fatal(reason: Reason, is_registered: bool) -> bool {
         | Reason::StaleSession
         | Reason::SelfConnection
         | Reason::NotAdmitted
-        | Reason::Starting
         | Reason::Unknown => false,
     }
 }
@@ -271,14 +269,14 @@ impl Cluster {
         }
         Arc::clone(&self).stop_if_rolled_back(peer, &info)?;
         let state = self.metadata_group.replica.metadata.state();
-        // The startup wait of either node can delay the link until the peer is gone.
+        // The peer may be gone again before this node has caught up with it.
         for report in info.latest_reports() {
             self.rollback.on_relayed_report(report, &state);
         }
         if !self.read_lease().is_valid() {
             self.check_peer_boots(peer, &info, &state)?;
         }
-        self.check_startup_wait(peer, &info, &state)
+        Ok(())
     }
 
     /// Stops whichever node is outside a working majority, but only if the other is inside one.
@@ -321,35 +319,6 @@ impl Cluster {
         Ok(())
     }
 
-    /// Refuses `peer` during the [startup wait](crate::startup_wait).
-    fn check_startup_wait(
-        &self,
-        peer: &Identity,
-        info: &HandshakeInfo,
-        state: &State,
-    ) -> Result<(), Refusal> {
-        let node = self.local.node;
-        let others = || members(state).filter(|it| it.id != node).map(|it| &*it.name);
-        let mut wait = self.startup_wait.lock();
-        // A peer that knows another boot of this node is about to refuse it.
-        let mut own_boots = info.registered_boots.iter().filter(|(known, _)| known.node == node);
-        if own_boots.all(|(_, nonce)| self.boot_nonces.contains(nonce)) {
-            wait.on_checked(&peer.name);
-        }
-        let has_checked_all = others().all(|name| wait.has_checked(name));
-        self.transport.set_abstaining(!has_checked_all && !self.is_registered());
-        let missing = wait.missing(others(), Instant::now());
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let detail = format!(
-            "{} waits up to cluster.startup_wait for nodes that may have later data: {}",
-            self.name,
-            missing.join(", ")
-        );
-        Err(Refusal::new(Reason::Starting, detail))
-    }
-
     /// Refuses `peer` and stops if the peer has seen data that this node no longer has.
     fn stop_if_rolled_back(
         self: Arc<Self>,
@@ -380,7 +349,7 @@ impl Cluster {
     }
 
     /// Returns whether the local metadata records the current boot.
-    pub(crate) fn is_registered(&self) -> bool {
+    fn is_registered(&self) -> bool {
         let state = self.metadata_group.replica.metadata.state();
         state.node(self.local.node).is_some_and(|record| {
             (record.boot, record.boot_nonce) == (self.local.boot, self.boot_nonce())

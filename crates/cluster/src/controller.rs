@@ -139,10 +139,6 @@ impl ClusterController {
         for node in self.metadata.state().nodes().filter(|node| !node.lost) {
             self.cluster.start_grace_period(NodeBoot { node: node.id, boot: node.boot });
         }
-        // A node that reaches the leader is registered even if it reaches no majority.
-        if self.cluster.is_registered() {
-            self.cluster.transport.set_abstaining(false);
-        }
         if self.cluster.read_lease().is_valid() {
             self.cluster.peer_boots.lock().clear();
         }

@@ -50,7 +50,6 @@ pub mod resource_alarms;
 pub mod resync;
 pub mod rollback;
 mod sole_member;
-mod startup_wait;
 pub mod storage_alarms;
 pub mod stored_metadata;
 pub mod transport;
@@ -91,7 +90,6 @@ use crate::peer_boots::PeerBoots;
 use crate::proposer::Proposer;
 use crate::resource_alarms::ResourceAlarms;
 use crate::rollback::RollbackDetector;
-use crate::startup_wait::StartupWait;
 use crate::transport::PeerTransport;
 
 /// ID of the metadata Raft group and of its keyspace.
@@ -122,7 +120,6 @@ pub struct Cluster {
     pub alarms: Arc<ResourceAlarms>,
     pub clock: Arc<ClusterClock>,
     pub rollback: Arc<RollbackDetector>,
-    startup_wait: Mutex<StartupWait>,
     peer_boots: Mutex<PeerBoots>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
@@ -159,8 +156,6 @@ pub struct ClusterDeps {
     pub watermark: Arc<Watermark>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub node_grace_period: Duration,
-    /// How long a starting node waits for all members before it accepts links to some of them.
-    pub startup_wait: Duration,
     pub hibernation: HibernationPolicy,
     /// The journal's segment size, which determines how much Raft log a group keeps.
     pub segment_bytes: u64,
@@ -233,7 +228,6 @@ impl Cluster {
             alarms: deps.alarms,
             clock: deps.clock,
             rollback: deps.rollback,
-            startup_wait: Mutex::new(StartupWait::new(deps.startup_wait)),
             peer_boots: Mutex::default(),
             alarm_send_lock: Mutex::default(),
             stopping_peers: Mutex::default(),
@@ -659,7 +653,6 @@ impl Handler for PeerDispatcher {
     fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
         let Some(cluster) = self.0.upgrade() else { return };
         match channel {
-            channel::RAFT_ELECTIONS if cluster.transport.abstains_from(&payload) => {}
             channel::RAFT_REQUESTS | channel::RAFT_ELECTIONS => {
                 let respond = Box::new(move |bytes| responder.send(bytes));
                 cluster.host.on_request(from, payload, respond);

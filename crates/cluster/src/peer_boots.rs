@@ -63,15 +63,15 @@ mod tests {
     #[test]
     fn a_later_boot_supersedes_a_directory_that_lacks_it() {
         for (local_boots, listed, nonces, refusal, expected) in [
-            (&[1][..], 2, &[1, 2, 3][..], Reason::Starting, None),
-            (&[1], 2, &[1, 102], Reason::Starting, Some("b")),
-            (&[1], 9, &[1, 102], Reason::Starting, Some("b")),
+            (&[1][..], 2, &[1, 2, 3][..], Reason::StaleSession, None),
+            (&[1], 2, &[1, 102], Reason::StaleSession, Some("b")),
+            (&[1], 9, &[1, 102], Reason::StaleSession, Some("b")),
             // The cluster has continued without the listed boot.
-            (&[1, 102], 2, &[1, 102], Reason::Starting, None),
+            (&[1, 102], 2, &[1, 102], Reason::StaleSession, None),
             (&[1, 102], 9, &[1, 102], Reason::NotAdmitted, None),
             // The nonce of boot 2 was evicted.
-            (&[1], 2, &[1, 3, 4], Reason::Starting, None),
-            (&[1], 3, &[1, 103, 104], Reason::Starting, Some("b")),
+            (&[1], 2, &[1, 3, 4], Reason::StaleSession, None),
+            (&[1], 3, &[1, 103, 104], Reason::StaleSession, Some("b")),
         ] {
             let (node, state) = (NodeId(1), state_with_boots(local_boots));
             let mut boots = PeerBoots::default();

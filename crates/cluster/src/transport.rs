@@ -1,6 +1,5 @@
 //! Sends Raft and other cluster traffic over the peer links.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -10,7 +9,6 @@ use peer::links::Links;
 use peer::outbox::SendError;
 use raft::api::{
     BoxedFuture, NotConnected, RequestError, Transport, is_election_request, message_group,
-    vote_group,
 };
 use raft::group::GroupId;
 
@@ -20,7 +18,6 @@ use crate::{METADATA_GROUP, channel};
 #[derive(Debug, Clone, Default)]
 pub struct PeerTransport {
     links: Arc<OnceLock<Arc<Links>>>,
-    is_abstaining: Arc<AtomicBool>,
 }
 
 impl PeerTransport {
@@ -31,17 +28,6 @@ impl PeerTransport {
 
     pub fn links(&self) -> Option<&Arc<Links>> {
         self.links.get()
-    }
-
-    /// Keeps this node out of the elections of queues; see [`crate::startup_wait`].
-    pub(crate) fn set_abstaining(&self, is_abstaining: bool) {
-        self.is_abstaining.store(is_abstaining, Ordering::Release);
-    }
-
-    /// Returns whether a Raft request must be neither sent nor answered.
-    pub(crate) fn abstains_from(&self, request: &[u8]) -> bool {
-        self.is_abstaining.load(Ordering::Acquire)
-            && vote_group(request).is_some_and(|group| group != METADATA_GROUP)
     }
 
     /// Sends a message on a best-effort basis. Returns `false` if the link is disconnected or full.
@@ -112,7 +98,7 @@ impl Transport for PeerTransport {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxedFuture<Result<Bytes, RequestError>> {
-        let links = self.links().filter(|_| !self.abstains_from(&payload)).map(Arc::clone);
+        let links = self.links().map(Arc::clone);
         Box::pin(async move {
             let links = links.ok_or(RequestError::NotConnected)?;
             let channel = if is_election_request(&payload) {
@@ -130,21 +116,5 @@ impl Transport for PeerTransport {
                 other => RequestError::Refused(other.to_string()),
             })
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_abstaining_node_votes_only_in_the_metadata_group() {
-        let vote = |group: GroupId| model::codec::encode(&(0_u8, group));
-        let transport = PeerTransport::default();
-        for is_abstaining in [true, false] {
-            transport.set_abstaining(is_abstaining);
-            assert_eq!(transport.abstains_from(&vote(GroupId(9))), is_abstaining);
-            assert!(!transport.abstains_from(&vote(METADATA_GROUP)));
-        }
     }
 }

@@ -57,9 +57,7 @@ impl IncomingConnection {
     /// Sends the refusal and closes the connection in a background task.
     pub(crate) fn refuse(mut self, refusal: Refusal) {
         let name = &self.authenticated.process.identity.name;
-        if refusal.reason != Reason::Starting {
-            tracing::warn!(peer = &**name, address = %self.address, %refusal, "refused a peer connection");
-        }
+        tracing::warn!(peer = &**name, address = %self.address, %refusal, "refused a peer connection");
         runtime::task::spawn(async move {
             let mut stream = self.authenticated.stream;
             let mut out = BytesMut::new();

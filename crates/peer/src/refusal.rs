@@ -30,8 +30,6 @@ pub enum Reason {
     Removed = 11,
     /// The cluster has continued from an earlier state than the node has seen.
     Diverged = 12,
-    /// The refusing node accepts no links yet.
-    Starting = 13,
     /// A code that this version does not recognize.
     Unknown = 255,
 }
@@ -51,7 +49,6 @@ impl Reason {
             10 => Self::StaleBoot,
             11 => Self::Removed,
             12 => Self::Diverged,
-            13 => Self::Starting,
             _ => Self::Unknown,
         }
     }
@@ -72,7 +69,6 @@ impl fmt::Display for Reason {
             Self::StaleBoot => "a later boot of the node is known",
             Self::Removed => "removed from the cluster",
             Self::Diverged => "diverged from the cluster",
-            Self::Starting => "node is starting",
             Self::Unknown => "unknown reason",
         })
     }

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::group::GroupId;
 use crate::records::GroupRecords;
-pub use crate::rpc::{is_election_request, message_group, vote_group};
+pub use crate::rpc::{is_election_request, message_group};
 
 /// A node's role in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -60,11 +60,6 @@ pub fn is_election_request(request: &[u8]) -> bool {
     matches!(request.first(), Some(0 | 1 | 3))
 }
 
-/// Returns the group of a vote or pre-vote request, or `None` for another request.
-pub fn vote_group(request: &[u8]) -> Option<GroupId> {
-    message_group(request).filter(|_| matches!(request.first(), Some(0 | 1)))
-}
-
 /// A request between hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {

@@ -145,8 +145,7 @@ impl ClusterBuilder {
                 .set("listeners.peer", local(*local_port).to_string())
                 .set("cluster.peers", format!("[{}]", peers.join(",")));
             let node_settings = self.node_settings.iter().filter(|(node, ..)| *node == index);
-            let mut settings: Vec<(&str, &str)> =
-                vec![("cluster.secret", SECRET), ("cluster.startup_wait", "500ms")];
+            let mut settings: Vec<(&str, &str)> = vec![("cluster.secret", SECRET)];
             settings.extend(self.settings.iter().map(|(key, value)| (&**key, &**value)));
             settings.extend(node_settings.map(|(_, key, value)| (&**key, &**value)));
             for (position, (key, value)) in settings.iter().enumerate() {

@@ -13,6 +13,9 @@ use e2e::table;
 use e2e::wait::{until, until_equal, until_some};
 use serde_json::{Value, json};
 
+use crate::identity::fill;
+use crate::journal_loss::await_three_voters;
+
 #[test]
 fn any_start_order_forms_the_same_cluster() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
@@ -45,6 +48,26 @@ fn node_reports_not_ready_while_waiting_for_peers() {
     cluster.spawn(1);
     cluster.await_formed();
     assert_eq!(status_of("/api/health/checks/ready-to-serve-clients").ok(), Some(200));
+}
+
+#[test]
+fn a_restart_does_not_wait_for_a_node_that_is_down() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    await_three_voters(&cluster, "q");
+    let time_restart = |cluster: &mut Cluster| {
+        cluster.kill(1);
+        let started = Instant::now();
+        cluster.spawn(1);
+        cluster.node(1).await_ready();
+        fill(cluster, 1, "q", 1);
+        started.elapsed()
+    };
+    let with_all = time_restart(&mut cluster);
+    cluster.kill(2);
+    let with_one_down = time_restart(&mut cluster);
+    // The margin covers elections, which only the second restart always needs.
+    assert!(with_one_down < with_all + Duration::from_secs(5), "{with_all:?}, {with_one_down:?}");
 }
 
 #[test]

@@ -364,8 +364,8 @@ fn a_node_that_is_reverted_to_a_snapshot_does_not_overwrite_its_backup() {
 }
 
 /// Leaves node 0 paused with 11 messages, node 1 stopped with none, and node 2 reverted to one.
-fn revert_beside_a_lagging_node(startup_wait: &str, to_earlier_boot: bool) -> Cluster {
-    let mut cluster = ClusterBuilder::new().set("cluster.startup_wait", startup_wait).start();
+fn revert_beside_a_lagging_node(to_earlier_boot: bool) -> Cluster {
+    let mut cluster = ClusterBuilder::new().start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     await_three_voters(&cluster, "q");
     cluster.kill(1);
@@ -386,42 +386,28 @@ fn revert_beside_a_lagging_node(startup_wait: &str, to_earlier_boot: bool) -> Cl
     cluster
 }
 
-#[test]
-fn a_reverted_node_and_a_lagging_node_wait_for_the_intact_node() {
-    let mut cluster = revert_beside_a_lagging_node("1h", false);
-    cluster.spawn(2);
-    cluster.spawn(1);
-    cluster.node(1).await_log("nodes that may have later data: n0");
+/// Starts the reverted node after the lagging node has met the intact node, which is gone again.
+fn revert_beside_an_informed_node(to_earlier_boot: bool) -> Cluster {
+    let mut cluster = revert_beside_a_lagging_node(to_earlier_boot);
     cluster.resume(0);
-    await_rollback_exit(cluster.node(2));
-    cluster.start(2);
-    cluster.await_depth(2, "q", 11);
-}
-
-/// Starts the reverted node after the other two have exchanged only a handshake.
-fn revert_beside_a_waiting_node(to_earlier_boot: bool) -> Cluster {
-    let mut cluster = revert_beside_a_lagging_node("0", to_earlier_boot);
-    cluster.resume(0);
-    cluster.node(1).set("cluster.startup_wait", "1h");
-    cluster.spawn(1);
-    cluster.node(1).await_log("nodes that may have later data: n2");
+    cluster.start(1);
     cluster.kill(0);
     cluster.spawn(2);
     cluster
 }
 
 #[test]
-fn a_waiting_node_reveals_a_snapshot() {
-    await_rollback_exit(revert_beside_a_waiting_node(false).node(2));
+fn a_node_that_was_offline_reveals_a_snapshot() {
+    await_rollback_exit(revert_beside_an_informed_node(false).node(2));
 }
 
 #[test]
-fn a_waiting_node_refuses_a_snapshot_of_an_earlier_boot() {
-    revert_beside_a_waiting_node(true).node(1).await_log("seems to be reverted or copied");
+fn a_node_that_was_offline_refuses_a_snapshot_of_an_earlier_boot() {
+    revert_beside_an_informed_node(true).node(2).await_log("a copy or a restored backup");
 }
 
 fn assert_diverged_node_is_refused(to_earlier_boot: bool) {
-    let mut cluster = revert_beside_a_lagging_node("0", to_earlier_boot);
+    let mut cluster = revert_beside_a_lagging_node(to_earlier_boot);
     cluster.spawn(2);
     cluster.start(1);
     fill(&cluster, 2, "q", 2);

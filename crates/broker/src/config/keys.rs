@@ -196,9 +196,6 @@ settings! {
         /// groups that it led then elect new leaders. The exit of a node's process is detected
         /// immediately.
         silence_timeout: Duration = "2s", millis(200, 60_000);
-        /// How long a starting node waits for missing nodes, which could reveal that it was
-        /// reverted to a snapshot. Counted from its first contact with another node.
-        startup_wait: Duration = "10s", millis(0, 86_400_000);
     }
 
     cluster_tls: ClusterTls in "cluster.tls." {

@@ -80,7 +80,7 @@ pub(super) async fn run_with_peers(
         }
     };
     let timeout = async {
-        tokio::time::sleep(opened.config.cluster.startup_wait + MAJORITY_TIMEOUT).await;
+        tokio::time::sleep(MAJORITY_TIMEOUT).await;
         if has_move_marker || is_unapplied() {
             tracing::warn!(
                 "no queue can start until the outcome of an interrupted move into a named journal \

@@ -174,11 +174,6 @@ fn requests_match_golden() {
     for request in requests {
         let is_other = matches!(request, Request::Transfer { .. } | Request::SnapshotChunk { .. });
         assert_eq!(is_election_request(&request.encode()), !is_other, "{request:?}");
-        let expected = match request {
-            Request::Vote { group, .. } | Request::PreVote { group, .. } => Some(group),
-            _ => None,
-        };
-        assert_eq!(crate::api::vote_group(&request.encode()), expected, "{request:?}");
     }
 }
 

@@ -11,8 +11,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use super::{Fault, outage};
-use crate::client::http;
-use crate::operator::{Operator, eventually};
+use crate::operator::Operator;
 use crate::world::{self, host};
 
 /// Damages files while the victim runs, while it is stopped, or in the worst case for Raft: the
@@ -23,9 +22,12 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
     let pair = operator.plan.pair.filter(|pair| pair.contains(&victim));
     let mut others = operator.nodes_except(victim);
     others.sort_by_key(|node| pair.is_some_and(|pair| pair.contains(node)));
-    let mut snapshot = None;
-    if fault == Fault::Revert {
-        snapshot = Some(take_snapshot(victim).await);
+    let snapshot = (fault == Fault::Revert).then(|| copy_disk(&host(victim).disk.borrow()));
+    if snapshot.is_some() {
+        // Even the lagging node must see a later write, or nothing could reveal the snapshot.
+        let path = format!("exchanges/%2F/snapshot{}", world::now());
+        operator.apply("PUT", &path, json!({"type": "fanout", "durable": true})).await;
+        sleep(Duration::from_secs(2)).await;
         operator.wait_until_healthy().await;
     }
     let stopped = match rand::random_range(u8::from(snapshot.is_some())..4) {
@@ -47,10 +49,6 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
             }
             host(others[0]).kill().await;
             sleep(Duration::from_secs(2)).await;
-            if snapshot.is_some() && rand::random() {
-                // The lagging node cannot reveal this one. No outage outlasts the startup wait.
-                snapshot = Some(take_snapshot(victim).await);
-            }
             others.insert(0, victim);
             join_all(others.iter().map(|node| host(*node).kill())).await;
             others
@@ -69,17 +67,6 @@ pub(super) async fn damage_victim(operator: &Operator, fault: Fault) {
         outage().await;
         operator.start(node);
     }
-}
-
-/// Copies the victim's disk, and lets the running nodes see a later write.
-async fn take_snapshot(victim: usize) -> SimDisk {
-    let snapshot = copy_disk(&host(victim).disk.borrow());
-    let path = format!("exchanges/%2F/snapshot{}", world::now());
-    let body = json!({"type": "fanout", "durable": true});
-    eventually("declare an exchange", async || http::request(victim, "PUT", &path, &body).await)
-        .await;
-    sleep(Duration::from_secs(2)).await;
-    snapshot
 }
 
 /// Damages a random file and returns its path.

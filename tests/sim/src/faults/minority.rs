@@ -16,8 +16,6 @@ use crate::world::{self, host, network};
 
 /// How long a failure may interrupt the service. It covers detection, a lease and an election.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
-/// The default of `cluster.startup_wait`.
-const STARTUP_WAIT: Duration = Duration::from_secs(10);
 /// Longer than a metadata change waits for the read lease of a failed node.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 /// After this time, a node with a broken link must serve its clients or fail its readiness check.
@@ -97,10 +95,6 @@ pub(super) async fn fail_in_turn(operator: &Operator) -> bool {
         check_served(&running, &replicated).await;
     }
     first_failure.end(operator, first);
-    if matches!(first_failure, Failure::Stop | Failure::Crash | Failure::PowerLoss) {
-        // The failover begins when the restarted node stops waiting for the failed one.
-        sleep(STARTUP_WAIT).await;
-    }
     check_served(&operator.nodes_except(second), &replicated).await;
     second_failure.end(operator, second);
     remove(operator, &queues).await;
