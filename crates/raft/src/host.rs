@@ -524,7 +524,8 @@ impl Host {
         match message {
             Message::Append { group, session, seq, request } => {
                 let transport = Arc::clone(&self.shared.transport);
-                let origin = SessionOrigin { group, from, session, transport };
+                let mut origin =
+                    SessionOrigin { group, from, session, is_answered: false, transport };
                 match self.shared.group_by_address(group) {
                     Some(group) => {
                         // A session never outlives its connection, so recording the contact once
@@ -535,6 +536,10 @@ impl Host {
                             // A reconnected follower already knows the term, so it saves no new
                             // vote from which it would learn the leader.
                             group.state_machine.on_leader(term, from);
+                            origin.is_answered = group.detection == FailureDetection::Heartbeats
+                                && !group.state_machine.has_failed()
+                                && group.inbox.is_heartbeat(&request, group.log.vote())
+                                && origin.respond(seq, Ok(request.prev_log_id));
                         }
                         group.deliver_append(|raft| {
                             group.inbox.on_append(raft, &origin, seq, request);

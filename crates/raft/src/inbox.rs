@@ -1,5 +1,8 @@
 //! The follower side of append sessions. One task per session feeds the requests to openraft in
 //! order and sends the responses.
+//!
+//! openraft answers an append only once all earlier ones are synced. A heartbeat that asks for
+//! nothing new is therefore answered here, so that a hanging disk does not depose the leader.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,11 +20,14 @@ use crate::api::Transport;
 use crate::group::GroupId;
 use crate::rpc::Message;
 use crate::state_machine_adapter::StateMachineAdapter;
-use crate::types::{AppendRequest, Types};
+use crate::types::{AppendRequest, AppendResult, LogId, Types, Vote};
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachineAdapter>;
 /// Requests are boxed because a channel allocates space for 32 at a time.
 type RequestReceiver = mpsc::UnboundedReceiver<Box<AppendRequest>>;
+
+/// The last leader that this replica has answered, and the last entry that it has reported as synced.
+type Acknowledged = Mutex<Option<(Vote, Option<LogId>)>>;
 
 /// The incoming append sessions of a group. Unrelated to a shard's inbox.
 #[derive(Debug, Default)]
@@ -31,6 +37,7 @@ pub(crate) struct Inbox {
     pending: Mutex<Vec<(RequestReceiver, SessionOrigin)>>,
     /// Number of running session tasks, including those still draining a closed session.
     serving: Arc<AtomicUsize>,
+    acknowledged: Arc<Acknowledged>,
     /// The tasks of the sessions, and those of openraft in a queue's group.
     pub(crate) tasks: TaskGroup,
 }
@@ -63,6 +70,8 @@ pub(crate) struct SessionOrigin {
     pub(crate) group: GroupId,
     pub(crate) from: NodeId,
     pub(crate) session: u64,
+    /// Whether the first append has been answered without openraft; see [`Inbox::is_heartbeat`].
+    pub(crate) is_answered: bool,
     pub(crate) transport: Arc<dyn Transport>,
 }
 
@@ -73,6 +82,13 @@ impl fmt::Debug for SessionOrigin {
 }
 
 impl SessionOrigin {
+    /// Returns `false` if the leader is disconnected.
+    pub(crate) fn respond(&self, seq: u64, result: AppendResult) -> bool {
+        let message =
+            Message::AppendResponse { group: self.group, session: self.session, seq, result };
+        self.transport.send(self.from, message.encode()).is_ok()
+    }
+
     /// Notifies the leader that the session accepts no more appends.
     pub(crate) fn end(&self) {
         let message = Message::FollowerClosed { group: self.group, session: self.session };
@@ -112,6 +128,16 @@ impl Inbox {
         }
     }
 
+    /// Whether `request` only refers to entries that this replica has already acknowledged to the
+    /// leader that it still follows. `vote` is its latest vote, synced or not.
+    pub(crate) fn is_heartbeat(&self, request: &AppendRequest, vote: Option<Vote>) -> bool {
+        request.entries.is_empty()
+            && vote == Some(request.vote)
+            && self.acknowledged.lock().is_some_and(|(leader, synced)| {
+                leader == request.vote && request.prev_log_id <= synced
+            })
+    }
+
     /// Returns whether any session is waiting for the group to wake.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pending.lock().is_empty()
@@ -126,9 +152,9 @@ impl Inbox {
 
     fn serve(&self, raft: &Raft, requests: RequestReceiver, origin: SessionOrigin) {
         let serving = ServingGuard::new(&self.serving);
-        let raft = raft.clone();
+        let (raft, acknowledged) = (raft.clone(), Arc::clone(&self.acknowledged));
         self.tasks.spawn(async move {
-            serve(raft, requests, origin).await;
+            serve(raft, requests, origin, &acknowledged).await;
             drop(serving);
         });
     }
@@ -156,17 +182,30 @@ impl Inbox {
     }
 }
 
-async fn serve(raft: Raft, mut requests: RequestReceiver, origin: SessionOrigin) {
-    let requests =
-        stream::poll_fn(move |context| requests.poll_recv(context)).map(|request| *request);
+async fn serve(
+    raft: Raft,
+    mut requests: RequestReceiver,
+    origin: SessionOrigin,
+    acknowledged: &Acknowledged,
+) {
+    let Some(first) = requests.recv().await else { return origin.end() };
+    let vote = first.vote;
+    let rest = stream::poll_fn(move |context| requests.poll_recv(context));
+    let requests = stream::iter([first]).chain(rest).map(|request| *request);
     let mut results = pin!(raft.stream_append(requests));
     let mut seq = 0;
     while let Some(Ok(result)) = results.next().await {
+        if let Ok(synced) = result {
+            let mut acknowledged = acknowledged.lock();
+            let earlier = acknowledged.filter(|(leader, _)| *leader == vote).and_then(|it| it.1);
+            *acknowledged = Some((vote, synced.max(earlier)));
+        }
         let is_rejected = result.is_err();
-        let (group, session) = (origin.group, origin.session);
-        let message = Message::AppendResponse { group, session, seq, result };
-        let sent = origin.transport.send(origin.from, message.encode());
-        if is_rejected || sent.is_err() {
+        if seq == 0 && origin.is_answered {
+            if is_rejected {
+                break;
+            }
+        } else if !origin.respond(seq, result) || is_rejected {
             return;
         }
         seq += 1;

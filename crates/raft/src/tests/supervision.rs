@@ -360,6 +360,32 @@ async fn heartbeat_group_replaces_stuck_leader_on_connected_node() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn heartbeat_group_confirms_its_leader_but_commits_nothing_on_stalled_disks() {
+    let mut cluster = Cluster::new(3);
+    cluster.detection = FailureDetection::Heartbeats;
+    let leader = cluster.create_group().await;
+    let term = cluster.wait_for_leader(leader).await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let committed = cluster.host(leader).read_index(GROUP).await.unwrap();
+    let stall = |is_stalled| {
+        for number in [2, 3] {
+            cluster.nodes[&node(number)].log.set_stalled(is_stalled);
+        }
+    };
+    stall(true);
+    cluster.propose(leader, "two");
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(cluster.host(leader).read_index(GROUP).await.unwrap(), committed);
+    }
+    stall(false);
+    cluster.wait_for_entries(&cluster.ids(), 2).await;
+    assert_eq!(cluster.host(leader).role(GROUP), Some(Role::Leader { term }));
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_steps_down_if_its_proposal_is_refused() {
     let mut cluster = Cluster::new(3);
     cluster.detection = FailureDetection::Heartbeats;
