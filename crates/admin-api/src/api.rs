@@ -98,6 +98,10 @@ pub trait AdminApi: Nodes + Send + 'static {
     /// Fails if the node may have missed a change of users or permissions.
     fn admit_client(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// Returns the names of the nodes that have not applied the last completed change. Their queues
+    /// follow the earlier policies until they do.
+    fn nodes_behind(&self) -> impl Future<Output = Vec<String>> + Send;
+
     /// Hashes a new password as `auth.password_hashing` specifies.
     fn hash_password(
         &self,

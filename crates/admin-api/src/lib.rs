@@ -22,3 +22,7 @@ pub mod version;
 pub mod view;
 
 pub use api::AdminApi;
+
+/// The header in which the response to a policy change lists the nodes that have not applied it,
+/// separated by commas. It is absent if all have.
+pub const NODES_BEHIND: &str = "leveret-nodes-behind";

@@ -48,6 +48,9 @@ pub struct Session {
     client: connection::ClientInfo,
     channels: Channels,
     pending: Option<reply::PendingRequest>,
+    /// Why the credentials could not be checked. It answers `connection.open`, because clients take
+    /// any refusal before `connection.tune` for a wrong password.
+    login_failure: Option<Box<Error>>,
     /// Channels with confirms that are not written yet.
     channels_with_confirms: Vec<ChannelId>,
     /// The highest confirm number passed to the broker on any channel.
@@ -108,6 +111,7 @@ impl Session {
             client: connection::ClientInfo::default(),
             channels: Channels::default(),
             pending: None,
+            login_failure: None,
             channels_with_confirms: Vec::new(),
             max_confirm_number: 0,
             config,
@@ -283,6 +287,13 @@ impl Protocol for Session {
 
     fn write_heartbeat(&mut self) {
         self.core.outbox.buffer().tail().extend_from_slice(&frame::HEARTBEAT);
+    }
+
+    fn on_unavailable(&mut self, error: &Error) {
+        // `connection.close` takes the place of `connection.start`, and is not waited for.
+        self.phase = Phase::Starting;
+        self.refuse_for_now(error, (0, 0));
+        self.phase = Phase::Closed;
     }
 
     fn on_deadline(&mut self) {

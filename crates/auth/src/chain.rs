@@ -100,7 +100,7 @@ impl Authenticator {
         state: &State,
         login: Login<'_>,
     ) -> Result<Principal, LoginRefusal> {
-        let mut refusal = LoginRefusal::UnknownUser;
+        let mut refusals = Vec::new();
         // A token of the issuer, even a refused one, must not be disclosed to another backend.
         let mut is_issuer_token = false;
         for &entry in &self.chain {
@@ -133,15 +133,23 @@ impl Authenticator {
                     }
                     return Ok(principal);
                 }
-                Err(reason) => refusal = refusal.max(reason),
+                Err(reason) => refusals.push(reason),
             }
         }
         if let Secret::Password(password) = login.secret
             && self.chain.iter().any(|entry| entry.authentication == Backend::Internal)
         {
-            self.passwords.equalize_failure_time(state, login.user, password).await;
+            refusals
+                .extend(self.passwords.equalize_failure_time(state, login.user, password).await);
         }
-        Err(refusal)
+        // Otherwise the answer during an outage would reveal which users the other backends know.
+        if [LoginRefusal::Unavailable, LoginRefusal::WrongPassword]
+            .iter()
+            .all(|it| refusals.contains(it))
+        {
+            refusals.push(LoginRefusal::Undecided);
+        }
+        Err(refusals.into_iter().max().unwrap_or(LoginRefusal::UnknownUser))
     }
 
     /// Replaces the token of a principal.

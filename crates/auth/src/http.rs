@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use metadata::access::{Access, ExternalPermissions, LoginRefusal, Resource, Right};
+use metadata::refusal::Refusal;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -176,11 +177,15 @@ impl HttpUser {
         self.backend.config.cache_ttl
     }
 
-    pub(crate) async fn allows_vhost(&self, vhost: &str, outage: OnOutage) -> bool {
+    pub(crate) async fn allows_vhost(
+        &self,
+        vhost: &str,
+        outage: OnOutage,
+    ) -> Result<bool, Refusal> {
         let parameters = encode(&[("vhost", vhost), ("ip", self.address.to_string().as_str())]);
         let question = (Endpoint::Vhost, parameters);
         match self.cached(&question) {
-            Some(is_allowed) => is_allowed,
+            Some(is_allowed) => Ok(is_allowed),
             None => self.ask(&question, outage).await,
         }
     }
@@ -191,7 +196,7 @@ impl HttpUser {
         access: &Access,
         outage: OnOutage,
         check: impl Fn(&Access) -> bool,
-    ) -> Access {
+    ) -> Result<Access, Refusal> {
         let decisions = Arc::new(Decisions::new(self));
         let access = access.with_external_permissions(Arc::clone(&decisions) as _);
         for _ in 0..MAX_REQUESTS_PER_OPERATION {
@@ -200,10 +205,10 @@ impl HttpUser {
             }
             let unanswered = decisions.unanswered.lock().take();
             let Some(question) = unanswered else { break };
-            let is_allowed = self.ask(&question, outage).await;
+            let is_allowed = self.ask(&question, outage).await?;
             decisions.answers.lock().insert(question, is_allowed);
         }
-        access
+        Ok(access)
     }
 
     fn cached(&self, question: &Question) -> Option<bool> {
@@ -211,7 +216,7 @@ impl HttpUser {
         (Instant::now() < expires_at).then_some(is_allowed)
     }
 
-    async fn ask(&self, question: &Question, outage: OnOutage) -> bool {
+    async fn ask(&self, question: &Question, outage: OnOutage) -> Result<bool, Refusal> {
         let HttpBackend { config, login_client, permission_client, .. } = &*self.backend;
         let (endpoint, parameters) = question;
         let (client, url) = match endpoint {
@@ -223,7 +228,7 @@ impl HttpUser {
         };
         let Some(url) = url else {
             tracing::warn!(?endpoint, "auth.http has no path for this check; access is denied");
-            return false;
+            return Ok(false);
         };
         let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())])
             + &client_parameter(self.client_id.as_deref());
@@ -234,7 +239,14 @@ impl HttpUser {
         {
             Ok(_) => true,
             // Not cached, so that the backend decides again as soon as it can.
-            Err(LoginRefusal::Unavailable) => return outage == OnOutage::Allow,
+            Err(LoginRefusal::Unavailable) if outage == OnOutage::Allow => return Ok(true),
+            Err(LoginRefusal::Unavailable) => {
+                return Err(Refusal::unavailable(format!(
+                    "cannot check the permissions of user '{}', because the HTTP auth backend is \
+                     unavailable; try again",
+                    self.name
+                )));
+            }
             Err(_) => false,
         };
         let bytes = CACHE_ENTRY_BYTES + parameters.len();
@@ -246,7 +258,7 @@ impl HttpUser {
         if cache.entries.insert(question.clone(), entry).is_none() {
             cache.bytes += bytes;
         }
-        is_allowed
+        Ok(is_allowed)
     }
 }
 

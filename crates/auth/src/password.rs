@@ -128,16 +128,21 @@ impl Passwords {
     }
 
     /// Computes a dummy Argon2 hash after a refused login, if any user has such a hash and
-    /// [`Self::verify`] computed none. Timing then does not reveal which users exist.
-    pub(crate) async fn equalize_failure_time(&self, state: &State, name: &str, password: &[u8]) {
+    /// [`Self::verify`] computed none. Timing then does not reveal which users exist, and neither
+    /// does an overload, which is returned.
+    pub(crate) async fn equalize_failure_time(
+        &self,
+        state: &State,
+        name: &str,
+        password: &[u8],
+    ) -> Option<LoginRefusal> {
         let was_hashed = state.user(name).is_some_and(|user| is_valid_argon2(&user.password_hash));
-        if name.is_empty() || password.is_empty() || was_hashed {
-            return;
+        let uses_argon2 =
+            || state.users().any(|it| it.hashing_algorithm == HashingAlgorithm::Argon2id);
+        if name.is_empty() || password.is_empty() || was_hashed || !uses_argon2() {
+            return None;
         }
-        if state.users().any(|user| user.hashing_algorithm == HashingAlgorithm::Argon2id) {
-            // The login is refused whatever the result.
-            let _result = self.verify_argon2("", password).await;
-        }
+        self.verify_argon2("", password).await.err()
     }
 
     /// An empty `hash` never matches, but takes as long as one with the default cost.

@@ -161,7 +161,8 @@ impl Principal {
     /// Authorises the user to open a virtual host.
     ///
     /// # Errors
-    /// 530 if the virtual host does not exist or the user has no access to it.
+    /// 530 if the virtual host does not exist or the user has no access to it, and 541 if the HTTP
+    /// backend is unavailable.
     pub async fn access(&self, state: &State, vhost: &str) -> Result<Access, Refusal> {
         state.check_vhost(vhost)?;
         let refusal = || access::vhost_access_error(vhost, &self.user.name);
@@ -176,7 +177,7 @@ impl Principal {
             }
             Authority::Scopes(_) => return Err(refusal()),
             Authority::Http(remote) => {
-                if !remote.allows_vhost(vhost, OnOutage::Deny).await {
+                if !remote.allows_vhost(vhost, OnOutage::Deny).await? {
                     return Err(refusal());
                 }
                 // A check that bypasses `prefetch_decisions` fails.
@@ -195,12 +196,12 @@ impl Principal {
         &self,
         access: &Access,
         check: impl Fn(&Access) -> bool,
-    ) -> Access {
+    ) -> Result<Access, Refusal> {
         match &self.authority {
             Authority::Http(remote) => {
                 remote.prefetch_decisions(access, OnOutage::Deny, check).await
             }
-            _ => access.clone(),
+            _ => Ok(access.clone()),
         }
     }
 
@@ -214,7 +215,7 @@ impl Principal {
         if !self.has_remote_permissions() {
             return check(access);
         }
-        let resolved = self.prefetch_decisions(access, |access| check(access).is_ok()).await;
+        let resolved = self.prefetch_decisions(access, |access| check(access).is_ok()).await?;
         check(&resolved)
     }
 
@@ -229,7 +230,7 @@ impl Principal {
     /// outage revokes nothing.
     pub async fn reauthorize_vhost(&self, vhost: &str) -> Result<(), Refusal> {
         match &self.authority {
-            Authority::Http(remote) if !remote.allows_vhost(vhost, OnOutage::Allow).await => {
+            Authority::Http(remote) if !remote.allows_vhost(vhost, OnOutage::Allow).await? => {
                 Err(access::vhost_access_error(vhost, &self.user.name))
             }
             _ => Ok(()),
@@ -245,7 +246,7 @@ impl Principal {
     ) -> Result<(), Refusal> {
         let Authority::Http(remote) = &self.authority else { return check(access) };
         let is_allowed = |access: &Access| check(access).is_ok();
-        check(&remote.prefetch_decisions(access, OnOutage::Allow, is_allowed).await)
+        check(&remote.prefetch_decisions(access, OnOutage::Allow, is_allowed).await?)
     }
 }
 

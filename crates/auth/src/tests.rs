@@ -233,7 +233,7 @@ async fn unavailable_backend_does_not_hide_a_denial() {
     let chain = Authenticator::new(AuthConfig { chain, ..AuthConfig::default() }).unwrap();
     let state = state(PasswordHashing::Sha256);
     for (user, expected) in
-        [("guest", LoginRefusal::WrongPassword), ("nobody", LoginRefusal::Unavailable)]
+        [("guest", LoginRefusal::Undecided), ("nobody", LoginRefusal::Unavailable)]
     {
         assert_eq!(chain.authenticate(&state, login(user, EXTERNAL)).await.unwrap_err(), expected);
     }

@@ -53,7 +53,7 @@ use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use model::address::ClientAddress;
+use model::address::{ClientAddress, qualified_node_name};
 use model::counters::{GlobalCounters, QueueExchangeCounter};
 use model::id::{NodeId, QueueId};
 use model::stream::{OffsetCommand, OffsetReply};
@@ -195,6 +195,12 @@ impl admin_api::AdminApi for AdminBackend {
     async fn admit_client(&self) -> Result<(), Refusal> {
         self.node.check_joined()?;
         self.node.cluster.admit_client().await
+    }
+
+    async fn nodes_behind(&self) -> Vec<String> {
+        let (behind, state) = (self.node.cluster.nodes_behind().await, self.node.router.state());
+        let nodes = behind.into_iter().filter_map(|id| state.node(id));
+        nodes.filter(|node| !node.lost).map(|node| qualified_node_name(&node.name)).collect()
     }
 
     async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {

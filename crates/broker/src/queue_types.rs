@@ -20,7 +20,6 @@ pub(crate) fn new_shard(
 ) -> Shard {
     let classic = ClassicQueues::new(&mut cx, Arc::clone(&host) as _, restored);
     Shard::new(cx, classic)
-        .with_stored_settings()
         .with_type(RpcQueues::<RemoteQueue>::new(Arc::clone(&host) as _))
         .with_type(RpcQueues::<QuorumQueue>::new(Arc::clone(&host)))
         .with_type(RpcQueues::<StreamQueue>::new(host))

@@ -395,7 +395,6 @@ impl OpenedStorage {
                 totals: Arc::clone(&self.totals),
                 exchange_counts: Arc::clone(&self.exchange_counts),
                 unpublished: parking_lot::Mutex::default(),
-                changed: parking_lot::Mutex::default(),
             }),
             local_node: LocalNode {
                 local: self.local,
@@ -403,6 +402,7 @@ impl OpenedStorage {
                 default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
+                outage_timeout: self.config.quorum_queues.publish_timeout,
                 capacity: self.resource_limits.metadata_capacity().into(),
                 allowance: Arc::new(DeclarationAllowance::new(
                     Arc::clone(&self.resource_alarms),

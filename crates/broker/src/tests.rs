@@ -131,10 +131,7 @@ async fn declare_during_delete_creates_new_queue() {
     let delete =
         QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false });
     let deleted = fixture.running.node.shards.request(old.id, delete);
-    assert!(matches!(
-        deleted.await,
-        Ok(QueueReply::Deleted(DeleteResult::Stopped { ready: 0, .. }))
-    ));
+    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
 
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
@@ -325,10 +322,7 @@ async fn dead_letters_survive_source_queue_deletion() {
     }
     let delete = QueueCommand::Delete(DeleteConditions::default());
     let deleted = fixture.running.node.shards.request(queue, delete);
-    assert!(matches!(
-        deleted.await,
-        Ok(QueueReply::Deleted(DeleteResult::Stopped { ready: 0, .. }))
-    ));
+    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
     // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };
     tokio::time::timeout(Duration::from_mins(1), all).await.expect("all dead letters arrive");
@@ -345,7 +339,11 @@ async fn only_durable_declarations_wait_for_the_sync() {
         let transient =
             metadata::command::Command::DeleteExclusiveQueues { owner: ConnectionId(0) };
         assert_eq!(
-            node.metadata_store.submit_unsynced(transient, None).await.expect("accepted").1,
+            node.metadata_store
+                .submit_unsynced(transient, None, std::future::pending())
+                .await
+                .expect("accepted")
+                .1,
             None
         );
     }

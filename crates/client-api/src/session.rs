@@ -13,11 +13,27 @@ use crate::request::{
 /// The result of an asynchronous method of [`ClientSession`].
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
+/// Why a publish must wait, and until when; see [`ClientSession::hold`].
+pub struct Hold {
+    /// Sent in `connection.blocked`.
+    pub reason: &'static str,
+    /// Completes when the publish may be offered again.
+    pub release: BoxFuture<'static, ()>,
+}
+
 /// The broker side of one client connection. Used by a single task; no method may block the thread.
 ///
 /// Front ends use it as a trait object. Generic code would be compiled in the `broker` crate, which
 /// the `dev` profile does not optimise.
 pub trait ClientSession: Send {
+    /// Waits until the node can check logins. Called first, before the client is greeted.
+    ///
+    /// # Errors
+    /// Fails if the client should use another node or try again. Its login would then fail alike.
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Publishes a message. May be buffered until [`ClientSession::end_of_batch`].
     ///
     /// # Errors
@@ -35,9 +51,15 @@ pub trait ClientSession: Send {
         false
     }
 
-    /// If `false`, the next publish needs [`ClientSession::authorize_and_publish`].
+    /// If `false`, the next publish needs [`ClientSession::hold`] and
+    /// [`ClientSession::authorize_and_publish`].
     fn can_publish_at_once(&mut self) -> bool {
         !self.has_remote_permissions()
+    }
+
+    /// Whether `publish` must wait. Its connection is blocked meanwhile, as during an alarm.
+    fn hold(&mut self, _publish: &Publish) -> Option<Hold> {
+        None
     }
 
     /// Like [`ClientSession::publish`], after waiting for current metadata, asking an external service for
@@ -48,8 +70,8 @@ pub trait ClientSession: Send {
     }
 
     /// Performs a request that has a reply ([`Request::expects_reply`]), after all earlier
-    /// requests. The connection neither reads nor writes meanwhile. The future is only cancelled
-    /// together with the connection task.
+    /// requests. The connection handles neither input nor events meanwhile, but sends its
+    /// heartbeats. The future is only cancelled together with the connection task.
     fn call(&mut self, request: Request) -> BoxFuture<'_, Reply>;
 
     /// Submits a request that has no reply. May be buffered until [`ClientSession::end_of_batch`].
@@ -63,6 +85,11 @@ pub trait ClientSession: Send {
     /// pipelined declarations share one disk sync.
     fn wait_until_durable(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
+    }
+
+    /// Whether [`ClientSession::wait_until_durable`] must precede the next write.
+    fn has_unsynced_changes(&self) -> bool {
+        false
     }
 
     /// Reports that the session closed a channel with an error.

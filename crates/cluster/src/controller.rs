@@ -30,8 +30,6 @@ use crate::{Cluster, METADATA_GROUP, channel};
 
 /// Poll interval while work remains.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node may be unreachable before its clean MQTT sessions end.
-const CLEAN_SESSION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Poll interval when there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for fetching a peer's formation status.
@@ -156,7 +154,7 @@ impl ClusterController {
             && self.ensure_voter().await
             && self.create_default_definitions().await
             && self.publish_node_number();
-        let is_clean = self.end_clean_sessions().await & self.clean_up_departed_nodes().await;
+        let is_clean = self.clean_up_departed_nodes().await;
         if done {
             self.persist_registration().await;
             if let Err(reason) = self.cluster.begin_sole_membership().await {
@@ -256,7 +254,12 @@ impl ClusterController {
         {
             return true;
         }
-        if let Err(refusal) = self.metadata.submit(self.registration()).await {
+        // A restart has submitted it already. Waiting for that here would include the leases of
+        // nodes that are down.
+        let registration = self.registration();
+        if !self.cluster.metadata_group.proposer.is_pending(&registration.encode())
+            && let Err(refusal) = self.metadata.submit(registration).await
+        {
             tracing::warn!(%refusal, "failed to register this node with the cluster; retrying");
         }
         false
@@ -276,30 +279,6 @@ impl ClusterController {
         }
         self.node_number.send_if_modified(|number| number.replace(node.number).is_none());
         true
-    }
-
-    /// On the leader: ends the clean MQTT sessions of unreachable nodes, long before their grace
-    /// period. Their queues refuse publishes, and MQTT 3 can report that only by disconnecting the
-    /// publisher. Returns `false` if some remain.
-    async fn end_clean_sessions(&self) -> bool {
-        let state = self.metadata.state();
-        let mut nodes: Vec<_> = self
-            .cluster
-            .absences
-            .lock()
-            .iter()
-            .map(|(node, it)| (*node, it.since.elapsed()))
-            .collect();
-        nodes.retain(|(node, _)| {
-            self.cluster.is_metadata_leader() && state.clean_session_queues(*node).next().is_some()
-        });
-        for (node, _) in nodes.iter().filter(|(_, absence)| *absence >= CLEAN_SESSION_GRACE_PERIOD)
-        {
-            if self.metadata.submit(Command::EndCleanSessions { node: node.0 }).await.is_ok() {
-                tracing::warn!(node = %state.node_name(*node), "ended the clean MQTT sessions of an unreachable node");
-            }
-        }
-        nodes.is_empty()
     }
 
     /// On the leader: removes previous incarnations, and the transient objects (such as exclusive

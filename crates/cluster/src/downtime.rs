@@ -11,6 +11,9 @@ use model::time::Millis;
 use crate::Cluster;
 use crate::formation::PeerStatus;
 
+/// Links that were only reset have reconnected within this time.
+const MIN_DOWNTIME: Millis = Millis(1000);
+
 impl Cluster {
     /// Returns the nodes that neither this node nor any connected peer reaches, each with the time
     /// for which a majority of the nodes has been without it. Asks the peers if a node is absent.
@@ -25,6 +28,11 @@ impl Cluster {
         let size = state.nodes().filter(|node| !node.lost).count();
         let agreed = |(node, own)| Some((node, downtime(node, own, &peers, size)?));
         absences.into_iter().filter_map(agreed).collect()
+    }
+
+    /// Returns whether a majority regards `node` as down. It may still run, but without a majority.
+    pub async fn is_down(&self, node: NodeId) -> bool {
+        self.downtimes().await.get(&node).is_some_and(|downtime| *downtime >= MIN_DOWNTIME)
     }
 
     pub(crate) fn absence_durations(&self) -> BTreeMap<NodeId, Millis> {

@@ -76,11 +76,12 @@ impl StateMachine for MetadataReplica {
         let Some(last) = entries.last().map(|last| last.index) else { return };
         let positions = entries.iter().map(|entry| (entry.index, entry.position));
         self.retained.lock().entries.extend(positions);
+        self.metadata.set_early_lsn(self.update_early_commit());
         let (results, is_awaited) = match self.metadata.apply_committed(&entries) {
             Ok(applied) => applied,
             Err(error) => return self.fail(error.to_string()),
         };
-        self.metadata.set_early_lsn(self.update_early_commit());
+        self.update_early_commit();
         for result in results {
             match result {
                 ApplyResult::Applied { sender, seq, result } if sender == self.proposer.local() => {
@@ -114,7 +115,7 @@ impl StateMachine for MetadataReplica {
             Role::Leader { term } => (term, Some(self.local_id)),
             Role::Follower { term, leader } => (term, leader),
         };
-        self.metadata.update_lease(|table, now| table.on_leader_changed(term, leader, now));
+        self.metadata.read_lease.update(|table, now| table.on_leader_changed(term, leader, now));
         self.proposer.on_leader_changed(term, leader);
         self.changed.notify_one();
     }
@@ -180,7 +181,7 @@ impl StateMachine for MetadataReplica {
 
     fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
         let members = [&voters[..], &learners].concat();
-        self.metadata.update_lease(|table, now| table.on_members_changed(members, now));
+        self.metadata.read_lease.update(|table, now| table.on_members_changed(members, now));
         self.proposer.on_members_changed(voters, learners);
         self.changed.notify_one();
     }

@@ -26,7 +26,7 @@ use metadata::limits::Limits;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::client_claim::ClientClaim;
-use metadata::objects::queue::QueueKind;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::outcome::Outcome;
 use metadata::placement;
 use metadata::refusal::Refusal;
@@ -46,7 +46,7 @@ use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
-use crate::read_lease::{ReadLease, Table, changes_access};
+use crate::read_lease::{ReadLease, changes_access};
 use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
@@ -83,6 +83,8 @@ pub struct LocalNode {
     pub default_queue_type: QueueKind,
     /// Default for queues and consumers that do not set their own timeout.
     pub consumer_timeout: Option<Millis>,
+    /// How long the requests of clients wait for a majority: `quorum_queue.publish_timeout`.
+    pub outage_timeout: Duration,
     /// Memory limit for declared objects, in bytes; see [`State::check_limits`].
     pub capacity: AtomicUsize,
     pub allowance: Arc<DeclarationAllowance>,
@@ -160,7 +162,8 @@ impl MetadataStore {
         let applied = loaded.unwrap_or_else(AppliedMetadata::empty);
         published.store(Arc::new(applied.state.clone()));
         let writer = StoreWriter { kv, owner: local_node.local.node, index: loaded_index };
-        let read_lease = ReadLease::new(local_node.local.node, applied.last.index);
+        let read_lease =
+            ReadLease::new(local_node.local.node, applied.last.index, local_node.outage_timeout);
         let unsaved = loaded_index.map(|_| Vec::new());
         let inner =
             Mutex::new(Inner { applied, unsaved, starting: true, leases: LeaseTracker::new() });
@@ -237,12 +240,6 @@ impl MetadataStore {
         inner.applied.state.clone()
     }
 
-    /// Waits until commands can be submitted. Returns `false` if the metadata group has been
-    /// unavailable for too long.
-    pub async fn wait_available(&self) -> bool {
-        self.local_node.proposer.wait_available().await
-    }
-
     /// Applies a command. On return the change is visible on every node that is current and, if it
     /// affects a durable object, synced on a majority.
     ///
@@ -261,7 +258,8 @@ impl MetadataStore {
     }
 
     async fn submit_within(&self, command: Command, limits: Limits) -> Result<Outcome, Refusal> {
-        let (outcome, lsn) = self.propose(command, limits, None).await?;
+        let give_up = self.local_node.proposer.time_out(Duration::ZERO);
+        let (outcome, lsn) = self.propose(command, limits, None, give_up).await?;
         if let Some(lsn) = lsn {
             self.wait_durable(lsn).await;
         }
@@ -276,13 +274,22 @@ impl MetadataStore {
     /// Applies a command without waiting for the local sync. If an [`Lsn`] is returned, the caller
     /// must await [`MetadataStore::wait_durable`] before acknowledging the change.
     ///
-    /// With a `fence`, the command is [`Command::Fenced`].
+    /// With a `fence`, the command is [`Command::Fenced`]. `give_up` ends the wait for a majority.
     pub async fn submit_unsynced(
         &self,
         command: Command,
         fence: Option<ClientClaim>,
+        give_up: impl Future<Output = ()>,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        self.propose(command, Limits::Client, fence).await
+        self.propose(command, Limits::Client, fence, give_up).await
+    }
+
+    /// Waits until no current node knows `queue`. Returns an [`Lsn`] like [`Self::submit_unsynced`].
+    pub async fn wait_removed(&self, queue: &Queue) -> Option<Lsn> {
+        self.read_lease.wait_for(|_| self.state().queue_by_id(queue.id).is_none()).await;
+        let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
+        self.read_lease.wait_propagated(self.read_lease.last_change()).await;
+        (queue.durable && lsn > *self.durable.borrow()).then_some(lsn)
     }
 
     async fn propose(
@@ -290,6 +297,7 @@ impl MetadataStore {
         command: Command,
         limits: Limits,
         fence: Option<ClientClaim>,
+        give_up: impl Future<Output = ()>,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let (command, encoded) = self.prepare(&self.state(), command, limits)?;
         let encoded = fence.map_or(encoded, |claim| {
@@ -297,7 +305,8 @@ impl MetadataStore {
         });
         self.local_node.allowance.charge(&self.state(), &command)?;
         let was_durable = needs_sync(&self.state(), &command);
-        let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
+        let outcome =
+            self.local_node.proposer.submit(encoded, must_apply(&command), give_up).await?;
         // Another connection may have declared the affected object in the meantime.
         let is_durable = was_durable
             || needs_sync(&self.state(), &command)
@@ -365,7 +374,7 @@ impl MetadataStore {
         Ok((command, encoded))
     }
 
-    /// Must be called before the results of entries that were committed early are reported.
+    /// Must be called before entries that were committed early are applied.
     pub(crate) fn set_early_lsn(&self, lsn: Lsn) {
         self.early_lsn.store(lsn.0, Ordering::Release);
     }
@@ -519,17 +528,6 @@ impl MetadataStore {
         Ok(outcome)
     }
 
-    /// Changes the table of leases, and tells the observer if this node is then current.
-    pub(crate) fn update_lease<T>(&self, change: impl FnOnce(&mut Table, Millis) -> T) -> T {
-        self.read_lease.update(|table, now| {
-            let result = change(table, now);
-            if now < table.valid_until {
-                self.observer.on_current();
-            }
-            result
-        })
-    }
-
     /// Makes the applied state visible to connections.
     fn publish(&self, applied: &AppliedMetadata, changes: Changes) {
         let index = applied.last.index;
@@ -540,7 +538,7 @@ impl MetadataStore {
         });
         self.published.store(Arc::new(applied.state.clone()));
         self.observer.after_publish();
-        self.update_lease(|table, _| table.on_applied(self.local_id(), index));
+        self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.needs_save.notify_one();
         if changes.access_changed {
             self.access_changed.notify_one();
@@ -647,13 +645,11 @@ pub(crate) fn needs_propagation(command: &Command) -> bool {
     !matches!(command, Command::Coordinate(_) | Command::ReleaseClientId { .. })
 }
 
-/// Returns whether `command` must be applied even after a timeout, because a queue's Raft group
-/// has already deleted it or no client remains to retry. A classic queue retries its own removal, so
-/// that none is pending when it starts again.
+/// Returns whether `command` must be applied even after a timeout, because no client remains to retry.
 fn must_apply(command: &Command) -> bool {
     matches!(
         command,
-        Command::DeleteQueue { term: Some(0), .. } | Command::DeleteExclusiveQueues { .. }
+        Command::DeleteQueue { term: Some(_), .. } | Command::DeleteExclusiveQueues { .. }
     )
 }
 

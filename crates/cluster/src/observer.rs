@@ -18,10 +18,6 @@ pub trait MetadataObserver: Send + Sync {
     /// Not called for Raft entries and snapshots that are applied during startup.
     fn before_publish(&self, node: &LocalNode, state: &State, outcome: &Outcome, is_live: bool);
 
-    /// Called before the node first counts as current after a change, and possibly at other times
-    /// while it is current. A node that is catching up passes through outdated states.
-    fn on_current(&self) {}
-
     /// Called once a batch of changes is visible.
     fn after_publish(&self);
 }

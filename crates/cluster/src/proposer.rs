@@ -7,10 +7,12 @@
 //! ```
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
@@ -24,14 +26,13 @@ use crate::proposal::Proposal;
 const MAX_BATCH_COMMANDS: usize = 256;
 /// Bytes of commands in one proposal; a single command may exceed it.
 const MAX_BATCH_BYTES: usize = 1 << 20;
-/// How long a command waits for a majority to become reachable. Also the interval at which waiting
-/// commands check availability.
+/// The least time for which a command waits for a majority to become reachable. Also the interval at
+/// which waiting commands check availability.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a command waits for a majority to elect a leader.
+/// The least time for which a command waits for a majority to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Number of `MAJORITY_TIMEOUT` periods after which a command is cancelled even if a leader appears
-/// to be available.
-const MAX_WAIT_ROUNDS: u32 = 10;
+/// The least time for which a command waits while a leader appears to be available.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a node that has reconnected to a majority may take to reconnect to the other nodes.
 pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before resending a proposal that the leader did not accept.
@@ -109,9 +110,9 @@ impl State {
     /// Returns whether the group has been unavailable for too long to keep commands waiting.
     /// Elections get the longer timeout because they end soon, whereas a majority may be gone
     /// indefinitely.
-    fn should_fail_fast(&self) -> bool {
+    fn should_fail_fast(&self, patience: Duration) -> bool {
         let exceeds = |since: Option<Instant>, timeout| {
-            since.is_some_and(|since: Instant| since.elapsed() >= timeout)
+            since.is_some_and(|since: Instant| since.elapsed() >= patience.max(timeout))
         };
         exceeds(self.no_majority_since, MAJORITY_TIMEOUT)
             || exceeds(self.leaderless_since, ELECTION_TIMEOUT)
@@ -157,39 +158,45 @@ impl Proposer {
         self.local
     }
 
-    /// Submits a command and waits until it is applied locally. With `must_apply`, the command
-    /// stays queued even if this call fails because the group is unavailable.
+    /// Submits a command and waits until it is applied locally or `give_up` completes. With
+    /// `must_apply`, the command stays queued in the second case.
     ///
     /// # Errors
-    /// Returns the state machine's refusal, or an error if no leader was reachable. In the latter
-    /// case the command may or may not be applied.
-    pub async fn submit(&self, command: Bytes, must_apply: bool) -> CommandResult {
-        let (reply, mut reply_rx) = oneshot::channel();
-        let seq = {
-            let mut state = self.state.lock();
-            let fail_fast = state.should_fail_fast();
-            if fail_fast && !must_apply {
-                return Err(no_majority());
+    /// Returns the state machine's refusal, or an error after `give_up`. In the latter case the
+    /// command may or may not be applied.
+    pub async fn submit(
+        &self,
+        command: Bytes,
+        must_apply: bool,
+        give_up: impl Future<Output = ()>,
+    ) -> CommandResult {
+        let mut give_up = pin!(give_up);
+        if give_up.as_mut().now_or_never().is_some() {
+            if must_apply {
+                self.submit_detached(command);
             }
-            let reply = Some(reply).filter(|_| !fail_fast);
-            let seq = state.resend_buffer.push(PendingCommand { command, must_apply, reply });
-            if fail_fast {
-                return Err(no_majority());
-            }
-            seq
-        };
-        self.wake.notify_one();
-        for _ in 0..MAX_WAIT_ROUNDS {
-            match tokio::time::timeout(MAJORITY_TIMEOUT, &mut reply_rx).await {
-                Ok(Ok(result)) => return result,
-                Ok(Err(_)) => return Err(unknown_outcome()),
-                Err(_) if self.state.lock().should_fail_fast() => break,
-                Err(_) => {}
-            }
+            return Err(no_majority());
         }
-        self.cancel(seq);
+        let (reply, mut reply_rx) = oneshot::channel();
+        let pending = PendingCommand { command, must_apply, reply: Some(reply) };
+        let seq = self.state.lock().resend_buffer.push(pending);
+        self.wake.notify_one();
+        tokio::select! {
+            biased;
+            result = &mut reply_rx => return result.unwrap_or_else(|_| Err(unknown_outcome())),
+            () = give_up => self.cancel(seq),
+        }
         // The result may have arrived just before the cancellation.
         reply_rx.try_recv().unwrap_or_else(|_| Err(no_majority()))
+    }
+
+    /// Completes once the caller has waited for `patience`, or the group has been unavailable for
+    /// that long. Even a `patience` of zero outlasts a reconnect or an election.
+    pub async fn time_out(&self, patience: Duration) {
+        let deadline = Instant::now() + patience.max(COMMAND_TIMEOUT);
+        while Instant::now() < deadline && !self.state.lock().should_fail_fast(patience) {
+            tokio::time::sleep(MAJORITY_TIMEOUT).await;
+        }
     }
 
     /// Queues a command without waiting for its result. The command is retried until it is applied.
@@ -234,18 +241,9 @@ impl Proposer {
         self.state.lock().leader.map(|(_, leader)| leader)
     }
 
-    /// Waits until the group is available. Returns `false` if it has been unavailable for too long.
-    pub async fn wait_available(&self) -> bool {
-        loop {
-            {
-                let state = self.state.lock();
-                if state.is_available() {
-                    return true;
-                }
-                if state.should_fail_fast() {
-                    return false;
-                }
-            }
+    /// Waits until [`Self::is_available`].
+    pub async fn wait_available(&self) {
+        while !self.is_available() {
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -261,11 +259,6 @@ impl Proposer {
 
     pub(crate) fn has_majority(&self) -> bool {
         self.state.lock().no_majority_since.is_none()
-    }
-
-    /// Returns whether no majority has been reachable for longer than a reconnect takes.
-    pub(crate) fn has_lost_majority(&self) -> bool {
-        self.state.lock().no_majority_since.is_some_and(|since| since.elapsed() >= MAJORITY_TIMEOUT)
     }
 
     /// Returns whether a majority, but no leader, has been reachable for some time.

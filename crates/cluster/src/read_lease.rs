@@ -18,7 +18,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use metadata::command::Command;
+use metadata::objects::binding::Destination;
 use metadata::refusal::Refusal;
+use metadata::state::State;
 use model::codec;
 use model::id::NodeId;
 use model::time::Millis;
@@ -38,9 +40,13 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between failed renewals, and between questions to the leader about a lagging node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a client waits for the lease. It covers an election or the transfer of leadership after
-/// a broken link, and is shorter than the default handshake timeout.
-const CLIENT_TIMEOUT: Millis = Millis(5000);
+/// The longest wait of a login for the lease. Clients abandon a handshake that takes much longer.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node that has lost its lease gets to apply a change of access. It covers an election
+/// or the transfer of leadership after a broken link.
+const CATCH_UP_TIME: Millis = Millis(5000);
+/// How long a connected node gets to report a change that has completed.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a stopping node tries to give up its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -52,17 +58,21 @@ pub struct ReadLease {
     valid_until: AtomicU64,
     /// When [`Self::wait_valid`] stops waiting in the current outage; 0 if nothing has waited in it.
     wait_until: AtomicU64,
+    outage_timeout: Millis,
+    renewed: Notify,
     /// Requests a renewal now, because its grant says which nodes hold no lease.
     renew_now: Notify,
 }
 
 impl ReadLease {
     /// Creates the state of a node that has applied the log up to `applied`, and holds no lease.
-    pub(crate) fn new(local_id: NodeId, applied: u64) -> Self {
+    pub(crate) fn new(local_id: NodeId, applied: u64, outage_timeout: Duration) -> Self {
         Self {
             table: watch::Sender::new(Table::new(local_id, applied, lease_clock::now())),
             valid_until: AtomicU64::new(0),
             wait_until: AtomicU64::new(0),
+            outage_timeout: outage_timeout.into(),
+            renewed: Notify::new(),
             renew_now: Notify::new(),
         }
     }
@@ -76,19 +86,30 @@ impl ReadLease {
         lease_clock::now() < self.valid_until()
     }
 
-    /// Like [`Self::is_valid`], after waiting for the lease. All callers together wait for at most
-    /// five seconds of one outage.
+    /// How much longer requests wait for the lease, or `None` if they have waited long enough. The
+    /// first call of an outage starts the timeout for all callers.
+    pub fn time_left(&self) -> Option<Duration> {
+        let now = lease_clock::now();
+        let (first, order) = ((now + self.outage_timeout).0, Ordering::Relaxed);
+        let until = self.wait_until.compare_exchange(0, first, order, order).err().unwrap_or(first);
+        (now.0 < until).then(|| Duration::from_millis(until - now.0))
+    }
+
+    /// Like [`Self::is_valid`], after waiting for at most [`Self::time_left`].
     pub async fn wait_valid(&self) -> bool {
-        while !self.is_valid() {
-            let now = lease_clock::now();
-            let (until, order) = ((now + CLIENT_TIMEOUT).0, Ordering::Relaxed);
-            if self.wait_until.compare_exchange(0, until, order, order).is_err_and(|at| at <= now.0)
-            {
-                return false;
-            }
-            sleep(RETRY_INTERVAL).await;
+        if self.is_valid() {
+            return true;
         }
-        true
+        let Some(left) = self.time_left() else { return false };
+        timeout(left, self.wait_renewed()).await.is_ok()
+    }
+
+    /// Waits for the lease without a timeout.
+    pub async fn wait_renewed(&self) {
+        let renewed = self.renewed.notified();
+        if !self.is_valid() {
+            renewed.await;
+        }
     }
 
     /// Returns the last change that this node has applied.
@@ -128,9 +149,9 @@ impl ReadLease {
                 Some(change.applied_at + LEASE)
             }
         };
-        let left = lost_at.and_then(|at| (at + CLIENT_TIMEOUT).0.checked_sub(lease_clock::now().0));
+        let left = lost_at.and_then(|at| (at + CATCH_UP_TIME).0.checked_sub(lease_clock::now().0));
         if let Some(left) = left {
-            let applied = self.wait_for(|table| table.is_applied_everywhere(change.index));
+            let applied = self.wait_for(|table| table.behind(change.index).next().is_none());
             drop(timeout(Duration::from_millis(left), applied).await);
         }
     }
@@ -145,10 +166,11 @@ impl ReadLease {
         self.table.send_modify(|table| {
             let now = lease_clock::now();
             result = Some(change(table, now));
+            self.valid_until.store(table.valid_until.0, Ordering::Release);
             if now < table.valid_until {
                 self.wait_until.store(0, Ordering::Relaxed);
+                self.renewed.notify_waiters();
             }
-            self.valid_until.store(table.valid_until.0, Ordering::Release);
         });
         result.expect("the closure was called")
     }
@@ -157,23 +179,22 @@ impl ReadLease {
         self.update(|table, now| table.accept(from, renewal, now))
     }
 
-    async fn wait_for(&self, condition: impl FnMut(&Table) -> bool) {
+    pub(crate) async fn wait_for(&self, condition: impl FnMut(&Table) -> bool) {
         drop(self.table.subscribe().wait_for(condition).await);
     }
 
     /// Logs each loss of the lease, and its return.
     async fn log_outages(&self) {
-        self.wait_for(|_| self.is_valid()).await;
+        self.wait_renewed().await;
         loop {
             while let Some(left @ 1..) = self.valid_until().0.checked_sub(lease_clock::now().0) {
                 sleep(Duration::from_millis(left.min(LEASE.0))).await;
             }
             tracing::warn!(
-                "cannot confirm that the metadata is current; this node is not ready, may refuse \
-                 logins, nacks publishes and keeps dead letters. Check that it reaches a majority \
-                 of the nodes"
+                "cannot confirm that the metadata is current; this node is not ready, and its logins \
+                 and publishes wait. Check that it reaches a majority of the nodes"
             );
-            self.wait_for(|_| self.is_valid()).await;
+            self.wait_renewed().await;
             tracing::info!("the metadata is current again");
         }
     }
@@ -184,30 +205,48 @@ impl Cluster {
         &self.metadata_group.replica.metadata.read_lease
     }
 
+    /// Returns whether this node has applied every completed change. The only voter has, even if a
+    /// full disk delays its election.
+    pub fn has_current_metadata(&self) -> bool {
+        self.read_lease().is_valid() || self.is_only_voter()
+    }
+
     /// Waits until this node may check the login of a client. The check must use a state that is
     /// loaded *after* this call.
     ///
     /// # Errors
     /// Returns 541 if the node may have missed a change of users or permissions, and obtains no
-    /// lease within five seconds or has lost the majority.
+    /// lease within ten seconds or [`ReadLease::time_left`].
     pub async fn admit_client(&self) -> Result<(), Refusal> {
-        let deadline = lease_clock::now() + CLIENT_TIMEOUT;
-        while !self.read_lease().is_valid() && !self.has_all_changes(changes_access).await {
-            if lease_clock::now() >= deadline || self.metadata_group.proposer.has_lost_majority() {
-                return Err(Refusal::unavailable(format!(
-                    "node '{}' cannot confirm its users and permissions with a majority of the \
-                     cluster; use another node or try again",
-                    self.name
-                )));
-            }
-            sleep(RETRY_INTERVAL).await;
+        let lease = self.read_lease();
+        if lease.is_valid()
+            || self.has_all_changes(changes_access).await
+            || timeout(LOGIN_TIMEOUT, lease.wait_valid()).await == Ok(true)
+        {
+            return Ok(());
         }
-        Ok(())
+        Err(Refusal::unavailable(format!(
+            "node '{}' cannot confirm its users and permissions with a majority of the cluster; use \
+             another node or try again",
+            self.name
+        )))
+    }
+
+    /// Returns the other nodes that have not reported the last change as applied. Call it after that
+    /// change has completed.
+    pub async fn nodes_behind(&self) -> Vec<NodeId> {
+        let lease = self.read_lease();
+        let index = lease.last_change().index;
+        let connected: Vec<NodeId> = self.peers.lock().keys().copied().collect();
+        let reported =
+            lease.wait_for(|table| table.behind(index).all(|it| !connected.contains(&it)));
+        drop(timeout(REPORT_TIMEOUT, reported).await);
+        lease.table.borrow().behind(index).collect()
     }
 
     /// Returns whether the local log proves that every completed change that `is_relevant` has been
     /// applied here.
-    async fn has_all_changes(&self, is_relevant: fn(&Command) -> bool) -> bool {
+    async fn has_all_changes(&self, is_relevant: impl Fn(&Command) -> bool) -> bool {
         let (applied, led_term) = {
             let table = self.read_lease().table.borrow();
             (table.applied, table.led_term)
@@ -222,7 +261,7 @@ impl Cluster {
             return true;
         }
         let unapplied = self.host.proposals_after(METADATA_GROUP, applied).await;
-        unapplied.is_ok_and(|proposals| !proposals.into_iter().any(|it| contains(it, is_relevant)))
+        unapplied.is_ok_and(|proposals| !proposals.into_iter().any(|it| contains(it, &is_relevant)))
     }
 
     /// Keeps this node's lease valid until the node stops.
@@ -233,17 +272,22 @@ impl Cluster {
 
     /// Keeps a node current that is in every majority and gets no grants, such as the survivor of a
     /// cluster of two. The leader always assumes that such a node holds a lease.
+    ///
+    /// Changes of temporary queues are ignored, because one is pending at almost any failure.
     async fn extend_by_log(&self) {
         let lease = self.read_lease();
-        lease.wait_for(|_| lease.is_valid()).await;
+        lease.wait_renewed().await;
         loop {
             lease.wait_for(|table| table.other_members().next().is_some()).await;
             sleep(RENEWAL_INTERVAL).await;
             let checked_at = lease_clock::now();
             let ends_soon = lease.valid_until() < checked_at + Millis(LEASE.0 / 2);
-            if ends_soon && self.has_all_changes(needs_propagation).await {
-                let metadata = &self.metadata_group.replica.metadata;
-                metadata.update_lease(|table, _| table.on_log_checked(checked_at));
+            let is_relevant = |command: &Command| {
+                let state = self.metadata_group.replica.metadata.state();
+                needs_propagation(command) && !is_temporary(&state, command)
+            };
+            if ends_soon && self.has_all_changes(is_relevant).await {
+                lease.update(|table, _| table.on_log_checked(checked_at));
             }
         }
     }
@@ -259,8 +303,7 @@ impl Cluster {
             };
             lease.wait_for(|table| table.applied >= read_index).await;
             let was_valid = lease.is_valid();
-            let metadata = &self.metadata_group.replica.metadata;
-            if metadata.update_lease(|table, now| table.on_caught_up(renewal, sent_at, now)) {
+            if lease.update(|table, now| table.on_caught_up(renewal, sent_at, now)) {
                 if !was_valid {
                     self.metadata_group.changed.notify_one();
                 }
@@ -329,9 +372,30 @@ fn is_in_every_majority(node: NodeId, voters: &[NodeId]) -> bool {
 }
 
 /// Returns whether a proposal may contain a command that `is_relevant`.
-fn contains(proposal: Bytes, is_relevant: fn(&Command) -> bool) -> bool {
+fn contains(proposal: Bytes, is_relevant: &impl Fn(&Command) -> bool) -> bool {
     let Ok(Proposal { commands, .. }) = Proposal::decode(proposal) else { return true };
     commands.iter().any(|command| Command::decode(command).as_ref().is_ok_and(is_relevant))
+}
+
+/// Returns whether `command` concerns only objects that end with a connection or a node. Missing it
+/// cannot keep a message from a durable queue.
+fn is_temporary(state: &State, command: &Command) -> bool {
+    // A queue that is still unknown has a pending declaration, which decides.
+    let is_temporary_queue = |vhost, name| state.queue(vhost, name).is_none_or(|it| !it.durable);
+    match command {
+        Command::Fenced { command, .. } => is_temporary(state, command),
+        Command::DeclareQueue(declare) => !declare.durable || declare.exclusive_owner.is_some(),
+        Command::DeclareExchange(declare) => !declare.durable,
+        Command::DeleteQueue { vhost, name, .. } => is_temporary_queue(vhost, name),
+        Command::Bind(binding) | Command::Unbind(binding) => matches!(
+            &binding.destination,
+            Destination::Queue(name) if is_temporary_queue(&binding.vhost, name)
+        ),
+        Command::DeleteExclusiveQueues { .. }
+        | Command::ClaimClientId(_)
+        | Command::BootEnded { .. } => true,
+        _ => false,
+    }
 }
 
 pub(crate) fn changes_access(command: &Command) -> bool {

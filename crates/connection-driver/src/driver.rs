@@ -14,14 +14,15 @@
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use client_api::mailbox::Mailbox;
-use client_api::request::{Event, Reply, Request, WrittenDeliveries};
-use client_api::session::ClientSession;
+use client_api::request::{Event, Publish, Reply, Request, WrittenDeliveries};
+use client_api::session::{ClientSession, Hold};
 use client_api::status::ConnectionStatus;
+use model::time::Millis;
 use runtime::clock;
 use runtime::memory::MemoryBudget;
 use runtime::sockets::Permit;
@@ -56,6 +57,8 @@ const MAX_BATCH_MS: u64 = 250;
 /// How long after reading a request a disconnect counts as giving up on it. A client that needs no
 /// reply may disconnect right after sending it.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(1);
+/// How often a connection that waits for a reply checks whether a heartbeat is due.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a connection may run for each turn that other tasks get.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Limits the effect of a batch during which the process was suspended.
@@ -118,6 +121,7 @@ where
     let mut driver = Box::new(Driver {
         memory: ConnectionMemory::new(&memory, session.core().limits.message_size),
         parked_get: None,
+        held: None,
         session,
         socket: Socket { stream: ReadAhead::new(stream), written_total: 0, unflushed: false },
         websocket,
@@ -148,6 +152,8 @@ struct Driver<S> {
     memory: ConnectionMemory,
     /// A request that waits for memory for the messages in its reply.
     parked_get: Option<Request>,
+    /// A publish that the broker cannot accept yet. All later requests wait for it.
+    held: Option<Box<(Publish, Hold)>>,
     socket: Socket<S>,
     websocket: Option<WebSocket>,
     /// Set when the WebSocket has ended. The input before that is still processed.
@@ -181,6 +187,11 @@ enum WakeReason {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Runs until the socket should be closed. Returns the I/O error, if there was any.
     async fn run(&mut self) -> Option<String> {
+        if let Err(error) = self.broker.admit().await {
+            self.session.on_unavailable(&error);
+        }
+        // That wait does not count towards the handshake timeout.
+        self.started_at = Instant::now();
         let mut timer = pin!(tokio::time::sleep_until(self.started_at));
         let mut timer_at = 0;
         self.decode_websocket();
@@ -246,18 +257,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         self.process_events().await;
         self.backpressured = false;
         let has_large_input = self.input.len() > MAX_READ_AHEAD_BYTES;
-        while let Some(request) = self.next_request() {
+        if let Some(held) = self.held.take().filter(|_| self.session.is_running()) {
+            self.publish_or_hold(held.0, now).await;
+        }
+        while self.held.is_none()
+            && let Some(request) = self.next_request()
+        {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    let result = if !self.broker.can_publish_at_once() || publish.is_retained() {
-                        let result = self.broker.authorize_and_publish(publish).await;
-                        self.end_batch_if_slow(now);
-                        result
-                    } else {
-                        self.broker.publish(publish)
-                    };
-                    if let Err(error) = result {
+                    if !self.broker.can_publish_at_once() || publish.is_retained() {
+                        self.publish_or_hold(publish, now).await;
+                    } else if let Err(error) = self.broker.publish(publish) {
                         self.session.on_publish_refused(channel, error);
                     }
                 }
@@ -301,6 +312,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
     }
 
+    /// Performs a publish that may have to wait, or blocks the connection until the broker accepts it.
+    async fn publish_or_hold(&mut self, publish: Publish, batch_started_at: u64) {
+        let hold = self.broker.hold(&publish);
+        self.session.set_blocked(hold.as_ref().map(|hold| hold.reason));
+        if let Some(hold) = hold {
+            self.held = Some(Box::new((publish, hold)));
+            return;
+        }
+        let channel = publish.channel;
+        if let Err(error) = self.broker.authorize_and_publish(publish).await {
+            self.session.on_publish_refused(channel, error);
+        }
+        self.end_batch_if_slow(batch_started_at);
+    }
+
     fn end_batch_if_slow(&mut self, batch_started_at: u64) {
         let limit =
             if self.broker.has_remote_permissions() { MAX_REMOTE_BATCH_MS } else { MAX_BATCH_MS };
@@ -335,20 +361,43 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     }
 
     /// Calls the broker. Before a slow call continues, the broker learns if the client has left.
-    fn call_broker(&mut self, request: Request) -> impl Future<Output = Reply> {
+    /// Output and heartbeats are still written, so that the client does not give up on the connection.
+    async fn call_broker(&mut self, request: Request) -> Reply {
         let is_logged_in = !self.session.core().user.is_empty();
-        let Self { broker, socket, mailbox, input, read_at, .. } = self;
-        let mut call = broker.call(request);
+        let may_write = !self.broker.has_unsynced_changes();
+        let Self { broker, session, socket, mailbox, input, read_at, started_at, .. } = self;
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
-        poll_fn(move |cx| {
-            if is_logged_in
-                && read_at.elapsed() >= SLOW_CALL_TIME
-                && socket.stream.has_ended(cx, room)
-            {
-                mailbox.set_client_gone();
+        let (mut call, mut completed) = (broker.call(request), Vec::new());
+        let reply = loop {
+            let reply = poll_fn(|cx| {
+                if is_logged_in
+                    && read_at.elapsed() >= SLOW_CALL_TIME
+                    && socket.stream.has_ended(cx, room)
+                {
+                    mailbox.set_client_gone();
+                }
+                call.as_mut().poll(cx)
+            });
+            match tokio::time::timeout(KEEP_ALIVE_INTERVAL, reply).await {
+                Ok(reply) => break reply,
+                Err(_) if may_write => {
+                    session.keep_alive(Millis::from(started_at.elapsed()).0);
+                    let report = |written| completed.push(written);
+                    // The write after the call meets any error again.
+                    drop(socket.poll_write(
+                        &mut **session,
+                        &mut Context::from_waker(Waker::noop()),
+                        report,
+                    ));
+                }
+                Err(_) => {}
             }
-            call.as_mut().poll(cx)
-        })
+        };
+        drop(call);
+        for written in completed {
+            broker.on_written(written);
+        }
+        reply
     }
 
     /// Pulls the next request. Broker capacity is checked every time, because one read may contain
@@ -513,6 +562,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         woken |= had_output && !session.has_output() && session.resumes_when_written();
         woken |= mailbox.poll_take(cx, events, status_requests).is_ready();
         woken |= timer.poll(cx).is_ready();
+        woken |= self.held.as_mut().is_some_and(|held| held.1.release.as_mut().poll(cx).is_ready());
         let io_state = IoState {
             read_total: self.read_total,
             written_total: self.socket.written_total,

@@ -77,7 +77,7 @@ pub trait Protocol: Send {
     /// Handles the broker's refusal of the most recently pulled publish.
     fn on_publish_refused(&mut self, channel: ChannelId, error: Error);
 
-    /// An alarm has stopped the reading of this connection, or has cleared (`None`).
+    /// An alarm or a held publish has stopped the reading of this connection, or has ended (`None`).
     fn on_blocked(&mut self, _reason: Option<&str>) {}
 
     // Output.
@@ -97,6 +97,10 @@ pub trait Protocol: Send {
     fn write_heartbeat(&mut self);
 
     // Lifecycle.
+
+    /// The node cannot check logins. A protocol in which the server speaks first closes now, because
+    /// its clients take a later refusal for wrong credentials. The others get `error` at the login.
+    fn on_unavailable(&mut self, _error: &Error) {}
 
     /// Called when [`Timers::protocol_deadline`] has passed.
     fn on_deadline(&mut self) {}
@@ -273,7 +277,7 @@ pub struct Core {
     pub(crate) is_awaiting_reply: bool,
     /// The reason of the active resource alarm.
     pub(crate) alarm: Option<String>,
-    /// The client has published during the alarm.
+    /// The client has published during the alarm, or the broker holds its last publish.
     pub(crate) has_blocked_publish: bool,
     /// The capacity of the node's pool for incoming messages.
     pub(crate) incoming_capacity: u64,

@@ -48,9 +48,8 @@ pub trait Session: Protocol {
             }
             // The frame stays in `input`. Otherwise each new connection could add one message.
             if self.core().alarm.is_some() && self.is_running() && self.starts_with_publish(input) {
-                self.core_mut().has_blocked_publish = true;
                 let reason = self.core().alarm.clone();
-                self.on_blocked(reason.as_deref());
+                self.set_blocked(reason.as_deref());
                 return self.queued_request();
             }
             match self.step(input) {
@@ -93,6 +92,15 @@ pub trait Session: Protocol {
         self.core().has_blocked_publish && self.is_running()
     }
 
+    /// Stops reading for `reason`, or resumes it. Tells the client of a change.
+    fn set_blocked(&mut self, reason: Option<&str>) {
+        let was_blocked =
+            std::mem::replace(&mut self.core_mut().has_blocked_publish, reason.is_some());
+        if was_blocked != reason.is_some() && self.is_running() {
+            self.on_blocked(reason);
+        }
+    }
+
     /// Whether the handshake has completed and the connection is not closing.
     fn is_running(&self) -> bool {
         self.phase() == Phase::Running
@@ -116,11 +124,8 @@ pub trait Session: Protocol {
             Event::CreditRequest(_) => {}
             Event::Blocked { reason } => self.core_mut().alarm = Some(reason),
             Event::Unblocked => {
-                let core = self.core_mut();
-                core.alarm = None;
-                if std::mem::take(&mut core.has_blocked_publish) && self.is_running() {
-                    self.on_blocked(None);
-                }
+                self.core_mut().alarm = None;
+                self.set_blocked(None);
             }
             event => self.handle_event(event),
         }
@@ -168,10 +173,22 @@ pub trait Session: Protocol {
             self.on_deadline();
         }
         if due.heartbeat {
-            self.write_heartbeat();
-            let core = self.core_mut();
-            core.timers.on_heartbeat_written(&core.outbox);
+            self.send_heartbeat();
         }
+    }
+
+    /// Like [`Self::on_tick`] while a reply is pending: it handles only outgoing heartbeats.
+    fn keep_alive(&mut self, now_ms: u64) {
+        let core = self.core_mut();
+        if core.timers.is_heartbeat_due(now_ms, &core.outbox) && core.outbox.is_empty() {
+            self.send_heartbeat();
+        }
+    }
+
+    fn send_heartbeat(&mut self) {
+        self.write_heartbeat();
+        let core = self.core_mut();
+        core.timers.on_heartbeat_written(&core.outbox);
     }
 
     /// Frees the output and closes the connection for lack of memory.

@@ -159,14 +159,20 @@ impl Timers {
             self.next_probe = now + backoff.clamp(MIN_PROBE_INTERVAL_MS, MAX_PROBE_INTERVAL_MS);
             due.heartbeat = true;
         }
-        if self.next_send_check <= now {
-            self.next_send_check = now + self.send_interval;
-            let queued = outbox.queued_total();
-            due.heartbeat |= std::mem::replace(&mut self.last_queued_total, queued) == queued;
-        }
+        due.heartbeat |= self.is_heartbeat_due(now, outbox);
         // A heartbeat is pointless while earlier output is still buffered.
         due.heartbeat &= outbox.is_empty();
         due
+    }
+
+    /// Whether a send interval has ended in which nothing was sent. Starts the next one.
+    pub(crate) fn is_heartbeat_due(&mut self, now: u64, outbox: &Outbox) -> bool {
+        if now < self.next_send_check {
+            return false;
+        }
+        self.next_send_check = now + self.send_interval;
+        let queued = outbox.queued_total();
+        std::mem::replace(&mut self.last_queued_total, queued) == queued
     }
 
     pub(crate) fn on_heartbeat_written(&mut self, outbox: &Outbox) {

@@ -7,6 +7,7 @@ mod tls;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use admin_api::NODES_BEHIND;
 use admin_api::body::ErrorBody;
 use admin_api::body::cluster::{Node, Overview};
 use base64::Engine as _;
@@ -43,6 +44,8 @@ pub struct Client {
     /// Set once a node has answered. Until then every request looks for the node again, because a
     /// starting node has no control socket yet. Offline commands never look.
     connection: OnceLock<Connection>,
+    /// The first [`NODES_BEHIND`] header that a response had.
+    pub(crate) nodes_behind: OnceLock<String>,
 }
 
 #[derive(Debug)]
@@ -85,7 +88,13 @@ impl Response {
 impl Client {
     /// Creates a client without connecting. `timeout` applies to each request.
     pub fn new(options: ConnectionOptions, timeout: Duration) -> Self {
-        Self { options, timeout, allows_relay: false, connection: OnceLock::new() }
+        Self {
+            options,
+            timeout,
+            allows_relay: false,
+            connection: OnceLock::new(),
+            nodes_behind: OnceLock::new(),
+        }
     }
 
     /// Accepts any node, for commands whose requests name [`Client::target_node`].
@@ -234,6 +243,9 @@ impl Client {
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
         let mut response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
         let status = response.status().as_u16();
+        if let Some(nodes) = response.headers().get(NODES_BEHIND).and_then(|it| it.to_str().ok()) {
+            self.nodes_behind.get_or_init(|| nodes.to_owned());
+        }
         if let (401, Endpoint::Url { skipped_socket: Some(problem), .. }) = (status, endpoint) {
             let reason = format!("the node at {endpoint} refused the user {GUEST}\n{problem}");
             return Err(CommandError::new(Exit::NoUser, reason));

@@ -27,12 +27,12 @@ pub(crate) struct CommandContext<'a> {
 pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
     let result = if arguments.formatter == Formatter::PrettyTable {
         let mut aligned = TabWriter::new(out);
-        let result = run_command(arguments, &mut aligned);
+        let result = run_command(arguments, &mut aligned, err);
         // A failed command may have printed a table too.
         let flushed = aligned.flush().map_err(CommandError::from);
         result.and(flushed)
     } else {
-        run_command(arguments, out)
+        run_command(arguments, out, err)
     };
     match result {
         Ok(()) => Exit::Success,
@@ -44,13 +44,22 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> E
     }
 }
 
-fn run_command(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
+fn run_command(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> Result<()> {
     let mut options = arguments.connection.clone();
     if options.password_stdin {
         options.password = Some(password::read("Login password: ")?);
     }
     let client = Client::new(options, arguments.request_timeout());
-    CommandContext { client, arguments, out }.execute()
+    let mut cx = CommandContext { client, arguments, out };
+    cx.execute()?;
+    if let Some(nodes) = cx.client.nodes_behind.get() {
+        writeln!(
+            err,
+            "Warning: the change has not been applied on {nodes}. A node that is cut off keeps the \
+             earlier policies until it reaches a majority."
+        )?;
+    }
+    Ok(())
 }
 
 impl CommandContext<'_> {

@@ -19,7 +19,7 @@ use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
-use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Forwarding, Settlement};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Settlement};
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
@@ -28,11 +28,8 @@ use runtime::memory::{Pool, Reservation};
 use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
-use crate::{Gateway, ShardReply, VhostSession, reply_to, revocation, stream, timeout_error};
+use crate::{Gateway, VhostSession, reply_to, revocation, stream, timeout_error};
 
-/// How long a purge waits for its queue to respond. Publishes overtake it meanwhile, so it should
-/// fail before its client gives up and publishes again.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a purge or deletion waits for dead letters. It covers an election.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -118,18 +115,12 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        if !self.wait_for_lease().await {
-            return Err(self.outdated_error());
-        }
-        self.refresh_metadata();
+        self.wait_current().await?;
         let record = self.check_removable(queue, "queue.purge").await?;
-        let timeout = self.cx.config.request_timeout.min(PURGE_TIMEOUT);
-        if !self.prepare_removal(&record, timeout).await? {
+        if !self.prepare_removal(&record).await? {
             return Err(timeout_error(&record));
         }
-        if !self.cx.metadata_store.read_lease.wait_valid().await {
-            return Err(self.outdated_error());
-        }
+        self.wait_current().await?;
         self.reauthorize(Right::Read, queue).await?;
         let id = record.id;
         let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
@@ -140,15 +131,8 @@ impl Gateway {
 
     /// Waits until a queue responds and has forwarded its dead letters, which a purge or deletion
     /// would drop. Letters that have no target, or whose target refuses them, are not waited for.
-    /// Returns `false` if the queue does not respond within `timeout`.
-    ///
-    /// # Errors
-    /// Fails if letters remain that the queue's node was not allowed to forward.
-    pub(super) async fn prepare_removal(
-        &mut self,
-        queue: &Queue,
-        timeout: Duration,
-    ) -> Result<bool, Error> {
+    /// Returns `false` if the queue does not respond in time.
+    pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<bool, Error> {
         // Such a queue refuses the removal at once, but would make the count wait.
         if self.cx.lacks_active_node(queue)
             && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
@@ -156,29 +140,17 @@ impl Gateway {
             return Ok(true);
         }
         self.flush_all().await;
-        let (mut deadline, mut was_suspended) = (None, false);
+        let mut deadline = None;
         while deadline.is_none_or(|deadline| Instant::now() < deadline) {
             let request = self.cx.shards.request(queue.id, QueueCommand::Count);
-            let request = tokio::time::timeout(timeout, request);
+            let request = tokio::time::timeout(self.cx.config.request_timeout, request);
             self.record.check_open()?;
             match self.record.until_closed(request.map(Ok)).await? {
-                Ok(Ok(QueueReply::Counted(counts))) => match counts.forwarding {
-                    Forwarding::CaughtUp => return Ok(true),
-                    Forwarding::Behind => {}
-                    Forwarding::Suspended => was_suspended = true,
-                },
-                _ if was_suspended => break,
+                Ok(Ok(QueueReply::Counted(counts))) if counts.is_forwarding => {}
                 reply => return Ok(reply.is_ok()),
             }
             deadline.get_or_insert(Instant::now() + FORWARDING_TIMEOUT);
             tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
-        }
-        if was_suspended {
-            return Err(Error::unavailable(format!(
-                "queue '{}' in vhost '{}' cannot forward its dead letters first, because its node \
-                 was cut off from the majority of the cluster; try again",
-                queue.name, queue.vhost
-            )));
         }
         Ok(true)
     }
@@ -437,7 +409,6 @@ impl Gateway {
         self.record.check_open()?;
         let record = Arc::clone(&self.record);
         let reply = record.until_closed(self.try_call_shard(queue, request)).await;
-        let reply = reply.and_then(ShardReply::into_result);
         if reply.is_err() {
             // The queue may yet accept the consumer, whose deliveries the session would drop.
             self.detach_consumer(id, queue);

@@ -1,4 +1,4 @@
-//! Declaration and deletion of exchanges, queues and bindings.
+//! Declaration of exchanges, queues and bindings, and deletion of all but queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,29 +6,30 @@ use std::time::Duration;
 use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
-use cluster::proposer::no_majority;
-use metadata::access::Right;
+use metadata::access::{Access, Right};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
-use metadata::refusal::Refusal;
-use model::id::{NodeId, QueueId};
-use model::refusal::code;
-use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use model::id::NodeId;
+use model::refusal::{RefusalKind, code};
+use queue_shard::command::QueueCounts;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
+use tokio::time::Instant;
 
-use crate::context::GatewayContext;
 use crate::deletion::delete_command;
-use crate::{Gateway, ShardReply, VhostSession, reply_to, timeout_error};
+use crate::{Gateway, VhostSession, reply_to};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(4096);
+/// How long a declaration waits to learn whether the node of a temporary queue is down. It covers the
+/// failure detection of the other nodes.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(5);
+const TAKEOVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether `request` declares, binds, unbinds or deletes.
 pub(super) fn changes_definitions(request: &Request) -> bool {
@@ -47,34 +48,34 @@ impl Gateway {
     /// Handles a request for which [`changes_definitions`] holds. One that finds nothing to change
     /// makes the same promise as one that is written to the log, so it needs current metadata.
     pub(super) async fn dispatch_change(&mut self, request: Request) -> Result<Reply, Error> {
-        self.ensure_current_metadata().await?;
-        self.refresh_metadata();
+        self.wait_current().await?;
         let seen = self.cx.metadata_store.read_lease.last_change();
         let reply = self.dispatch_call(request).await?;
         self.cx.metadata_store.read_lease.wait_propagated(seen).await;
         Ok(reply)
     }
 
-    /// Waits until this node has applied every change that has completed.
-    pub(super) async fn ensure_current_metadata(&mut self) -> Result<(), Error> {
-        if !self.cx.metadata_store.read_lease.is_valid() && !self.cx.cluster.is_only_voter() {
-            self.change_metadata(Command::barrier()).await?;
+    /// Waits until the snapshot of this connection has every change that has completed.
+    pub(super) async fn wait_current(&mut self) -> Result<(), Error> {
+        if !self.cx.cluster.has_current_metadata() {
+            self.is_current = false;
+            if !self.wait_for_lease().await {
+                return Err(self.outdated_error());
+            }
         }
+        self.refresh_metadata();
         Ok(())
     }
 
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable. It is refused if the connection has lost its MQTT client ID.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        self.submit(command, self.claim().cloned()).await
-    }
-
-    async fn submit(
-        &mut self,
-        command: Command,
-        fence: Option<ClientClaim>,
-    ) -> Result<Outcome, Error> {
-        let (outcome, lsn) = self.cx.metadata_store.submit_unsynced(command, fence).await?;
+        let (store, fence) = (&self.cx.metadata_store, self.claim().cloned());
+        let result = store.submit_unsynced(command, fence, self.time_out()).await;
+        // An exclusive queue may yet be created, and must then be deleted.
+        let is_unknown = result.as_ref().is_err_and(|it| it.kind == RefusalKind::Unavailable);
+        self.pending_requests += u32::from(is_unknown);
+        let (outcome, lsn) = result?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }
@@ -176,8 +177,10 @@ impl Gateway {
                     state.check_passive_queue(vhost, &declare.queue, Some(id), access)
                 })
                 .await?;
-            let reply = self.fetch_declare_ok(&queue).await?;
-            return reply.ok_or_else(|| self.queue_not_found_error(&queue.name));
+            return match self.touch(&queue).await? {
+                QueueReply::Counted(counts) => Ok(declare_ok(&queue, counts)),
+                _ => Err(self.queue_not_found_error(&queue.name)),
+            };
         }
         let generated = declare.queue.is_empty();
         let name: Name =
@@ -196,6 +199,7 @@ impl Gateway {
             members: Vec::new(),
             offline_members: Vec::new(),
         };
+        self.release_name(&command.name).await?;
         loop {
             let session @ VhostSession { state, .. } = self.session()?;
             let existing =
@@ -223,29 +227,48 @@ impl Gateway {
         }
     }
 
+    /// Deletes the temporary queue `name` if a majority regards its node as down, so that a client of
+    /// that node can declare it again here. Should the node return, it cancels the queue's consumers.
+    async fn release_name(&mut self, name: &str) -> Result<(), Error> {
+        let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+        loop {
+            let session @ VhostSession { state, vhost, .. } = self.session()?;
+            // A node that has restarted is about to delete its temporary queues itself.
+            let is_orphaned = |queue: &&Arc<Queue>| {
+                let boot = || self.cx.cluster.boot_of(queue.home).map(|home| home.boot);
+                !queue.durable && boot() != state.node(queue.home).map(|home| home.boot)
+            };
+            let queue = state.queue(vhost, name).filter(is_orphaned);
+            let Some(queue) = queue.filter(|_| Instant::now() < deadline) else { return Ok(()) };
+            let may_delete = |access: &Access| access.check_queue(Right::Configure, name);
+            session.principal.authorize(&session.access, may_delete).await?;
+            if self.cx.cluster.is_down(queue.home).await {
+                self.change_metadata(delete_command(queue, None)).await?;
+            } else {
+                tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
+            }
+            self.refresh_metadata();
+        }
+    }
+
     /// Marks an existing queue as used and builds its `declare-ok`. If the queue is being deleted,
     /// returns `None` once it has left the metadata of this connection.
     pub(super) async fn touch_queue(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
         let mut delay = MIN_RETRY_DELAY;
         loop {
-            if let Some(reply) = self.fetch_declare_ok(queue).await? {
-                return Ok(Some(reply));
+            match self.touch(queue).await? {
+                QueueReply::Counted(counts) => return Ok(Some(declare_ok(queue, counts))),
+                QueueReply::Stopped => self.wait_removed(queue).await?,
+                _ => {}
             }
             self.refresh_metadata();
             if self.session()?.state.queue_by_id(queue.id).is_none() {
                 return Ok(None);
             }
-            if !self.cx.is_remote_classic(queue) {
-                // The queue has stopped. Its deletion is not this client's, so it has no fence.
-                self.submit(delete_command(queue, None), None).await?;
-                self.refresh_metadata();
-                return Ok(None);
-            }
             if delay > MAX_RETRY_DELAY || self.is_home_down(queue) {
                 return Err(self.home_down_error(queue));
             }
-            // The home node is deleting the queue, has not created it yet, or has just reconnected.
-            // These look the same from here, so the queue must not be deleted.
+            // The home node has already removed the queue, or has just reconnected.
             tokio::time::sleep(delay).await;
             delay *= 2;
         }
@@ -268,17 +291,10 @@ impl Gateway {
         ))
     }
 
-    /// Marks an existing queue as used and builds its `declare-ok`. Returns `None` if the shard
-    /// does not have the queue, for example during a deletion.
-    async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
+    /// Marks an existing queue as used, and asks for its counts.
+    async fn touch(&mut self, queue: &Queue) -> Result<QueueReply, Error> {
         self.stage(queue.id, QueueCommand::Touch);
-        let reply = self.call_shard(queue.id, QueueCommand::Count).await?;
-        let QueueReply::Counted(counts) = reply else { return Ok(None) };
-        Ok(Some(Reply::QueueDeclared {
-            queue: queue.name.to_string(),
-            messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
-            consumers: u32::try_from(counts.consumers).unwrap_or(u32::MAX),
-        }))
+        self.call_shard(queue.id, QueueCommand::Count).await
     }
 
     /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.
@@ -294,121 +310,13 @@ impl Gateway {
         let vhost = &self.session()?.vhost;
         Err(Error::not_found(format!("no queue '{}' in vhost '{vhost}'", declare.queue)))
     }
+}
 
-    pub(super) async fn queue_delete(
-        &mut self,
-        queue: &str,
-        if_unused: bool,
-        if_empty: bool,
-    ) -> Result<Reply, Error> {
-        let id = self.id();
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
-        let existing = session
-            .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
-            .await?;
-        let Some(queue) = existing else { return Ok(Reply::Count(0)) };
-        // Do not drop the messages if the metadata record cannot be deleted afterwards.
-        if !self.cx.metadata_store.wait_available().await {
-            return Err(no_majority());
-        }
-        if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
-            // The queue can never elect a leader to process the deletion.
-            self.reauthorize(Right::Configure, &queue.name).await?;
-            self.change_metadata(delete_command(&queue, None)).await?;
-            return Ok(Reply::Count(0));
-        }
-        let id = queue.id;
-        let is_conditional = if_unused || if_empty;
-        // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-        let check_forced = |cx: &GatewayContext| {
-            let is_forced =
-                !is_conditional && (queue.has_raft_group() || cx.lacks_active_node(&queue));
-            if is_forced { cx.check_stopped(&queue) } else { Err(timeout_error(&queue)) }
-        };
-        let is_responsive = self.prepare_removal(&queue, self.cx.config.request_timeout).await?;
-        // The majority may have been lost during that wait.
-        if !self.cx.metadata_store.wait_available().await {
-            return Err(no_majority());
-        }
-        self.ensure_current_metadata().await?;
-        self.reauthorize(Right::Configure, &queue.name).await?;
-        if !is_responsive {
-            check_forced(&self.cx)?;
-            self.change_metadata(delete_command(&queue, None)).await?;
-            return Ok(Reply::Count(0));
-        }
-        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let delete =
-            |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
-        let reply = match self.try_call_shard(id, delete).await? {
-            ShardReply::Received(reply) => reply,
-            ShardReply::TimedOut(reply_rx, _) => {
-                let authorized = self.reauthorize(Right::Configure, &queue.name).await;
-                if let Err(error) = authorized.and_then(|()| check_forced(&self.cx)) {
-                    runtime::task::spawn(
-                        Arc::clone(&self.cx).complete_late_deletion(queue, reply_rx),
-                    );
-                    return Err(error);
-                }
-                QueueReply::NoQueue
-            }
-        };
-        let refuse = |reason: &str| {
-            let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
-            Refusal::in_use(text)
-        };
-        let count = match reply {
-            QueueReply::Deleted(DeleteResult::InUse) => return Err(refuse("in use")),
-            QueueReply::Deleted(DeleteResult::NotEmpty) => return Err(refuse("not empty")),
-            QueueReply::Deleted(
-                DeleteResult::Deleted(ready) | DeleteResult::Stopped { ready, .. },
-            ) => ready,
-            _ => 0,
-        };
-        let command = match self.cx.deletion_after(&queue, &reply) {
-            Some(command) => command,
-            None if is_conditional && self.cx.router.state().queue_by_id(id).is_some() => {
-                return Err(refuse(
-                    "is unavailable, so if-unused and if-empty cannot be checked; try again, or \
-                     delete it without conditions",
-                ));
-            }
-            None => self.cx.check_stopped(&queue).map(|()| delete_command(&queue, None))?,
-        };
-        self.change_metadata(command).await?;
-        Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
-    }
-
-    /// Deletes the auto-delete queues that lost their last consumer to a channel close. Runs before
-    /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
-    pub(super) async fn auto_delete(&mut self) {
-        while let Some(queue) = self.unsubscribed.pop_first() {
-            let record = self.cx.router.state().queue_by_id(queue).map(Arc::clone);
-            let Some(record) = record.filter(|record| record.auto_delete) else { continue };
-            // No client waits for `close-ok`, and the home node deletes the queue in any case.
-            if self.record.is_force_closed() {
-                continue;
-            }
-            let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
-            if let Ok(reply @ QueueReply::Deleted(_)) = self.call_shard(queue, delete).await
-                && let Some(command) = self.cx.deletion_after(&record, &reply)
-            {
-                self.cx.metadata_store.submit_detached(command);
-            }
-        }
-    }
-
-    /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
-    /// consumer has subscribed since.
-    pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
-        let reply = self.call_shard(queue, delete).await?;
-        self.refresh_metadata();
-        let record = self.session()?.state.queue_by_id(queue);
-        if let Some(command) = record.and_then(|record| self.cx.deletion_after(record, &reply)) {
-            self.change_metadata(command).await?;
-        }
-        Ok(())
+fn declare_ok(queue: &Queue, counts: QueueCounts) -> Reply {
+    Reply::QueueDeclared {
+        queue: queue.name.to_string(),
+        messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
+        consumers: u32::try_from(counts.consumers).unwrap_or(u32::MAX),
     }
 }
 

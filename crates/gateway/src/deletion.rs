@@ -1,21 +1,28 @@
-//! The second step of deleting a queue.
+//! Deletion of queues.
 //!
-//! The queue first checks the conditions and stops. Only then is it removed from the metadata, which
-//! can take until a majority is reachable again.
+//! ```text
+//!  gateway ── Delete ─► queue checks the conditions and stops ─► its node's reaper ─► metadata
+//!     └───────────────────────── waits until the record is gone ◄───────────────────────┘
+//! ```
+//!
+//! Only if the queue is unavailable does the gateway remove the record itself.
 
 use std::sync::Arc;
 
+use client_api::request::{Error, Reply};
+use cluster::proposer::no_majority;
+use metadata::access::Right;
 use metadata::command::Command;
 use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{DeleteConditions, DeleteResult};
+use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::QueueCommand;
-use queue_shard::rpc::response::Reply;
+use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::spec::journal_owner;
-use tokio::sync::oneshot;
 
 use crate::context::GatewayContext;
+use crate::{Gateway, VhostSession, timeout_error};
 
 /// The command that removes `queue` from the metadata, but no newer queue of the same name.
 /// `term` is that in which the queue has stopped, if it has.
@@ -24,14 +31,117 @@ pub fn delete_command(queue: &Queue, term: Option<u64>) -> Command {
     Command::DeleteQueue { vhost, name, id: Some(queue.id), term }
 }
 
-impl GatewayContext {
-    /// Whether this is a classic queue on another node or in a journal pair. The reply "no queue"
-    /// then also means that the queue cannot be reached.
-    pub(crate) fn is_remote_classic(&self, queue: &Queue) -> bool {
-        // A journal pair can be briefly unavailable even when this node is the active one.
-        !queue.has_raft_group() && !queue.is_local_to(self.cluster.local.node)
+fn refuse(queue: &Queue, reason: &str) -> Error {
+    Refusal::in_use(format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost))
+}
+
+impl Gateway {
+    pub(super) async fn queue_delete(
+        &mut self,
+        queue: &str,
+        if_unused: bool,
+        if_empty: bool,
+    ) -> Result<Reply, Error> {
+        let id = self.id();
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let existing = session
+            .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
+            .await?;
+        let Some(queue) = existing else { return Ok(Reply::Count(0)) };
+        // Such a queue can never elect a leader to process the deletion.
+        if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
+            return self.force_delete(&queue).await;
+        }
+        let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
+        let reply = if self.prepare_removal(&queue).await? {
+            self.check_deletable(&queue).await?;
+            let delete = |to| ShardCommand::request(queue.id, QueueCommand::Delete(conditions), to);
+            self.try_call_shard(queue.id, delete).await
+        } else {
+            Err(timeout_error(&queue))
+        };
+        match reply {
+            Ok(QueueReply::Deleted(DeleteResult::InUse)) => Err(refuse(&queue, "in use")),
+            Ok(QueueReply::Deleted(DeleteResult::NotEmpty)) => Err(refuse(&queue, "not empty")),
+            Ok(QueueReply::Deleted(DeleteResult::Deleted(ready))) => {
+                self.wait_removed(&queue).await?;
+                Ok(Reply::Count(u32::try_from(ready).unwrap_or(u32::MAX)))
+            }
+            // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
+            _ if !if_unused && !if_empty => self.force_delete(&queue).await,
+            Ok(_) if self.cx.router.state().queue_by_id(queue.id).is_none() => Ok(Reply::Count(0)),
+            Ok(_) => Err(refuse(
+                &queue,
+                "is unavailable, so if-unused and if-empty cannot be checked; try again, or delete \
+                 it without conditions",
+            )),
+            Err(error) => Err(error),
+        }
     }
 
+    /// The last check before a deletion takes effect. Without a majority, the queue would drop its
+    /// messages and keep its name.
+    async fn check_deletable(&mut self, queue: &Queue) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            () = self.cx.metadata_store.local_node.proposer.wait_available() => {}
+            () = self.time_out() => return Err(no_majority()),
+        }
+        self.wait_current().await?;
+        self.reauthorize(Right::Configure, &queue.name).await
+    }
+
+    /// Removes an unavailable queue from the metadata without its consent.
+    async fn force_delete(&mut self, queue: &Queue) -> Result<Reply, Error> {
+        self.check_deletable(queue).await?;
+        self.cx.check_stopped(queue)?;
+        self.change_metadata(delete_command(queue, None)).await?;
+        Ok(Reply::Count(0))
+    }
+
+    /// Waits until a queue that has stopped is no longer in the metadata.
+    pub(super) async fn wait_removed(&mut self, queue: &Queue) -> Result<(), Error> {
+        let lsn = tokio::select! {
+            biased;
+            lsn = self.cx.metadata_store.wait_removed(queue) => lsn,
+            () = self.time_out() => return Err(Error::unavailable(format!(
+                "queue '{}' in vhost '{}' has stopped for its deletion, but its node has failed or \
+                 cannot reach a majority of the cluster; try again",
+                queue.name, queue.vhost
+            ))),
+        };
+        self.unsynced_lsn = self.unsynced_lsn.max(lsn);
+        Ok(())
+    }
+
+    /// Stops the auto-delete queues that lost their last consumer to a channel close. Runs before
+    /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
+    pub(super) async fn auto_delete(&mut self) {
+        while let Some(queue) = self.unsubscribed.pop_first() {
+            let is_auto =
+                self.cx.router.state().queue_by_id(queue).is_some_and(|it| it.auto_delete);
+            // No client waits for a forced close, and the home node deletes the queue in any case.
+            if is_auto && !self.record.is_force_closed() {
+                drop(self.call_shard(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await);
+            }
+        }
+    }
+
+    /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
+    /// consumer has subscribed since.
+    pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
+        let reply = self.call_shard(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await?;
+        if matches!(reply, QueueReply::Deleted(DeleteResult::Deleted(_)))
+            && let Some(queue) = self.session()?.state.queue_by_id(queue).cloned()
+        {
+            // The cancellation has succeeded even if the removal takes longer.
+            drop(self.wait_removed(&queue).await);
+        }
+        Ok(())
+    }
+}
+
+impl GatewayContext {
     /// Whether the queue is in a journal pair that no connected node serves.
     pub(crate) fn lacks_active_node(&self, queue: &Queue) -> bool {
         journal_owner(&self.router.state(), queue).is_some_and(|owner| {
@@ -41,7 +151,7 @@ impl GatewayContext {
 
     /// Refuses to remove a durable queue that nodes which do not respond can serve by themselves.
     /// They would not learn of the deletion, and keep serving their clients.
-    pub(crate) fn check_stopped(&self, queue: &Queue) -> Result<(), Refusal> {
+    fn check_stopped(&self, queue: &Queue) -> Result<(), Refusal> {
         let state = self.router.state();
         let nodes: Vec<NodeId> = match queue.location() {
             Location::Node(home) => vec![home],
@@ -64,53 +174,5 @@ impl GatewayContext {
              forget_cluster_node`",
             queue.name, queue.vhost, node.name
         )))
-    }
-
-    /// The command that follows a queue's reply to [`QueueCommand::Delete`], or `None` if the queue
-    /// may still be running.
-    pub(crate) fn deletion_after(&self, queue: &Queue, reply: &Reply) -> Option<Command> {
-        let term = match *reply {
-            Reply::Deleted(DeleteResult::Deleted(_)) => Some(0),
-            Reply::Deleted(DeleteResult::Stopped { term, .. }) => Some(term),
-            Reply::NoQueue if !self.is_remote_classic(queue) => None,
-            _ => return None,
-        };
-        Some(delete_command(queue, term))
-    }
-
-    /// Removes `queue` from the metadata if the reply to its deletion shows that it has stopped.
-    pub(crate) async fn complete_deletion(
-        &self,
-        queue: QueueId,
-        reply_rx: oneshot::Receiver<Reply>,
-    ) {
-        if let Ok(reply) = reply_rx.await
-            && let Some(queue) = self.router.state().queue_by_id(queue).map(Arc::clone)
-            && let Some(command) = self.deletion_after(&queue, &reply)
-            && let Err(refusal) = self.metadata_store.submit(command).await
-        {
-            tracing::warn!(
-                vhost = %queue.vhost, queue = %queue.name, %refusal,
-                "failed to remove a deleted queue from the metadata; delete it again if it is \
-                 still listed when a majority is reachable"
-            );
-        }
-    }
-
-    /// Completes a deletion that has timed out, if it takes effect nevertheless.
-    pub(crate) async fn complete_late_deletion(
-        self: Arc<Self>,
-        queue: Arc<Queue>,
-        reply_rx: oneshot::Receiver<Reply>,
-    ) {
-        if !queue.has_raft_group() {
-            return self.complete_deletion(queue.id, reply_rx).await;
-        }
-        // A request whose reply is awaited would be sent to the next leader, however late.
-        drop(reply_rx);
-        // Only a deleted queue answers `Empty`. Deleting it again removes it from the metadata.
-        if let Ok(Reply::Empty) = self.shards.request(queue.id, QueueCommand::Count).await {
-            self.delete_unused(queue.id, DeleteConditions::UNUSED).await;
-        }
     }
 }

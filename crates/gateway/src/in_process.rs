@@ -103,7 +103,7 @@ impl LocalConnection {
                 self.gateway.authenticate(credentials, properties).await?;
             }
             LocalLogin::Trusted(user) => {
-                self.gateway.cx.cluster.admit_client().await?;
+                self.gateway.check_admission().await?;
                 self.gateway.client_name = Some(self.gateway.record.name.clone());
                 self.gateway.set_user(&user);
             }

@@ -50,8 +50,10 @@ use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
     Request, Unsettled, WrittenDeliveries,
 };
-use client_api::session::{BoxFuture, ClientSession};
+use client_api::session::{BoxFuture, ClientSession, Hold};
 use client_api::status::{ClientProtocol, TlsPeer};
+use cluster::metadata_store::LocalNode;
+use futures_util::FutureExt as _;
 use journal::op::Lsn;
 use metadata::access::Access;
 use metadata::objects::Name;
@@ -75,7 +77,6 @@ use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
 use runtime::task::AbortOnDrop;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::connection_limits::Permit;
@@ -151,6 +152,8 @@ pub struct Gateway {
     cx: Arc<GatewayContext>,
     handle: Arc<ConnectionHandle>,
     record: Arc<ConnectionRecord>,
+    /// Whether the node may check the login; `None` until that has been decided.
+    admission: Option<Result<(), Error>>,
     user: Option<Name>,
     /// Present if the user logged in with a token.
     expiry_timer: Option<AbortOnDrop>,
@@ -212,7 +215,7 @@ pub struct Gateway {
     may_own_queues: bool,
     /// Whether the connection has shut down cleanly and released its resources.
     disconnected: bool,
-    /// Number of shard requests whose reply has not been handled.
+    /// Number of requests that may have taken effect without this gateway handling their reply.
     pending_requests: u32,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
@@ -220,23 +223,6 @@ pub struct Gateway {
     connection_permits: Vec<Permit>,
     /// The permits of the node and of the user, and the memory, for each open channel.
     channel_permits: Vec<(Permit, Option<Permit>, Option<runtime::memory::Reservation>)>,
-}
-
-/// The outcome of a request to a shard.
-#[derive(Debug)]
-enum ShardReply {
-    Received(QueueReply),
-    /// The queue did not respond in time. The reply may still arrive on the receiver.
-    TimedOut(oneshot::Receiver<QueueReply>, Error),
-}
-
-impl ShardReply {
-    fn into_result(self) -> Result<QueueReply, Error> {
-        match self {
-            Self::Received(reply) => Ok(reply),
-            Self::TimedOut(_, error) => Err(error),
-        }
-    }
 }
 
 impl Gateway {
@@ -249,6 +235,7 @@ impl Gateway {
             cx,
             handle: Arc::clone(&record.handle),
             record,
+            admission: None,
             user: None,
             expiry_timer: None,
             recheck_timer: None,
@@ -520,18 +507,17 @@ impl Gateway {
     ) -> Result<QueueReply, Error> {
         let request = |reply_to| Command::request(queue, command, reply_to);
         let record = Arc::clone(&self.record);
-        record.until_closed(self.try_call_shard(queue, request)).await?.into_result()
+        record.until_closed(self.try_call_shard(queue, request)).await
     }
 
-    /// Like [`Self::call_shard`], but outlasts a forced close, and returns the receiver on timeout so
-    /// that the caller can handle a late reply.
+    /// Like [`Self::call_shard`], but outlasts a forced close.
     async fn try_call_shard(
         &mut self,
         queue: QueueId,
         request: impl FnOnce(ReplyTo) -> Command,
-    ) -> Result<ShardReply, Error> {
+    ) -> Result<QueueReply, Error> {
         self.flush_all().await;
-        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        let (reply_to, reply_rx) = ReplyTo::channel();
         let commands = vec![request(reply_to)];
         let connection = Some(Arc::clone(&self.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
@@ -543,16 +529,13 @@ impl Gateway {
         let replicated = state.queue_by_id(queue).filter(may_wait);
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
-            let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
-                return Ok(ShardReply::TimedOut(reply_rx, timeout_error(queue)));
-            };
-            reply
+            tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
         } else {
             reply_rx.await
         };
         self.pending_requests -= 1;
         let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
-        reply.map(ShardReply::Received).map_err(stopping)
+        reply.map_err(stopping)
     }
 
     /// Call before requesting a consumer or a message.
@@ -596,13 +579,22 @@ impl Gateway {
         self.is_current
     }
 
-    /// Like [`Self::check_lease`], after waiting for a lease that has just ended.
+    /// Like [`Self::check_lease`], after waiting for the lease.
     async fn wait_for_lease(&mut self) -> bool {
         if !self.check_lease() {
             self.flush();
-            self.is_current = self.cx.metadata_store.read_lease.wait_valid().await;
+            let valid = self.cx.metadata_store.read_lease.wait_valid().map(Ok);
+            self.is_current = self.record.until_closed(valid).await == Ok(true);
         }
         self.is_current
+    }
+
+    /// Completes when a request should stop waiting for a majority. A management request, whose
+    /// failure closes no connection, waits only for an election.
+    fn time_out(&self) -> impl Future<Output = ()> {
+        let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
+        let patience = if self.internal { Duration::ZERO } else { *outage_timeout };
+        self.record.until_closed(proposer.time_out(patience).map(Ok)).map(drop)
     }
 
     /// Switches to the current metadata snapshot and invalidates the caches derived from the old
@@ -638,6 +630,10 @@ fn timeout_error(queue: &Queue) -> Error {
 }
 
 impl ClientSession for Gateway {
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.check_admission())
+    }
+
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
         self.handle_publish(publish, None)
@@ -657,10 +653,28 @@ impl ClientSession for Gateway {
         self.check_lease() && !self.has_remote_permissions()
     }
 
+    /// Without a lease, a publish could miss a new binding or use a revoked permission. One without a
+    /// confirm cannot be nacked, so it waits for as long as that takes.
+    fn hold(&mut self, publish: &Publish) -> Option<Hold> {
+        if self.check_lease() {
+            return None;
+        }
+        let store = Arc::clone(&self.cx.metadata_store);
+        let release: BoxFuture<'_, ()> = if publish.confirm.is_some() {
+            store.read_lease.time_left()?;
+            Box::pin(async move { _ = store.read_lease.wait_valid().await })
+        } else {
+            Box::pin(async move { store.read_lease.wait_renewed().await })
+        };
+        Some(Hold { reason: "waiting for a majority of the cluster", release })
+    }
+
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
             self.stage_detached();
-            self.wait_for_lease().await;
+            if !self.wait_for_lease().await {
+                return self.refuse_outdated(&publish);
+            }
             let remote_access = self.authorize_remotely(&publish.message).await?;
             self.prepare_retained(&publish).await?;
             self.handle_publish(publish, remote_access.as_ref())
@@ -805,6 +819,10 @@ impl ClientSession for Gateway {
             self.end_session().await;
             self.disconnected = true;
         })
+    }
+
+    fn has_unsynced_changes(&self) -> bool {
+        self.unsynced_lsn.is_some()
     }
 
     fn wait_until_durable(&mut self) -> BoxFuture<'_, ()> {

@@ -21,6 +21,16 @@ use crate::revocation::{self, start_expiry_timer, start_recheck_timer};
 use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession};
 
 impl Gateway {
+    /// Waits until the node may check the login of this connection. A later loss of the lease does not
+    /// matter, because it would not close a connection that had been quicker either.
+    pub(super) async fn check_admission(&mut self) -> Result<(), Error> {
+        if let Some(admission) = &self.admission {
+            return admission.clone();
+        }
+        let admission = self.record.until_closed(self.cx.cluster.admit_client()).await;
+        self.admission.insert(admission).clone()
+    }
+
     pub(super) async fn authenticate(
         &mut self,
         mechanism: SaslCredentials,
@@ -40,7 +50,7 @@ impl Gateway {
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
-        self.cx.cluster.admit_client().await?;
+        self.check_admission().await?;
         let name = mechanism.mechanism();
         let (user, secret) = match &mechanism {
             SaslCredentials::Password { user, password, .. } => {
@@ -63,7 +73,10 @@ impl Gateway {
             user: user.map_or("", String::as_str),
             secret,
         };
-        let user = login::authenticate(&self.cx, attempt).await.map_err(|_| {
+        let user = login::authenticate(&self.cx, attempt).await.map_err(|refusal| {
+            if refusal.is_temporary() {
+                return Error::unavailable("an authentication backend is unavailable; try again");
+            }
             let text = format!(
                 "Login was refused using authentication mechanism {name}. For details see the \
                   broker logfile."
@@ -205,24 +218,14 @@ impl Gateway {
         Ok(())
     }
 
-    /// The command that deletes the connection's exclusive queues, if it has any.
-    fn cleanup_command(&self) -> Option<Command> {
-        let owner = self.id();
-        let has_exclusive = self.cx.router.state().exclusive_queues(owner).next().is_some();
-        has_exclusive.then_some(Command::DeleteExclusiveQueues { owner })
-    }
-
     /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
     pub(super) async fn on_close(&mut self) {
         // Released before close-ok, so that a client at its limit can reconnect at once.
         self.connection_permits.clear();
-        if let Some(command) = self.cleanup_command()
-            && let Err(error) = self.cx.metadata_store.submit(command).await
-        {
-            tracing::error!(
-                connection = %self.record.name, reason = %error.text,
-                "failed to delete the exclusive queues of a closing connection"
-            );
+        let owner = self.id();
+        if self.cx.router.state().exclusive_queues(owner).next().is_some() {
+            // Without a majority, the command stays queued until there is one.
+            drop(self.cx.metadata_store.submit(Command::DeleteExclusiveQueues { owner }).await);
         }
     }
 

@@ -92,7 +92,7 @@ impl Gateway {
     pub async fn publish_to_queue(&mut self, queue: &str, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
         if !self.wait_for_lease().await {
-            return self.refuse_outdated(&ConfirmMode::of(&publish));
+            return self.refuse_outdated(&publish);
         }
         self.refresh_metadata();
         let session = self.session()?;
@@ -159,7 +159,7 @@ impl Gateway {
     ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
         if !self.check_lease() {
-            return self.refuse_outdated(mode);
+            return Err(self.outdated_error());
         }
         self.refresh_metadata();
         if self.last_publisher != Some(publish.channel) && !self.internal {
@@ -419,7 +419,7 @@ impl Gateway {
         &mut self,
         publish: Publish,
         options: &DeliveryOptions,
-        targets: &[Target],
+        mut targets: &[Target],
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         if targets.len() > 1 {
@@ -427,6 +427,11 @@ impl Gateway {
         }
         if matches!(mode, ConfirmMode::DryRun) {
             return Ok(());
+        }
+        // The proxies of these queues would skip them too, but cannot return the message.
+        if publish.mandatory && targets.iter().all(|target| self.is_skipped(*target)) {
+            self.cx.totals.discards.add(DiscardReason::TemporaryQueueSkipped, targets.len() as u64);
+            targets = &[];
         }
         self.exchange_meter.count_publish(targets);
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
@@ -498,19 +503,24 @@ impl Gateway {
         }
     }
 
+    /// Whether `target` is a temporary queue on a node that is not connected.
+    fn is_skipped(&self, target: Target) -> bool {
+        let queue = || self.session.as_ref()?.state.queue_by_id(target.id);
+        !target.durable && queue().is_some_and(|queue| self.is_home_down(queue))
+    }
+
     /// Whether `queue` is stored directly in this node's journal, which writes a body only once.
     fn shares_bodies(&self, queue: QueueId) -> bool {
         let queue = self.session.as_ref().and_then(|session| session.state.queue_by_id(queue));
         queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
     }
 
-    /// Refuses a publish that could miss a new binding or use a revoked permission. Without confirms,
-    /// only an error can tell the publisher.
-    fn refuse_outdated(&mut self, mode: &ConfirmMode) -> Result<(), Error> {
-        let &ConfirmMode::Confirm { channel, number } = mode else {
-            return Err(self.outdated_error());
-        };
-        self.events.push(Event::Confirmed { channel, number, accepted: false });
+    /// Refuses a publish that has waited in vain for the lease. Without confirms, only an error can
+    /// tell the publisher.
+    pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
+        let number = publish.confirm.ok_or_else(|| self.outdated_error())?;
+        self.cx.totals.discards.add(DiscardReason::NoMajority, 1);
+        self.events.push(Event::Confirmed { channel: publish.channel, number, accepted: false });
         Ok(())
     }
 

@@ -198,6 +198,6 @@ pub(crate) async fn cancel(
     let reason = CancelReason::AccessRevoked;
     record.handle.sink.post_one(Event::ConsumerCancelled { channel, consumer, reason });
     if let Ok(Reply::Cancelled(true)) = reply {
-        cx.delete_unused(queue, DeleteConditions::UNUSED).await;
+        drop(cx.shards.request(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await);
     }
 }

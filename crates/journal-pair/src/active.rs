@@ -69,7 +69,7 @@ pub struct PairContext {
     pub shards: Arc<Shards>,
     pub pairs: Arc<PairRegistry>,
     pub totals: Arc<Totals>,
-    pub delete_requests: UnboundedSender<DeleteRequest>,
+    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
     pub failed: watch::Sender<Option<String>>,
     pub alarms: Arc<ResourceAlarms>,
     pub body_budget: MemoryUsage,
@@ -269,7 +269,7 @@ impl ActiveJournal {
         }
         let queues =
             ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired(&shard_cx);
-        let shard = Shard::new(shard_cx, queues).with_stored_settings();
+        let shard = Shard::new(shard_cx, queues);
         let shard = cluster.run_under_lease(Arc::clone(&self.inbox), shard.run());
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));
     }

@@ -40,6 +40,7 @@ pub(super) fn isolated_pair_context(
     let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
     let router = Arc::new(Router::new(State::new()));
     let local_node = LocalNode {
+        outage_timeout: Duration::ZERO,
         local,
         default_group_size: 3,
         default_locator: metadata::placement::Locator::ClientLocal,

@@ -74,8 +74,8 @@ pub trait ExternalPermissions: Debug + Send + Sync {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool;
 }
 
-/// The reason for a failed login, from the least to the most specific. It is logged but never
-/// revealed to the client.
+/// The reason for a failed login, from the least to the most specific. It is logged, and the
+/// client learns only whether it [is temporary](Self::is_temporary).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LoginRefusal {
     UnknownUser,
@@ -84,6 +84,8 @@ pub enum LoginRefusal {
     Unavailable,
     /// The password is wrong, or the user has no password.
     WrongPassword,
+    /// One backend has refused the password, and another was unavailable.
+    Undecided,
     /// The password has the form of a token, but is not known to come from the OAuth 2 issuer.
     UnrecognizedToken(&'static str),
     /// A token that the OAuth 2 issuer has signed was refused for the given reason.
@@ -93,6 +95,11 @@ pub enum LoginRefusal {
 }
 
 impl LoginRefusal {
+    /// Whether the same credentials may be accepted later.
+    pub fn is_temporary(self) -> bool {
+        matches!(self, Self::Unavailable | Self::Undecided)
+    }
+
     /// Formats the reason as in RabbitMQ's log.
     pub fn reason(self, user: &str) -> String {
         match self {
@@ -102,7 +109,9 @@ impl LoginRefusal {
             Self::UnrecognizedToken(reason) | Self::InvalidToken(reason) => {
                 format!("invalid token: {reason}")
             }
-            Self::Unavailable => "an authentication backend is unavailable".to_owned(),
+            Self::Unavailable | Self::Undecided => {
+                "an authentication backend is unavailable".to_owned()
+            }
             Self::LoopbackOnly => format!("user '{user}' can only connect via localhost"),
         }
     }

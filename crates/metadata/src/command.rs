@@ -181,7 +181,8 @@ pub enum Command {
         id: u64,
         boot: u64,
     },
-    /// Deletes the exclusive queues of the MQTT sessions on an unreachable node.
+    /// Deletes the exclusive queues of the MQTT sessions on an unreachable node. Only the logs of
+    /// version 0.3.0 contain it.
     EndCleanSessions {
         node: u64,
     },

@@ -43,10 +43,14 @@ pub enum DiscardReason {
     Duplicate,
     /// Removed from a stream before a consumer read it; counted for each such consumer.
     StreamRetention,
+    /// Routed to an exclusive or transient queue on an unreachable node; acked in confirm mode.
+    TemporaryQueueSkipped,
+    /// Nacked, because the node was cut off from the majority for `quorum_queue.publish_timeout`.
+    NoMajority,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 21] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -66,6 +70,8 @@ impl DiscardReason {
         Self::DelayedCancelled,
         Self::Duplicate,
         Self::StreamRetention,
+        Self::TemporaryQueueSkipped,
+        Self::NoMajority,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -94,6 +100,8 @@ impl DiscardReason {
             Self::DelayedCancelled => "delayed_cancelled",
             Self::Duplicate => "duplicate",
             Self::StreamRetention => "stream_retention",
+            Self::TemporaryQueueSkipped => "temporary_queue_skipped",
+            Self::NoMajority => "no_majority",
         }
     }
 }

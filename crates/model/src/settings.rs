@@ -117,6 +117,6 @@ pub struct Retention {
     pub max_bytes: Option<u64>,
     /// Time since arrival (`x-max-age`).
     pub max_age: Option<Millis>,
-    /// While set, nothing is removed. `max_bytes` still bounds the unit that will be removed later.
+    /// While set, nothing is removed. Only version 0.3.0 sets it, and its logs must replay unchanged.
     pub is_suspended: bool,
 }

@@ -11,9 +11,7 @@ use metadata::objects::user::{HashingAlgorithm, User};
 use model::cursor::{Cursor, SeqRange};
 use model::id::{NodeId, Seq};
 use model::message::Message;
-use queue_shard::command::{
-    ConfirmTarget, Enqueue, Forwarding, MoveCommand, MoveStep, QueueCounts, QueueOp,
-};
+use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply;
 use runtime::memory::MemoryBudget;
@@ -111,7 +109,7 @@ impl MoveHost for Mutex<Queues> {
                         ready,
                         consumers: 0,
                         is_draining: false,
-                        forwarding: Forwarding::CaughtUp,
+                        is_forwarding: false,
                     };
                     reply_to.send(Reply::Counted(counts));
                 }

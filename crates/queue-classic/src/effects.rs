@@ -4,8 +4,7 @@ use client_api::request::{CreditRequest, Event};
 use model::cancel::CancelReason;
 use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
-use queue_shard::command::DeleteConditions;
-use queue_shard::context::ShardContext;
+use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::forwarder::Cause;
 
 use super::outgoing::PendingDelivery;
@@ -84,7 +83,7 @@ impl ClassicQueue {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
                 Effect::ActiveChanged { consumer } => self.active_consumer = consumer,
-                Effect::Expired => cx.request_delete(self.spec.id, DeleteConditions::EXPIRED),
+                Effect::Expired => cx.request_delete(self.spec.id, DeleteRequest::Expired),
                 // Cancelled consumers must receive their pending deliveries first.
                 Effect::LastConsumerGone if !self.cancelling.is_empty() => {
                     self.last_consumer_gone = true;

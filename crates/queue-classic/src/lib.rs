@@ -352,14 +352,9 @@ impl ClassicQueue {
         }
     }
 
-    /// Stops the queue in `term` if the conditions hold. The caller drops the queue once
-    /// `try_finish_delete` returns `true`.
-    pub fn delete(
-        &mut self,
-        cx: &mut ShardContext,
-        conditions: DeleteConditions,
-        term: u64,
-    ) -> DeleteResult {
+    /// Stops the queue if the conditions hold. The caller drops the queue once `try_finish_delete`
+    /// returns `true`.
+    pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {
         // These messages are no longer ready, but clients have not received them.
         if conditions.empty
             && (self.outgoing.has_retained() || self.outgoing.gets().next().is_some())
@@ -378,10 +373,10 @@ impl ClassicQueue {
         let result = match self.apply(cx, command) {
             CoreReply::InUse => DeleteResult::InUse,
             CoreReply::NotEmpty => DeleteResult::NotEmpty,
-            CoreReply::Count(ready) => DeleteResult::Stopped { ready, term },
-            _ => DeleteResult::Stopped { ready: 0, term },
+            CoreReply::Count(ready) => DeleteResult::Deleted(ready),
+            _ => DeleteResult::Deleted(0),
         };
-        if matches!(result, DeleteResult::Stopped { .. }) {
+        if matches!(result, DeleteResult::Deleted(_)) {
             for pending in self.outgoing.drain() {
                 if let PendingDelivery::Get { reply_to, .. } = pending {
                     reply_to.send(Reply::Empty);
@@ -424,15 +419,7 @@ impl ClassicQueue {
     /// Applies changed settings or a new dead-letter target.
     pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         self.spec = spec;
-        self.sync_settings(cx);
-    }
-
-    /// Gives the state machine the settings of the queue, without discards if they may be outdated.
-    pub(crate) fn sync_settings(&mut self, cx: &mut ShardContext) {
-        let mut settings = queue_settings(&self.spec);
-        if cx.is_outdated {
-            settings.suspend_discards();
-        }
+        let settings = queue_settings(&self.spec);
         if *self.state_machine.settings() != settings {
             self.apply(cx, CoreCommand::Configure(settings));
         }

@@ -1,19 +1,18 @@
 //! The [`QueueType`] of the classic queues that a shard stores in its own journal.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
-use model::time::{Millis, Timestamp};
 use queue_core::command::Command as CoreCommand;
 use queue_shard::command::{
     DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent,
     send_reply,
 };
-use queue_shard::context::ShardContext;
+use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::discards::DiscardReason;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
 use queue_shard::rpc::command::QueueCommand;
@@ -27,9 +26,6 @@ use crate::ClassicQueue;
 use crate::paging::PagesRead;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
-
-/// How long a stopped queue waits for its removal from the metadata before it requests that itself.
-const REMOVAL_TIMEOUT: Millis = Millis(5000);
 
 /// The [`QueueOp::Internal`] events of a local classic queue.
 #[derive(Debug)]
@@ -66,9 +62,8 @@ pub struct ClassicQueues {
     pub(super) queues: HashMap<QueueId, Box<ClassicQueue>>,
     /// Deleted queues that are still forwarding dead letters.
     deleted: HashMap<QueueId, Box<ClassicQueue>>,
-    /// Queues that have stopped for their deletion and are still in the metadata, with the time at
-    /// which this node requests their removal.
-    pub(super) stopped: HashMap<QueueId, Timestamp>,
+    /// Queues that have stopped for their deletion and are still in the metadata.
+    pub(super) stopped: HashSet<QueueId>,
     pub(super) transport: Arc<dyn QueueTransport>,
     pub(super) remote_clients: RemoteClients,
     /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
@@ -94,7 +89,7 @@ impl ClassicQueues {
             newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
             queues: restored.into_iter().map(|queue| (queue.spec.id, Box::new(queue))).collect(),
             deleted: HashMap::new(),
-            stopped: HashMap::new(),
+            stopped: HashSet::new(),
             transport,
             remote_clients: RemoteClients::default(),
             is_paired: false,
@@ -115,12 +110,6 @@ impl ClassicQueues {
         let queue = self.queues.get_mut(&id)?;
         cx.mark_dirty(id, &mut queue.dirty);
         Some(queue)
-    }
-
-    fn sync_settings(&mut self, cx: &mut ShardContext, id: QueueId) {
-        if let Some(queue) = self.mark_dirty(cx, id) {
-            queue.sync_settings(cx);
-        }
     }
 
     /// Runs `action` on a queue, even if it is deleted and only forwarding its remaining dead
@@ -157,10 +146,15 @@ impl ClassicQueues {
         command: QueueCommand,
         reply_to: ReplyTo,
     ) {
-        if let QueueCommand::Delete(conditions) = command {
-            return self.delete(cx, id, conditions, reply_to);
-        }
-        let Some(queue) = self.queues.get_mut(&id) else { return reply_to.send(Reply::NoQueue) };
+        let Some(queue) = self.queues.get_mut(&id) else {
+            return reply_to.send(match command {
+                QueueCommand::Count if self.stopped.contains(&id) => Reply::Stopped,
+                QueueCommand::Delete(_) if self.stopped.contains(&id) => {
+                    Reply::Deleted(DeleteResult::Deleted(0))
+                }
+                _ => Reply::NoQueue,
+            });
+        };
         if !matches!(command, QueueCommand::Count) {
             cx.mark_dirty(id, &mut queue.dirty);
         }
@@ -205,51 +199,21 @@ impl ClassicQueues {
                 ready: queue.ready(),
                 consumers: queue.consumers.len() as u64,
                 is_draining: queue.state_machine.is_draining(),
-                forwarding: queue.forwarder.state(cx),
+                is_forwarding: queue.forwarder.is_forwarding(),
             })),
+            QueueCommand::Delete(conditions) => {
+                let result = queue.delete(cx, conditions);
+                if let DeleteResult::Deleted(_) = result {
+                    self.on_deleted(cx, id);
+                    self.stopped.insert(id);
+                    let term = self.transport.local_boot().boot;
+                    cx.request_delete(id, DeleteRequest::Stopped { term });
+                }
+                reply_to.send(Reply::Deleted(result));
+            }
             // The other commands are for queues with a Raft group, or have their own entry points.
             _ => {}
         }
-    }
-
-    /// Stops a queue if the conditions hold. A request without `reply_to` reports that the queue has
-    /// been removed from the metadata.
-    fn delete(
-        &mut self,
-        cx: &mut ShardContext,
-        id: QueueId,
-        conditions: DeleteConditions,
-        reply_to: ReplyTo,
-    ) {
-        let term = self.transport.local_boot().boot;
-        let had_stopped = self.stopped.remove(&id).is_some();
-        let result = match self.mark_dirty(cx, id) {
-            Some(queue) => queue.delete(cx, conditions, term),
-            None if had_stopped => DeleteResult::Stopped { ready: 0, term },
-            None => return reply_to.send(Reply::NoQueue),
-        };
-        if let DeleteResult::Stopped { .. } = result {
-            self.on_deleted(cx, id);
-            if !matches!(reply_to, ReplyTo::None) {
-                self.await_removal(cx, id);
-            }
-        }
-        reply_to.send(Reply::Deleted(result));
-    }
-
-    fn await_removal(&mut self, cx: &mut ShardContext, id: QueueId) {
-        let deadline = cx.now + REMOVAL_TIMEOUT;
-        self.stopped.insert(id, deadline);
-        cx.set_deadline(id, &mut None, Some(deadline));
-    }
-
-    fn tick_deleted(&mut self, cx: &mut ShardContext, id: QueueId) {
-        if self.stopped.get(&id).is_some_and(|deadline| *deadline <= cx.now) {
-            // The strictest conditions, in case the queue fails over and runs again.
-            cx.request_delete(id, DeleteConditions::EXPIRED);
-            self.await_removal(cx, id);
-        }
-        self.with_live_or_deleted(cx, id, |_, _| ());
     }
 
     /// Keeps a deleted queue only until it has forwarded its dead letters.
@@ -271,7 +235,7 @@ impl QueueType for ClassicQueues {
         let id = spec.id;
         self.queues.entry(id).or_insert_with(|| Box::new(ClassicQueue::new(spec, cx.now)));
         self.newest_queue = self.newest_queue.max(id);
-        self.sync_settings(cx, id);
+        self.mark_dirty(cx, id);
     }
 
     fn publish(
@@ -332,7 +296,7 @@ impl QueueType for ClassicQueues {
                     queue.deadline = None;
                     queue.apply(cx, CoreCommand::Tick);
                 }
-                None => self.tick_deleted(cx, id),
+                None => self.with_live_or_deleted(cx, id, |_, _| ()),
             },
             QueueOp::Resume => {
                 // The queue's turn to reserve memory ends with this operation.
@@ -369,20 +333,20 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            QueueOp::Remove | QueueOp::Response(_) => {}
+            QueueOp::Remove => {
+                self.stopped.remove(&id);
+                if let Some(queue) = self.mark_dirty(cx, id) {
+                    queue.delete(cx, DeleteConditions::default());
+                    self.on_deleted(cx, id);
+                }
+            }
+            QueueOp::Response(_) => {}
         }
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
-            ShardEvent::LeaseChanged => {
-                let mut ids = self.queue_ids();
-                ids.sort_unstable();
-                for id in ids {
-                    self.sync_settings(cx, id);
-                }
-            }
             ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
         }
     }

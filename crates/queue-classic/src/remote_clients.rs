@@ -17,9 +17,7 @@ use client_api::request::{CreditRequest, Event};
 use model::cancel::CancelReason;
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use queue_shard::command::{
-    ConfirmTarget, ConsumeRequest, Content, DeleteResult, Enqueue, MoveCommand, QueueOp,
-};
+use queue_shard::command::{ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, QueueOp};
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
@@ -144,19 +142,14 @@ impl ClassicQueues {
     ) {
         let is_known = self.queues.contains_key(&queue);
         let may_be_declared = self.is_paired || queue > self.newest_queue;
-        if !is_known && may_be_declared && !self.stopped.contains_key(&queue) {
+        if !is_known && may_be_declared && !self.stopped.contains(&queue) {
             // The sender can apply a declaration before this node does. It resends the commands, or
             // learns from the metadata that the queue was deleted.
             return;
         }
-        let must_wait = |request: &CommandRequest| {
-            let queue = self.queues.get(&queue);
-            queue.is_some_and(|queue| request.must_wait(queue.spec.settings.limits_digest(), cx))
-        };
         let batches = match CommandRequest::decode(batch) {
             // Numbers are kept only for one term, and the addressed term may have applied these.
             Ok(request) if request.term != self.transport.local_boot().boot => return,
-            Ok(request) if must_wait(&request) => return,
             request => request.and_then(|request| command::read_batches(request.batches)),
         };
         let batches = match batches {
@@ -196,8 +189,9 @@ impl ClassicQueues {
                         let Some((accepted, durable)) = self.enqueue_remote(cx, queue, publish)
                         else {
                             // The sender confirms once its metadata shows the deletion.
-                            let reply = Reply::Deleted(DeleteResult::NoQueue);
-                            response.events.push(QueueEvent::Reply { number, reply });
+                            response
+                                .events
+                                .push(QueueEvent::Reply { number, reply: Reply::Stopped });
                             continue;
                         };
                         needs_sync |= durable;
@@ -360,7 +354,7 @@ mod tests {
         commands: &[QueueCommand],
     ) {
         let term = queues.transport.local_boot().boot;
-        let mut batch = bytes::BytesMut::from([term.to_le_bytes(), [0; 8]].as_flattened());
+        let mut batch = bytes::BytesMut::from(term.to_le_bytes().as_slice());
         command::write_batch(
             &mut batch,
             NodeBoot { node: NodeId(2), boot: 1 },

@@ -137,7 +137,7 @@ impl RpcQueue for RemoteQueue {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
-            ShardEvent::NodeTimedOut(_) | ShardEvent::LeaseChanged => {}
+            ShardEvent::NodeTimedOut(_) => {}
         }
     }
 
@@ -151,7 +151,7 @@ impl RpcQueue for RemoteQueue {
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
         self.proxy.client.skip_finished_commands();
-        while let Some((leader, batch)) = self.proxy.next_request() {
+        while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
                 self.send_to_journal(batch);
             } else {

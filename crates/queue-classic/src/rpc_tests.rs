@@ -17,8 +17,7 @@ use queue_core::command::MAX_CUT_OFF_TIME;
 use queue_core::settings::{Semantics, Settings};
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
-    Batch, Command, ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep,
-    QueueOp, ShardEvent,
+    ConfirmTarget, ConsumeRequest, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
@@ -374,15 +373,16 @@ async fn a_publish_to_an_unknown_queue_is_confirmed_only_once_the_queue_is_remov
 }
 
 #[tokio::test]
-async fn a_publish_waits_for_new_settings_that_are_still_in_the_inbox() {
-    let mut fixture = Fixture::new(QUEUE);
-    let limited = Settings { max_length: Some(0), ..Settings::new(Semantics::Classic) };
-    let outdated = Box::new(QueueSpec { settings: limited.into(), ..spec(QUEUE) });
-    fixture.home.handle(&mut fixture.cx, QUEUE, QueueOp::Configure(outdated));
-    fixture.cx.inbox.post(Batch::single(Command::configure(Box::new(spec(QUEUE)))));
-    fixture.publish(1);
-    fixture.exchange();
-    assert_eq!(fixture.take_confirmed(), [0; 0]);
+async fn the_loss_of_the_home_node_fails_a_publish_only_if_the_queue_is_durable() {
+    for (durable, confirmed) in [(true, vec![]), (false, vec![1])] {
+        let mut fixture = Fixture::new(QUEUE);
+        let endpoint = Endpoint(NodeBoot { node: NodeId(2), boot: 1 }, Arc::clone(&fixture.link));
+        fixture.remote = RpcQueues::new(Arc::new(endpoint) as Arc<dyn QueueTransport>);
+        fixture.remote.open(&mut fixture.cx, QueueSpec { durable, ..spec(QUEUE) });
+        fixture.publish(1);
+        fixture.remote.on_shard_event(&mut fixture.cx, ShardEvent::NodeDisconnected(HOME.node));
+        assert_eq!(fixture.take_confirmed(), confirmed);
+    }
 }
 
 #[tokio::test]

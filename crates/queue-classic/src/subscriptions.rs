@@ -3,8 +3,8 @@
 use client_api::request::{ChannelId, Error, Event, Flow, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
 use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply, Subscription};
-use queue_shard::command::{ConsumeRequest, ConsumeResult, DeleteConditions, Settlement};
-use queue_shard::context::ShardContext;
+use queue_shard::command::{ConsumeRequest, ConsumeResult, Settlement};
+use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::credit::BaseCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
@@ -164,7 +164,7 @@ impl ClassicQueue {
     }
 
     pub(super) fn request_auto_delete(&self, cx: &ShardContext) {
-        cx.request_delete(self.spec.id, DeleteConditions::UNUSED);
+        cx.request_delete(self.spec.id, DeleteRequest::Unused);
     }
 
     /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].

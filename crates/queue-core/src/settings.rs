@@ -115,16 +115,6 @@ impl Settings {
         self.at_least_once && self.dead_letter && supported
     }
 
-    /// Lifts the limits that remove messages, and keeps the other removed messages as dead letters.
-    pub fn suspend_discards(&mut self) {
-        // Classic queues count deliveries only while they have a limit.
-        let delivery_limit = self.delivery_limit.map(|_| u32::MAX);
-        *self = Self { dead_letter: true, delivery_limit, ..self.clone().normalize() };
-        if self.overflow == Overflow::DropHead {
-            (self.max_length, self.max_length_bytes) = (None, None);
-        }
-    }
-
     /// Whether a publish that exceeds the length limits is dead-lettered as well as refused.
     pub fn dead_letters_refusals(&self) -> bool {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx

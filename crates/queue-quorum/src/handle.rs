@@ -89,7 +89,7 @@ impl ClusterStatus for NodeClusterHandle {
     }
 
     fn has_current_metadata(&self) -> bool {
-        self.cluster.read_lease().is_valid()
+        self.cluster.has_current_metadata()
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {

@@ -12,7 +12,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::queue::Queue;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
-use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
+use queue_shard::command::{Batch, Command, InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Admission;
 use queue_shard::rpc::client::{Leader, Waiter};
@@ -96,7 +96,7 @@ pub enum RaftEvent {
 /// Delay before an entry that the Raft host did not accept is proposed again.
 const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
-/// How often the queue checks for the disk space or the settings that it waits for.
+/// How often the queue checks for the disk space that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
@@ -224,14 +224,9 @@ impl QuorumQueue {
 
     /// Handles command batches addressed to this node as the leader. Their term does not matter,
     /// because the log deduplicates them across terms.
-    fn on_commands(&mut self, cx: &ShardContext, request: Bytes, is_local: bool) {
+    fn on_commands(&mut self, request: Bytes) {
         let Some(replica) = &mut self.replica else { return };
-        let result = CommandRequest::decode(request).and_then(|request| {
-            if !is_local && request.must_wait(replica.limits_digest(&self.proxy.spec), cx) {
-                return Ok(());
-            }
-            replica.on_commands(request.batches)
-        });
+        let result = CommandRequest::decode(request).and_then(|it| replica.on_commands(it.batches));
         if let Err(error) = result {
             tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
                 "dropping a malformed command batch");
@@ -239,32 +234,19 @@ impl QuorumQueue {
     }
 
     /// Handles a node connecting, which may make the queue reachable again.
-    fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
+    fn on_node_up(&mut self, node: NodeBoot) {
         self.lost_nodes.remove(&node.node);
         self.reconnect_deadlines.remove(&node.node);
         if let Some(replica) = &mut self.replica {
             replica.on_node_up(node);
         }
         self.upgrade_machine_version();
-        // An earlier attempt may have failed because the metadata group had no majority.
-        self.finish_deletion(cx);
     }
 
     /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
     fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
             self.proxy.client.set_leader(cx.now, None);
-        }
-        self.finish_deletion(cx);
-    }
-
-    /// On the leader, removes a deleted queue from the metadata. The deleting node normally does
-    /// this, but may fail first.
-    fn finish_deletion(&self, cx: &mut ShardContext) {
-        let is_deleted =
-            self.replica.as_ref().is_some_and(|replica| replica.machine().is_deleted());
-        if is_deleted && self.leader_term().is_some() {
-            cx.request_delete(self.proxy.spec.id, DeleteConditions::default());
         }
     }
 
@@ -334,11 +316,11 @@ impl QuorumQueue {
             }
             RaftEvent::Role(Role::Leader { term }) => {
                 replica.become_leader(term, &self.proxy.spec);
+                replica.request_removal(cx, self.proxy.spec.id);
                 let leader = Leader { node: self.proxy.client.local_boot().node, term };
                 self.proxy.client.set_leader(cx.now, Some(leader));
                 self.check_holder_nodes(cx);
                 self.upgrade_machine_version();
-                self.finish_deletion(cx);
                 return Some(leader);
             }
             RaftEvent::Role(Role::Follower { term, leader }) => {
@@ -481,9 +463,7 @@ impl QuorumQueue {
         let client = self.proxy.next_deadline(cx);
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
         let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
-        let is_waiting = self.proxy.client.is_holding_publishes()
-            || (!cx.is_outdated && self.replica.as_ref().is_some_and(Replica::awaits_metadata));
-        let poll = is_waiting.then(|| cx.now + POLL_INTERVAL);
+        let poll = self.proxy.client.is_holding_publishes().then(|| cx.now + POLL_INTERVAL);
         let deadlines = [machine, replica_retry, proposal_retry, flush, client, poll];
         deadlines.into_iter().flatten().chain(reconnect_deadlines).min()
     }
@@ -569,7 +549,7 @@ impl RpcQueue for QuorumQueue {
                 self.proxy.handle(cx, QueueOp::Consume(consume));
             }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
-            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(cx, batch, false),
+            (QueueOp::RemoteCommands { batch }, _) => self.on_commands(batch),
             (QueueOp::Browse(request), Some(replica)) => {
                 // The client can learn of a new leader before the local replica steps down.
                 if self.proxy.client.leader().map(|leader| leader.term) == replica.leader_term() {
@@ -635,10 +615,9 @@ impl RpcQueue for QuorumQueue {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
+            ShardEvent::NodeUp(node) => self.on_node_up(node),
             ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
             ShardEvent::NodeTimedOut(node) => self.on_node_timed_out(node),
-            ShardEvent::LeaseChanged => {}
         }
     }
 
@@ -648,9 +627,6 @@ impl RpcQueue for QuorumQueue {
         }
         let local = self.proxy.client.local_boot();
         if let Some(replica) = &mut self.replica {
-            let may_be_outdated =
-                cx.is_outdated || (replica.awaits_metadata() && cx.inbox.has_pending_settings());
-            replica.sync_settings(&self.proxy.spec, may_be_outdated);
             replica.poll(cx, &*self.host, &self.proxy.spec);
         }
         loop {
@@ -658,10 +634,10 @@ impl RpcQueue for QuorumQueue {
             if self.proxy.client.has_unsent_commands() {
                 self.update_send_window(cx);
             }
-            while let Some((leader, batch)) = self.proxy.next_request() {
+            while let Some((leader, batch)) = self.proxy.client.next_batch() {
                 progressed = true;
                 if leader.node == local.node {
-                    self.on_commands(cx, batch, true);
+                    self.on_commands(batch);
                 } else {
                     self.host.send_commands(leader.node, self.proxy.spec.id, batch);
                 }
@@ -691,7 +667,7 @@ impl RpcQueue for QuorumQueue {
         let cut_off_at = self.proxy.cancel_if_cut_off(cx, timeout, is_leader);
         // An unavailable queue must not slow down the others.
         let client = &self.proxy.client;
-        let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);
+        let is_available = client.is_available(cx.now);
         self.in_flight.resize(if is_available { client.in_flight_bytes() as u64 } else { 0 });
         cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {

@@ -42,8 +42,8 @@ use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
 use queue_shard::cc_bcc;
-use queue_shard::command::{DeleteConditions, Settlement};
-use queue_shard::context::ShardContext;
+use queue_shard::command::Settlement;
+use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::dead_letter::with_header;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{Cause, Forwarder};
@@ -52,7 +52,6 @@ use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::rpc::command::{self, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_shard::rpc::version::{self, FormatError};
-use queue_shard::settings::TypeSettings;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use raft::api::CommittedEntry;
@@ -89,18 +88,6 @@ impl Outgoing {
     }
 }
 
-/// Which settings a leader applies. An outdated limit would discard confirmed messages.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum SettingsSync {
-    /// Those of its node.
-    #[default]
-    Done,
-    /// Those of a new leader's node differ from those in the log, and either can be outdated.
-    Unknown,
-    /// The last known settings, which have this digest, without discards.
-    Suspended { limits_digest: u64 },
-}
-
 /// Volatile state of the leader for one term.
 #[derive(Debug, Default)]
 struct LeaderState {
@@ -122,7 +109,6 @@ struct LeaderState {
     internal_commands: Vec<QueueCommand>,
     /// Settings that make no difference until the next command, and are deferred until then.
     deferred_configure: Option<QueueCommand>,
-    settings_sync: SettingsSync,
     /// A version upgrade, deferred until the next command.
     pending_version: Option<u8>,
     /// Responses to send at the next flush.
@@ -144,12 +130,6 @@ struct LeaderState {
 }
 
 impl LeaderState {
-    fn suspend_discards(&mut self, known: &TypeSettings) {
-        self.settings_sync = SettingsSync::Suspended { limits_digest: known.limits_digest() };
-        self.internal_commands.retain(|it| !matches!(it, QueueCommand::Configure(_)));
-        self.deferred_configure = Some(QueueCommand::configure(&known.clone().without_discards()));
-    }
-
     /// The number and total size of the pending batches that make up the next entry.
     ///
     /// A batch above the target size is a single large message. It gets an entry of its own,
@@ -288,9 +268,6 @@ impl Replica {
         self.reported = self.counters();
         let target_entry_bytes = command::target_entry_bytes(&spec.settings).min(self.entry_limit);
         let mut leader = LeaderState { term, target_entry_bytes, ..LeaderState::default() };
-        if self.machine.settings().is_some_and(|settings| *settings != spec.settings) {
-            leader.settings_sync = SettingsSync::Unknown;
-        }
         if spec.settings.can_expire() {
             // Restart the expiry timer: clients could not use the queue during the election.
             leader.internal_commands.push(QueueCommand::Touch);
@@ -305,37 +282,12 @@ impl Replica {
         self.configure(spec);
     }
 
-    /// Whether the leader has yet to apply the settings of its node.
-    pub(crate) fn awaits_metadata(&self) -> bool {
-        self.leader.as_ref().is_some_and(|it| it.settings_sync != SettingsSync::Done)
-    }
-
-    /// The [digest](TypeSettings::limits_digest) of the last known settings.
-    pub(crate) fn limits_digest(&self, spec: &QueueSpec) -> u64 {
-        match self.leader.as_ref().map(|leader| leader.settings_sync) {
-            Some(SettingsSync::Suspended { limits_digest }) => limits_digest,
-            _ => self.machine.settings().unwrap_or(&spec.settings).limits_digest(),
+    /// On the leader of a deleted queue, asks for its removal from the metadata. Each new leader asks
+    /// again, because the node of the last one may have failed.
+    pub(crate) fn request_removal(&self, cx: &ShardContext, queue: QueueId) {
+        if self.leader.is_some() && self.machine.is_deleted() {
+            cx.request_delete(queue, DeleteRequest::Stopped { term: 0 });
         }
-    }
-
-    /// Suspends discards while `spec` may be outdated, and proposes it afterwards. Must precede
-    /// [`Self::next_proposal`].
-    pub(crate) fn sync_settings(&mut self, spec: &QueueSpec, may_be_outdated: bool) {
-        let Some(leader) = &mut self.leader else { return };
-        let known = match (leader.settings_sync, may_be_outdated) {
-            (SettingsSync::Done, false) | (SettingsSync::Suspended { .. }, true) => return,
-            (_, false) => {
-                leader.settings_sync = SettingsSync::Done;
-                return self.configure(spec);
-            }
-            (SettingsSync::Done, true) => &spec.settings,
-            (SettingsSync::Unknown, true) => {
-                // An earlier leader may have suspended the same settings.
-                let suspended = spec.settings.clone().without_discards();
-                self.machine.settings().filter(|it| **it != suspended).unwrap_or(&spec.settings)
-            }
-        };
-        leader.suspend_discards(known);
     }
 
     /// Drops the leader state. Clients resend their pending commands to the next leader.
@@ -404,11 +356,6 @@ impl Replica {
         // An earlier change may be uncommitted, and this one may revert it.
         let may_change = self.has_unapplied_commands();
         let Some(leader) = &mut self.leader else { return };
-        match leader.settings_sync {
-            SettingsSync::Done => {}
-            SettingsSync::Unknown => return,
-            SettingsSync::Suspended { .. } => return leader.suspend_discards(&spec.settings),
-        }
         let configure = QueueCommand::configure(&spec.settings);
         leader.internal_commands.retain(|it| !matches!(it, QueueCommand::Configure(_)));
         leader.deferred_configure = None;
@@ -614,12 +561,13 @@ impl Replica {
                     self.push_event(spec.id, sender, QueueEvent::Refused { number });
                 }
                 Output::Reply { sender, number, mut reply } => {
-                    if let Reply::Purged(count) = &mut reply {
-                        *count += std::mem::take(&mut purged_letters);
-                    } else if let (Reply::Counted(counts), Some(leader)) =
-                        (&mut reply, &self.leader)
-                    {
-                        counts.forwarding = leader.forwarder.state(cx);
+                    match (&mut reply, &self.leader) {
+                        (Reply::Purged(count), _) => *count += std::mem::take(&mut purged_letters),
+                        (Reply::Counted(counts), Some(leader)) => {
+                            counts.is_forwarding = leader.forwarder.is_forwarding();
+                        }
+                        (Reply::Deleted(_), _) => self.request_removal(cx, spec.id),
+                        _ => {}
                     }
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }
@@ -726,7 +674,7 @@ impl Replica {
             }
             Effect::Expired => {
                 if self.leader.is_some() {
-                    cx.request_delete(queue, DeleteConditions::EXPIRED);
+                    cx.request_delete(queue, DeleteRequest::Expired);
                 }
             }
         }

@@ -40,9 +40,7 @@ use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
 use queue_core::queue::browse::HolderId;
 use queue_core::settings::{Semantics, Settings};
-use queue_shard::command::{
-    ConsumeResult, DeleteConditions, DeleteResult, Forwarding, QueueCounts,
-};
+use queue_shard::command::{ConsumeResult, DeleteConditions, DeleteResult, QueueCounts};
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::ForwardProgress;
 use queue_shard::rpc::command::{
@@ -137,7 +135,7 @@ pub struct QueueStateMachine {
     /// The highest entry timestamp so far, which keeps time monotonic.
     timestamp: Timestamp,
     /// The queue was deleted, and the deleting node is about to remove it from the metadata. Until
-    /// then, requests find no queue. Publishes are answered with [`DeleteResult::NoQueue`]; the
+    /// then, requests find no queue. Publishes are answered with [`Reply::Stopped`]; the
     /// publisher's node confirms them after the removal.
     is_deleted: bool,
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
@@ -422,7 +420,7 @@ impl QueueStateMachine {
             _ if was_refused && command.is_publish() => {
                 return cx.outputs.push(Output::Refused { sender, number });
             }
-            QueueCommand::Publish(_) if self.is_deleted => Reply::Deleted(DeleteResult::NoQueue),
+            QueueCommand::Publish(_) if self.is_deleted => Reply::Stopped,
             // A refused delete changed nothing, so it is safe to evaluate it again.
             QueueCommand::Delete(_) if was_refused => return self.apply_command(cx, command),
             QueueCommand::Attach { consumers, received } => {
@@ -574,7 +572,7 @@ impl QueueStateMachine {
         let seq = self.last_seq;
         if self.is_deleted {
             cx.outputs.push(Output::Dropped { seq });
-            return cx.reply(Reply::Deleted(DeleteResult::NoQueue));
+            return cx.reply(Reply::Stopped);
         }
         let key = self.deduplication().and_then(|settings| PublishKey::new(settings, &publish));
         if key.is_some_and(|key| self.is_duplicate(key)) {
@@ -655,18 +653,13 @@ impl QueueStateMachine {
 
     fn count_reply(&self) -> Reply {
         if self.is_deleted {
-            return Reply::Empty;
+            return Reply::Stopped;
         }
         let consumers = self.subscriptions.len() as u64;
         let is_draining = self.queue().is_some_and(Queue::is_draining);
         let ready = self.store.ready_count();
         // Only the leader forwards, and it completes the reply.
-        Reply::Counted(QueueCounts {
-            ready,
-            consumers,
-            is_draining,
-            forwarding: Forwarding::CaughtUp,
-        })
+        Reply::Counted(QueueCounts { ready, consumers, is_draining, is_forwarding: false })
     }
 
     fn detach(&mut self, cx: &mut Context<'_>, detach: &Detach) {

@@ -212,7 +212,7 @@ impl RpcQueue for StreamQueue {
         match event {
             // Requests or responses may have been lost with the link.
             ShardEvent::NodeUp(_) | ShardEvent::NodeDisconnected(_) => self.reads.restart(),
-            ShardEvent::NodeTimedOut(_) | ShardEvent::LeaseChanged => {}
+            ShardEvent::NodeTimedOut(_) => {}
         }
         if let ShardEvent::NodeUp(_) = event {
             self.consumers.on_node_up(cx.now);

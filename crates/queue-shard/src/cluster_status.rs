@@ -14,7 +14,7 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Whether a routing table that is loaded after this call contains every completed binding.
+    /// Whether this node has applied every completed change of the metadata.
     fn has_current_metadata(&self) -> bool;
 
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.

@@ -119,8 +119,7 @@ pub enum QueueOp {
     Consume(Box<ConsumeRequest>),
     /// Applies an updated spec, for example after a policy change.
     Configure(Box<QueueSpec>),
-    /// Drops a queue whose metadata record was deleted. Local classic queues use
-    /// [`QueueCommand::Delete`].
+    /// Drops a queue whose metadata record was deleted.
     Remove,
     /// Requests the statistics of one queue.
     View { reply_tx: oneshot::Sender<Option<QueueView>> },
@@ -153,8 +152,6 @@ pub enum ShardEvent {
     NodeDisconnected(NodeId),
     /// A disconnected node has terminated or outlasted its grace period: removes its consumers.
     NodeTimedOut(NodeId),
-    /// [`ShardContext::is_outdated`](crate::context::ShardContext::is_outdated) has changed.
-    LeaseChanged,
 }
 
 /// Sends a reply, ignoring a dropped receiver.
@@ -251,6 +248,12 @@ impl ConfirmTarget {
         };
         !requires_queue && !connection.is_some_and(ConnectionHandle::is_shovel)
     }
+
+    /// Whether a publish is confirmed without a temporary queue that cannot be reached. The rule is
+    /// that for a deleted queue, except that a shovel must not repeat a message for its other queues.
+    pub(crate) fn may_skip_queue(&self, connection: Option<&ConnectionHandle>) -> bool {
+        self.accepts_deleted_queue(connection.filter(|_| !matches!(self, Self::Fanout(_))))
+    }
 }
 
 /// How a delivered message is settled.
@@ -336,17 +339,11 @@ impl DeleteConditions {
 /// The result of [`QueueCommand::Delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeleteResult {
-    /// The deletion is in the queue's Raft log. Contains the number of ready messages dropped.
+    /// The queue has stopped, and has dropped this number of ready messages. It asks for its own
+    /// removal from the metadata.
     Deleted(u64),
     InUse,
     NotEmpty,
-    NoQueue,
-    /// A classic queue has stopped and dropped its `ready` messages. While it is in the metadata, it
-    /// starts again in the next term: the next boot of its home node, or activation of its journal.
-    Stopped {
-        ready: u64,
-        term: u64,
-    },
 }
 
 /// The counts reported in `queue.declare-ok`.
@@ -358,14 +355,6 @@ pub struct QueueCounts {
     ///
     /// [`Queue::is_draining`]: queue_core::queue::Queue::is_draining
     pub is_draining: bool,
-    pub forwarding: Forwarding,
-}
-
-/// Whether dead letters wait to be routed or confirmed. A purge or deletion could drop them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Forwarding {
-    CaughtUp,
-    Behind,
-    /// They wait until the queue's node has a read lease.
-    Suspended,
+    /// Whether dead letters wait to be routed or confirmed. A purge or deletion could drop them.
+    pub is_forwarding: bool,
 }

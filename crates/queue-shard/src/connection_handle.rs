@@ -61,21 +61,29 @@ impl ConnectionHandle {
 #[derive(Debug, Default)]
 pub struct InFlightBytes {
     bytes: AtomicUsize,
-    /// The total of the connection's virtual host.
-    vhost_bytes: OnceLock<Arc<AtomicUsize>>,
+    /// The part of `bytes` that is assumed to wait for an unavailable queue.
+    stalled: AtomicUsize,
+    vhost: OnceLock<Arc<VhostBytes>>,
     waiting: AtomicBool,
     released: Notify,
 }
 
+/// The sums over the [`InFlightBytes`] of a virtual host.
+#[derive(Debug, Default)]
+struct VhostBytes {
+    total: AtomicUsize,
+    stalled: AtomicUsize,
+}
+
 /// The total of the [`InFlightBytes`] of each virtual host on a node.
 #[derive(Debug, Default)]
-pub struct InFlightTotals(Mutex<BTreeMap<String, Arc<AtomicUsize>>>);
+pub struct InFlightTotals(Mutex<BTreeMap<String, Arc<VhostBytes>>>);
 
 impl InFlightTotals {
     /// The bytes that are in flight, including those of closed connections.
     pub fn bytes(&self, vhost: &str) -> usize {
         let totals = self.0.lock().expect("totals lock poisoned");
-        totals.get(vhost).map_or(0, |total| total.load(Ordering::Relaxed))
+        totals.get(vhost).map_or(0, |vhost| vhost.total.load(Ordering::Relaxed))
     }
 
     /// Counts a connection, which must not have published yet.
@@ -84,7 +92,7 @@ impl InFlightTotals {
         if !totals.contains_key(vhost) {
             totals.retain(|_, total| Arc::strong_count(total) > 1);
         }
-        connection.vhost_bytes.get_or_init(|| Arc::clone(totals.entry(vhost.into()).or_default()));
+        connection.vhost.get_or_init(|| Arc::clone(totals.entry(vhost.into()).or_default()));
     }
 }
 
@@ -97,27 +105,44 @@ impl Drop for InFlightBytes {
 
 impl InFlightBytes {
     /// The current publish window. It is small while the virtual host has much in flight, so that
-    /// many connections cannot multiply the `configured` one. Each still waits only for itself.
+    /// many connections cannot multiply the `configured` one. Stalled bytes count only against the
+    /// connections that have some.
     #[inline]
     pub fn window(&self, configured: usize) -> usize {
-        let total = self.vhost_bytes.get().map_or(0, |total| total.load(Ordering::Relaxed));
+        let Some(vhost) = self.vhost.get() else { return configured };
+        let mut total = vhost.total.load(Ordering::Relaxed);
+        if self.stalled.load(Ordering::Relaxed) == 0 {
+            total = total.saturating_sub(vhost.stalled.load(Ordering::Relaxed));
+        }
         if total / WINDOWS_PER_VHOST < configured { configured } else { REDUCED_WINDOW }
+    }
+
+    /// Records that the bytes that are now in flight wait for an unavailable queue.
+    pub(crate) fn mark_stalled(&self) {
+        let Some(vhost) = self.vhost.get() else { return };
+        let bytes = self.bytes();
+        let before = self.stalled.fetch_max(bytes, Ordering::Relaxed);
+        vhost.stalled.fetch_add(bytes.saturating_sub(before), Ordering::Relaxed);
     }
 
     /// Adds bytes that were posted to a shard.
     pub fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
-        if let Some(total) = self.vhost_bytes.get() {
-            total.fetch_add(bytes, Ordering::Relaxed);
+        if let Some(vhost) = self.vhost.get() {
+            vhost.total.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
     /// Subtracts the bytes of completed publishes and wakes the connection if it is waiting.
     pub fn release(&self, bytes: usize) {
-        if let Some(total) = self.vhost_bytes.get() {
-            total.fetch_sub(bytes, Ordering::Relaxed);
+        let left = self.bytes.fetch_sub(bytes, Ordering::SeqCst) - bytes;
+        if let Some(vhost) = self.vhost.get() {
+            vhost.total.fetch_sub(bytes, Ordering::Relaxed);
+            if self.stalled.load(Ordering::Relaxed) > left {
+                let before = self.stalled.fetch_min(left, Ordering::Relaxed);
+                vhost.stalled.fetch_sub(before.saturating_sub(left), Ordering::Relaxed);
+            }
         }
-        self.bytes.fetch_sub(bytes, Ordering::SeqCst);
         if self.waiting.swap(false, Ordering::SeqCst) {
             self.released.notify_one();
         }
@@ -220,5 +245,23 @@ mod tests {
         busy.add(1);
         drop(busy);
         assert_eq!(windows(), [window; 2]);
+    }
+
+    #[test]
+    fn an_unavailable_queue_reduces_only_the_windows_of_its_publishers() {
+        let (totals, window) = (InFlightTotals::default(), 1 << 20);
+        let [stalled, healthy] = [(); 2].map(|()| {
+            let connection = InFlightBytes::default();
+            totals.join("a", &connection);
+            connection
+        });
+        let windows = || [stalled.window(window), healthy.window(window)];
+        stalled.add(WINDOWS_PER_VHOST * window);
+        stalled.mark_stalled();
+        assert_eq!(windows(), [REDUCED_WINDOW, window]);
+        stalled.release(WINDOWS_PER_VHOST * window);
+        assert_eq!(windows(), [window; 2]);
+        stalled.add(WINDOWS_PER_VHOST * window);
+        assert_eq!(windows(), [REDUCED_WINDOW; 2], "the queue is available again");
     }
 }

@@ -13,7 +13,6 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::body_cache::{self, MemoryUsage};
 use crate::cluster_status::ClusterStatus;
-use crate::command::DeleteConditions;
 use crate::confirms::PendingConfirms;
 use crate::discards::{DiscardLog, Discards};
 use crate::forwarder::PostedLetters;
@@ -35,8 +34,14 @@ const MIN_PINNED_BUFFERS: u64 = 16;
 /// A request from a shard to the queue reaper.
 #[derive(Debug)]
 pub enum DeleteRequest {
-    /// Deletes the queue if the conditions still hold.
-    Queue { queue: QueueId, conditions: DeleteConditions },
+    /// An auto-delete queue has lost its last consumer.
+    Unused,
+    /// The queue has been idle for longer than `x-expires`.
+    Expired,
+    /// The queue has accepted its deletion, and must be removed from the metadata. It would start
+    /// again after `term`: the boot of its home node, or the activation of its journal. A queue with
+    /// a Raft group never does, and reports 0.
+    Stopped { term: u64 },
 }
 
 /// The shard state that is passed to every queue operation.
@@ -73,7 +78,7 @@ pub struct ShardContext {
     pub publish_timeout: Millis,
     /// How long a quorum queue may wait before it replicates consumer acknowledgements.
     pub ack_delay: Millis,
-    pub delete_requests: UnboundedSender<DeleteRequest>,
+    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
     pub totals: Arc<Totals>,
     /// The confirms of the current batch, each with whether it must wait for a journal sync.
     pub batch_confirms: Vec<(PendingConfirms, bool)>,
@@ -86,11 +91,6 @@ pub struct ShardContext {
     /// Limits forwarding and the search for retained messages.
     pub time_budget: TimeBudget,
     pub(super) posted_letters: PostedLetters,
-    /// Whether the queues may lack a completed change of policies or bindings. They then discard and
-    /// forward nothing. [`ShardEvent::LeaseChanged`] announces each change.
-    ///
-    /// [`ShardEvent::LeaseChanged`]: crate::command::ShardEvent::LeaseChanged
-    pub is_outdated: bool,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -111,7 +111,7 @@ pub struct ShardConfig {
     pub cluster: Arc<dyn ClusterStatus>,
     pub publish_timeout: Millis,
     pub ack_delay: Millis,
-    pub delete_requests: UnboundedSender<DeleteRequest>,
+    pub delete_requests: UnboundedSender<(QueueId, DeleteRequest)>,
 }
 
 impl ShardContext {
@@ -146,7 +146,6 @@ impl ShardContext {
             bodies_loaded: false,
             time_budget: TimeBudget::default(),
             posted_letters: PostedLetters::default(),
-            is_outdated: false,
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }
@@ -210,9 +209,8 @@ impl ShardContext {
         self.pinned_buffers.pop_front()
     }
 
-    /// Asks the queue reaper to delete `queue` if the conditions still hold.
-    pub fn request_delete(&self, queue: QueueId, conditions: DeleteConditions) {
+    pub fn request_delete(&self, queue: QueueId, request: DeleteRequest) {
         // The send fails only during shutdown.
-        drop(self.delete_requests.send(DeleteRequest::Queue { queue, conditions }));
+        drop(self.delete_requests.send((queue, request)));
     }
 }

@@ -38,7 +38,7 @@ pub use self::admission::Admission;
 use self::lane::Lane;
 use self::route::{Restrictions, RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
-use crate::command::{Batch, Command, ConfirmTarget, Enqueue, Forwarding, QueueOp, send_reply};
+use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
@@ -328,14 +328,9 @@ impl Forwarder {
         self.unrouted.is_empty()
     }
 
-    pub fn state(&self, cx: &ShardContext) -> Forwarding {
-        if cx.is_outdated && !self.is_idle() {
-            Forwarding::Suspended
-        } else if self.is_caught_up() && self.lanes.values().all(|lane| lane.is_refused) {
-            Forwarding::CaughtUp
-        } else {
-            Forwarding::Behind
-        }
+    /// Whether letters wait to be routed, or for a target that has not refused them.
+    pub fn is_forwarding(&self) -> bool {
+        !self.is_caught_up() || self.lanes.values().any(|lane| !lane.is_refused)
     }
 
     /// Since when the slowest target with waiting dead letters has confirmed none.
@@ -462,8 +457,8 @@ impl Forwarder {
         count
     }
 
-    /// Whether the routes are current, and the virtual host has time left and room in the inboxes.
-    /// Sets the deadline for the end of a pause.
+    /// Whether the virtual host has time left and room in the inboxes. Sets the deadline for the end
+    /// of a pause.
     fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
         if cx.now >= self.paused_until
             && let Some(pause) = (cx.time_budget.pause(vhost, cx.now))
@@ -473,7 +468,7 @@ impl Forwarder {
             self.paused_until = cx.now + Millis::from(pause) + jitter;
         }
         self.deadline = Some(self.paused_until).filter(|until| cx.now < *until);
-        self.deadline.is_none() && !cx.is_outdated
+        self.deadline.is_none()
     }
 
     /// Runs one pass, and charges its duration.

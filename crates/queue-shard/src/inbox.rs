@@ -35,8 +35,6 @@ struct InboxState {
     awaits_sync: bool,
     /// While the shard is paused, the size of the requests that have been posted since.
     paused_bytes: Option<usize>,
-    /// The changes of settings that were posted and that the shard has not begun to apply.
-    pending_settings: usize,
 }
 
 /// The size of a request that may be dropped, because its sender resends it or reports a timeout.
@@ -77,22 +75,11 @@ impl Inbox {
             return;
         }
         let was_empty = state.batches.is_empty();
-        state.pending_settings += usize::from(batch.configured_queue().is_some());
         state.batches.push_back(batch);
         drop(state);
         if was_empty {
             self.wake();
         }
-    }
-
-    /// Whether new settings are behind the command that the shard is applying.
-    pub fn has_pending_settings(&self) -> bool {
-        self.state.lock().expect("inbox lock poisoned").pending_settings > 0
-    }
-
-    pub(crate) fn on_settings_applied(&self) {
-        let mut state = self.state.lock().expect("inbox lock poisoned");
-        state.pending_settings = state.pending_settings.saturating_sub(1);
     }
 
     /// Records whether the shard has stopped draining the inbox for an unknown time.

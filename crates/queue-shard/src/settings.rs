@@ -104,18 +104,6 @@ impl TypeSettings {
         }
     }
 
-    /// The settings that apply while these may be outdated (ADR 0098). No limit removes a message, and
-    /// those that expire or are rejected wait as dead letters.
-    #[must_use]
-    pub fn without_discards(mut self) -> Self {
-        match &mut self {
-            Self::Classic(queue) | Self::Quorum { queue, .. } => queue.suspend_discards(),
-            Self::Stream(stream) => stream.retention.is_suspended = true,
-            Self::Delay(_) | Self::Retained(_) => {}
-        }
-        self
-    }
-
     /// The settings of a classic or quorum queue; `None` for other types.
     pub fn queue(&self) -> Option<&Settings> {
         match self {
@@ -131,31 +119,6 @@ impl TypeSettings {
             Self::Stream(stream) => stream.deduplication.as_ref(),
             Self::Classic(_) | Self::Delay(_) | Self::Retained(_) => None,
         }
-    }
-
-    /// A hash of the settings by which the queue discards what is published to it.
-    pub fn limits_digest(&self) -> u64 {
-        let limits = match self {
-            Self::Classic(queue) | Self::Quorum { queue, .. } => [
-                queue.max_length,
-                queue.max_length_bytes,
-                queue.message_ttl.map(|ttl| ttl.0),
-                Some(queue.overflow as u64 * 2 + u64::from(queue.dead_letter)),
-            ],
-            Self::Stream(StreamSettings { retention, .. }) => {
-                let Retention { max_bytes, max_age, is_suspended } = *retention;
-                [max_bytes, max_age.map(|age| age.0), is_suspended.then_some(1), None]
-            }
-            Self::Delay(_) | Self::Retained(_) => return 0,
-        };
-        let deduplication = self.deduplication().into_iter().flat_map(|it| {
-            let size = it.window.map(|window| window.size.into());
-            let ttl = it.window.and_then(|window| Some(window.ttl?.0));
-            it.header.bytes().map(|byte| Some(byte.into())).chain([size, ttl])
-        });
-        limits.into_iter().chain(deduplication).fold(0, |digest: u64, limit| {
-            (digest ^ limit.unwrap_or(u64::MAX)).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
-        })
     }
 
     /// Whether the queue is deleted when it has been unused for some time (`x-expires`).

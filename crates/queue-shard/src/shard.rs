@@ -1,6 +1,6 @@
 //! The batch loop of a shard.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +30,8 @@ const MAX_BATCH_COMMANDS: usize = 8192;
 /// The shard also yields after a batch that took this long, as few commands can cause much work.
 const SLOW_BATCH: Millis = Millis(3);
 
-/// How long restored queues wait for current metadata. The other queues of their shard wait too,
-/// and may have a majority even if the metadata has none.
-const METADATA_TIMEOUT: Duration = Duration::from_secs(5);
-const METADATA_POLL_INTERVAL: Millis = Millis(20);
+/// How often the shard checks for a condition that does not wake it.
+const POLL_INTERVAL: Millis = Millis(20);
 
 /// The index in `Shard::types` of the type whose queues write to the shard's journal.
 const LOCAL_TYPE: usize = 0;
@@ -49,7 +47,6 @@ pub struct Shard {
     /// Each waits until its LSN is durable; see [`ShardContext::batch_replies`].
     replies: VecDeque<(Lsn, (ReplyTo, Reply))>,
     submitted_lsn: Lsn,
-    has_stored_settings: bool,
     stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
 }
 
@@ -64,7 +61,6 @@ impl Shard {
             confirms: ConfirmQueue::default(),
             replies: VecDeque::new(),
             submitted_lsn: Lsn::default(),
-            has_stored_settings: false,
             stop_reply: None,
         }
     }
@@ -74,12 +70,6 @@ impl Shard {
     pub fn with_type(mut self, queue_type: impl QueueType + 'static) -> Self {
         self.types.push(Box::new(queue_type));
         self
-    }
-
-    /// Marks the settings of the restored queues as possibly outdated, because the node was down.
-    #[must_use]
-    pub fn with_stored_settings(self) -> Self {
-        Self { has_stored_settings: true, ..self }
     }
 
     /// Processes batches until [`Command::Stop`] arrives.
@@ -129,9 +119,8 @@ impl Shard {
                     continue;
                 }
             }
-            // Neither the return of the lease nor an alarm wakes the shard.
-            let poll_at = (self.cx.is_outdated || !self.replies.is_empty())
-                .then(|| self.cx.now + METADATA_POLL_INTERVAL);
+            // An alarm releases the replies, but does not wake the shard.
+            let poll_at = (!self.replies.is_empty()).then(|| self.cx.now + POLL_INTERVAL);
             let first = self.cx.deadlines.first().map(|(deadline, _)| *deadline);
             // Setting a timer can cost a system call, so an earlier one is left to expire.
             if let Some(deadline) = first.into_iter().chain(poll_at).min()
@@ -150,30 +139,12 @@ impl Shard {
         }
     }
 
-    /// Call after taking commands from the inbox, whose senders may know of any completed change.
-    fn check_lease(&mut self) {
-        // New settings are posted before the metadata counts as current, so the order matters.
-        let is_outdated = !self.cx.cluster.has_current_metadata()
-            || (self.cx.is_outdated && self.cx.inbox.has_pending_settings());
-        if std::mem::replace(&mut self.cx.is_outdated, is_outdated) != is_outdated {
-            self.broadcast(ShardEvent::LeaseChanged);
-        }
-    }
-
-    /// Waits until the cluster time and the settings of the restored queues are known, so that no
-    /// message is discarded by an unchecked clock or a removed policy, or until the shard is stopped.
-    /// Meanwhile it serves statistics, and collects other commands in `held`.
+    /// Waits until the cluster time is known and the metadata is current, so that no message is
+    /// discarded by an unchecked clock or a removed policy, or until the shard is stopped. Meanwhile
+    /// it serves statistics, and collects other commands in `held`.
     async fn wait_until_current(&mut self, held: &mut VecDeque<Batch>) {
         let (inbox, mut batches) = (Arc::clone(&self.cx.inbox), VecDeque::new());
-        let mut restored = self.types[LOCAL_TYPE].queue_ids();
-        restored.sort_unstable();
-        let needs_metadata = self.has_stored_settings && !restored.is_empty();
-        let mut deadline = None;
-        while !clock::is_set()
-            || (needs_metadata
-                && !self.cx.cluster.has_current_metadata()
-                && Instant::now() < *deadline.get_or_insert(Instant::now() + METADATA_TIMEOUT))
-        {
+        while !(clock::is_set() && self.cx.cluster.has_current_metadata()) {
             inbox.set_paused(true);
             inbox.drain_into(&mut batches);
             for batch in batches.drain(..) {
@@ -185,23 +156,23 @@ impl Shard {
             if self.stop_reply.is_some() {
                 return;
             }
-            tokio::select! {
-                biased;
-                () = clock::wait_until_set(), if deadline.is_none() => {}
-                () = tokio::time::sleep(Duration::from_millis(METADATA_POLL_INTERVAL.0)), if deadline.is_some() => {}
-                () = inbox.notified() => {}
-            }
+            let interval = Duration::from_millis(POLL_INTERVAL.0);
+            drop(tokio::time::timeout(interval, inbox.notified()).await);
         }
         inbox.set_paused(false);
         // The queues were restored with an estimate of the time, from which `x-expires` would count.
         self.cx.now = self.cx.journal.now();
         inbox.drain_into(held);
-        // The new settings must also apply to the commands that arrived before them.
+        // Only the newest settings of a queue apply, also to the commands that arrived before them.
+        let mut configured = BTreeSet::new();
+        held.make_contiguous().reverse();
+        held.retain(|batch| batch.configured_queue().is_none_or(|id| configured.insert(id)));
+        held.make_contiguous().reverse();
+        let mut restored = self.types[LOCAL_TYPE].queue_ids();
+        restored.sort_unstable();
         held.make_contiguous().sort_by_key(|batch| {
-            let is_restored = |id| restored.binary_search(&id).is_ok();
-            !(needs_metadata && batch.configured_queue().is_some_and(is_restored))
+            batch.configured_queue().is_none_or(|id| restored.binary_search(&id).is_err())
         });
-        self.check_lease();
         for id in restored {
             self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
         }
@@ -210,7 +181,6 @@ impl Shard {
     /// Returns the number of commands processed. Input beyond the limit stays in `batches`.
     fn process_batch(&mut self, batches: &mut VecDeque<Batch>) -> usize {
         self.cx.now = self.cx.journal.now();
-        self.check_lease();
         let mut processed = 0;
         while processed < MAX_BATCH_COMMANDS
             && let Some(batch) = batches.pop_front()
@@ -232,9 +202,6 @@ impl Shard {
 
     /// Applies the commands of one sender and collects their confirms.
     pub fn apply_commands(&mut self, batch: Batch) {
-        if batch.configured_queue().is_some() {
-            self.cx.inbox.on_settings_applied();
-        }
         let Batch { connection, bytes, commands } = batch;
         let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
         let mut needs_sync = false;

@@ -411,6 +411,27 @@ impl Cluster {
         });
     }
 
+    /// Returns the non-zero samples of a metric by the value of its label, summed over `nodes`.
+    pub fn metric(
+        &self,
+        nodes: impl IntoIterator<Item = usize>,
+        name: &str,
+    ) -> BTreeMap<String, u64> {
+        let (prefix, mut sums) = (format!("{name}{{"), BTreeMap::new());
+        for node in nodes {
+            let api = Api::new(self.nodes[node].metrics);
+            let text = api.request("GET", "/metrics", None).expect("the node responds").text();
+            assert!(text.contains(&prefix), "the metric {name} is missing");
+            for line in text.lines().filter(|line| line.starts_with(&prefix)) {
+                let value = line.rsplit(' ').next().and_then(|value| value.parse::<u64>().ok());
+                let (label, value) = line.split('"').nth(1).zip(value).expect("a labelled integer");
+                *sums.entry(label.to_owned()).or_default() += value;
+            }
+        }
+        sums.retain(|_, sum| *sum > 0);
+        sums
+    }
+
     /// Fetches a queue of the virtual host `/` from a node's management API.
     pub fn queue_info(&self, node: usize, queue: &str) -> Value {
         self.api(node).get_json(&format!("queues/%2F/{}", encode_segment(queue)))

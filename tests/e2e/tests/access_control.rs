@@ -230,44 +230,31 @@ impl WaitingRequests {
         };
         Self { clients: requests.into_iter().map(send).collect(), cluster, near, far }
     }
-
-    /// Waits until the purges have timed out, which they do long before the other requests.
-    fn await_failed_purges(&mut self) -> Vec<String> {
-        let purges = self.clients.extract_if(.., |(queue, _)| queue.ends_with("purge"));
-        let await_failure = |(queue, mut client): (_, Client)| {
-            assert_eq!(client.await_close().reply().map(|it| it.0), Some(541), "{queue}");
-            queue
-        };
-        purges.map(await_failure).collect()
-    }
 }
 
 #[test]
 fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
-    let mut waiting = WaitingRequests::start();
-    let purged = waiting.await_failed_purges();
-    let WaitingRequests { mut cluster, near, far, clients } = waiting;
+    let WaitingRequests { mut cluster, near, far, clients } = WaitingRequests::start();
+    // This change waits for the paused node's lease, so the requests precede the revocation.
+    put(&cluster.api(near), "vhosts/barrier", &json!({}));
     assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
     cluster.resume(far);
     for (queue, mut client) in clients {
         assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
         cluster.await_depth(near, &queue, 1);
     }
-    for queue in purged {
-        cluster.await_depth(near, &queue, 1);
-    }
 }
 
 #[test]
 fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
-    let mut waiting = WaitingRequests::start();
-    let mut committer = connect_as_tenant(waiting.cluster.amqp(waiting.near)).unwrap();
+    let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
+    let mut committer = connect_as_tenant(cluster.amqp(near)).unwrap();
     committer.tx_select(1).unwrap();
     committer.publish_to_queue(1, "committed", "body").unwrap();
     committer.send(1, &Writer::method(90, 20)).unwrap();
     committer.flush().unwrap();
-    waiting.await_failed_purges();
-    let WaitingRequests { mut cluster, near, far, mut clients } = waiting;
+    // This change waits for the paused node's lease, so the requests precede the deletion.
+    put(&cluster.api(near), "vhosts/barrier", &json!({}));
     assert_eq!(cluster.api(near).delete("users/tenant").status, 204);
     clients.push(("committed".into(), committer));
     for (queue, client) in &mut clients {
@@ -290,9 +277,7 @@ fn a_disconnect_abandons_requests_that_wait_for_their_queue() {
     put(&cluster.api(near), "vhosts/barrier", &json!({}));
     cluster.resume(far);
     for (queue, mut client) in clients {
-        let code = client.await_close().reply().map(|it| it.0);
-        let has_timed_out = code == Some(541) && queue.ends_with("purge");
-        assert!(code == Some(320) || has_timed_out, "{queue}: {code:?}");
+        assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
         cluster.await_depth(near, &queue, 1);
     }
 }

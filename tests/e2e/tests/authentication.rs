@@ -206,7 +206,8 @@ fn login_session_of_an_http_user_depends_on_the_backend() {
     assert_eq!(api.put("queues/%2F/own", &json!({"durable": true})).status, 201);
     assert_eq!(api.put("queues/%2F/other", &json!({"durable": true})).status, 401);
     service.lock().unwrap().is_down = true;
-    assert_eq!(get_with(&broker, "/api/whoami", cookie).status, 401);
+    assert_eq!(get_with(&broker, "/api/whoami", cookie).status, 503);
+    assert_eq!(api.get("whoami").status, 503);
 }
 
 #[test]
@@ -219,19 +220,19 @@ fn slow_http_backend_delays_no_other_client() {
     connect(&broker, "app", "external").unwrap();
     assert!(!slow.is_finished());
     service.lock().unwrap().unanswered.clear();
-    assert_eq!(slow.join().unwrap(), Some(403));
+    assert_eq!(slow.join().unwrap(), Some(320));
 }
 
 #[test]
-fn slow_or_failed_http_backend_denies() {
+fn slow_or_failed_http_backend_causes_a_temporary_refusal() {
     let Some((broker, service)) = start_with_service("1s", "1m") else { return };
-    assert_eq!(error_code(connect(&broker, "slow", "external")), Some(403));
+    assert_eq!(error_code(connect(&broker, "slow", "external")), Some(320));
     let mut client = connect(&broker, "app", "external").unwrap();
     service.lock().unwrap().is_down = true;
-    assert_eq!(error_code(connect(&broker, "app", "external")), Some(403));
-    assert_eq!(error_code(client.declare_queue(1, "own", DURABLE, &table! {})), Some(403));
+    assert_eq!(error_code(connect(&broker, "app", "external")), Some(320));
+    assert_eq!(error_code(client.declare_queue(1, "own", DURABLE, &table! {})), Some(541));
     service.lock().unwrap().is_down = false;
-    client.open_channel(1).unwrap();
+    let mut client = connect(&broker, "app", "external").unwrap();
     client.declare_queue(1, "own", DURABLE, &table! {}).unwrap();
 }
 

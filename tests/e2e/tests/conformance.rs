@@ -11,7 +11,6 @@ use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
-use e2e::http::Api;
 use e2e::node::Node;
 use e2e::pair::await_in_sync;
 use e2e::table;
@@ -254,19 +253,8 @@ fn await_messages<S: Store>(cluster: &Cluster, count: u64) {
     until_equal("the store reports its messages", &count, || statistic::<S>(cluster, "messages"));
 }
 
-/// Returns the non-zero samples of a metric by the value of its label, summed over the nodes.
 fn metric(cluster: &Cluster, name: &str) -> BTreeMap<String, u64> {
-    let (prefix, mut sums) = (format!("{name}{{"), BTreeMap::new());
-    for node in &cluster.nodes {
-        let text = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
-        assert!(text.contains(&prefix), "the metric {name} is missing");
-        for line in text.lines().filter(|line| line.starts_with(&prefix)) {
-            let value: u64 = line.rsplit(' ').next().unwrap().parse().unwrap();
-            *sums.entry(line.split('"').nth(1).unwrap().to_owned()).or_default() += value;
-        }
-    }
-    sums.retain(|_, sum| *sum > 0);
-    sums
+    cluster.metric(0..cluster.nodes.len(), name)
 }
 
 /// Waits until exactly `count` messages have been discarded, all for `reason`.

@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use e2e::client::basic::MANDATORY;
 use e2e::client::connect::ConnectOptions;
-use e2e::client::topology::DURABLE;
+use e2e::client::topology::{DURABLE, EXCLUSIVE};
 use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
+use e2e::codec::Writer;
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::table;
@@ -16,6 +18,10 @@ const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
 fn declare(cluster: &Cluster, node: usize, queue: &str) {
     cluster.channel(node).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
+}
+
+fn discarded(cluster: &Cluster, node: usize, reason: &str) -> Option<u64> {
+    cluster.metric([node], "leveret_messages_discarded_total").remove(reason)
 }
 
 #[test]
@@ -183,14 +189,14 @@ fn deliveries_held_on_isolated_node_are_requeued_after_timeout() {
 
 #[test]
 fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
     declare(&cluster, 0, "q");
     let message = json!({"routing_key": "key", "payload": "m", "payload_encoding": "string", "properties": {}});
     let publish_over_http = |cluster: &Cluster| {
         cluster.api(2).post("exchanges/%2F/amq.direct/publish", &message).status
     };
     let mut client = cluster.channel(2);
-    let mut unconfirmed = cluster.channel(2);
     client.declare_queue(1, "known", DURABLE, &table! {}).unwrap();
     client.bind(1, "known", "amq.direct", "key", &table! {}).unwrap();
     cluster.isolate(2);
@@ -201,9 +207,7 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.direct", "key", &Properties::persistent(), b"m").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().nacked(), [1]);
-    unconfirmed.publish_to_queue(1, "q", "m").unwrap();
-    let refusal = unconfirmed.round_trip(1).unwrap_err();
-    assert!(matches!(refusal.reply(), Some((541, _))), "{refusal:?}");
+    assert_eq!(discarded(&cluster, 2, "no_majority"), Some(1));
     assert_eq!(publish_over_http(&cluster), 503);
     let redeclared = client.declare_queue(1, "q", DURABLE, &quorum_arguments());
     assert!(redeclared.is_err(), "the majority may have deleted the queue");
@@ -222,8 +226,82 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
 }
 
 #[test]
-fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
+fn publisher_without_confirms_is_blocked_beyond_the_publish_timeout() {
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "1s").start();
+    let [mut client, mut confirming] = [2, 2].map(|node| cluster.channel(node));
+    client.declare_queue(1, "own", EXCLUSIVE, &table! {}).unwrap();
+    client.consume(1, "own", "tag").unwrap();
+    confirming.confirm_select(1).unwrap();
+    cluster.isolate(2);
+    until("the node is not ready", || !cluster.node(2).is_ready());
+
+    client.publish_to_queue(1, "own", "held").unwrap();
+
+    assert!(client.await_blocked().unwrap().contains("majority"));
+    confirming.publish_to_queue(1, "own", "refused").unwrap();
+    assert_eq!(confirming.collect_confirms(1, 1).unwrap().nacked(), [1]);
+    cluster.rejoin(2);
+    client.await_unblocked().unwrap();
+    assert_eq!(client.await_delivery(1).unwrap().text(), "held");
+}
+
+#[test]
+fn temporary_queue_of_an_unreachable_node_is_skipped_and_can_be_declared_again() {
     let mut cluster = ClusterBuilder::new().proxied().start();
+    declare(&cluster, 0, "q");
+    let subscribe = |cluster: &Cluster, node| {
+        let mut client = cluster.channel(node);
+        client.declare_queue(1, "own", EXCLUSIVE, &table! {}).unwrap();
+        client.bind(1, "own", "amq.fanout", "", &table! {}).unwrap();
+        client.consume(1, "own", "tag").unwrap();
+        client
+    };
+    let mut old = subscribe(&cluster, 2);
+    let (mut publisher, properties) = (cluster.channel(0), Properties::persistent());
+    publisher.bind(1, "q", "amq.fanout", "", &table! {}).unwrap();
+    publisher.confirm_select(1).unwrap();
+    cluster.isolate(2);
+
+    publisher.publish(1, "amq.fanout", "", &properties, b"skipped").unwrap();
+    let mut confirms = publisher.collect_confirms(1, 1).unwrap();
+    publisher.publish_with(1, "", "own", MANDATORY, &properties, b"returned").unwrap();
+    assert_eq!(publisher.await_return(1).unwrap().code, 312);
+    assert_eq!(discarded(&cluster, 0, "temporary_queue_skipped"), Some(2));
+
+    let mut new = subscribe(&cluster, 1);
+    cluster.rejoin(2);
+    assert_eq!(old.await_cancel(1).unwrap(), "tag");
+    // The cleanup after the earlier owner must spare the new queue.
+    old.close().unwrap();
+    publisher.publish(1, "amq.fanout", "", &properties, b"received").unwrap();
+    publisher.await_confirms(1, &mut confirms, 3).unwrap();
+    assert_eq!(confirms.acked(), [1, 2, 3]);
+    assert_eq!(new.await_delivery(1).unwrap().text(), "received");
+    cluster.await_depth(0, "q", 2);
+}
+
+#[test]
+fn a_policy_change_names_the_nodes_that_have_not_applied_it() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let policy = json!({ "pattern": "^q$", "definition": { "max-length": 1 } });
+    let response = cluster.api(0).put("policies/%2F/p", &policy);
+    assert_eq!((response.status, response.header("leveret-nodes-behind")), (201, None));
+    cluster.isolate(2);
+    until("the majority accepts changes", || {
+        cluster.api(0).put("vhosts/v", &json!({})).status < 300
+    });
+
+    let output = leveretctl(&cluster.api(0), &["clear_policy", "p"]);
+
+    assert_eq!(output.code, 0, "{output:?}");
+    assert!(output.error.contains("has not been applied on leveret@n2."), "{output:?}");
+}
+
+#[test]
+fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
     let api = cluster.api(0);
     assert_eq!(api.put("users/u", &json!({"password": "u", "tags": "management"})).status, 201);
     let grant = json!({"configure": ".*", "write": ".*", "read": ".*"});
@@ -236,7 +314,7 @@ fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
     until("the majority deletes the user", || matches!(api.delete("users/u").status, 204 | 404));
 
     let refusal = log_in().unwrap_err();
-    let is_explained = |(code, text): (u16, &str)| code == 541 && text.contains("use another node");
+    let is_explained = |(code, text): (u16, &str)| code == 320 && text.contains("use another node");
     assert!(refusal.reply().is_some_and(is_explained), "{refusal:?}");
     assert_eq!(cluster.api(2).login("u", "u").get("queues/%2F/q/messages").status, 503);
     assert_eq!(cluster.api(2).get("users").status, 503);
@@ -252,14 +330,13 @@ fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
 
 #[test]
 fn minority_refuses_metadata_changes_and_catches_up() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
     let mut client = cluster.channel(2);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     cluster.isolate(2);
     until("the node is not ready", || !cluster.node(2).is_ready());
-    let started_at = Instant::now();
     assert!(client.declare_queue(1, "new", DURABLE, &table! {}).is_err());
-    assert!(started_at.elapsed() < Duration::from_millis(2500), "{:?}", started_at.elapsed());
     cluster.channel(0).declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
     cluster.rejoin(2);
     until("the minority has caught up", || {
@@ -319,9 +396,8 @@ fn publish_to_a_queue_that_was_replaced_during_a_partition_reaches_the_new_queue
     publisher.publish_to_queue(1, "q", "late").unwrap();
     publisher.flush().unwrap();
     cluster.rejoin(0);
-    // It is nacked if the node takes more than five seconds to catch up.
-    let acked = publisher.collect_confirms(1, 1).unwrap().acked().len();
-    cluster.await_depth(1, "q", acked.try_into().unwrap());
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.await_depth(1, "q", 1);
 }
 
 #[test]
@@ -370,159 +446,24 @@ fn queues_of_a_silent_node_are_not_deleted() {
 }
 
 #[test]
-fn a_node_that_catches_up_does_not_enforce_removed_policies() {
+fn a_cut_off_node_expires_no_queue() {
     let mut cluster = ClusterBuilder::new().proxied().start();
-    let set_policy = |cluster: &Cluster, name: &str, definition| {
-        let policy = json!({ "pattern": name, "definition": definition });
-        assert!(cluster.api(1).put(&format!("policies/%2F/{name}"), &policy).status < 300);
-    };
     let mut publisher = cluster.channel(0);
-    for queue in ["limited", "expiring"] {
-        publisher.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
-    }
-    for queue in ["limited", "limited", "limited", "expiring"] {
-        publisher.publish_to_queue(1, queue, "kept").unwrap();
-    }
-    assert_eq!(publisher.inspect_queue(1, "expiring").unwrap().messages, 1);
-    set_policy(&cluster, "expiring", json!({ "expires": 4000 }));
+    publisher.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    publisher.publish_to_queue(1, "q", "kept").unwrap();
+    assert_eq!(publisher.inspect_queue(1, "q").unwrap().messages, 1);
+    let policy = json!({ "pattern": "^q$", "definition": { "expires": 4000 } });
+    assert_eq!(cluster.api(1).put("policies/%2F/p", &policy).status, 201);
     cluster.isolate(0);
     let expired_at = Instant::now() + Duration::from_millis(4500);
-    cluster.await_down(1, 0);
-    until("the majority accepts changes", || {
-        cluster.api(1).delete("policies/%2F/expiring").status < 500
-    });
-    set_policy(&cluster, "limited", json!({ "max-length": 1 }));
-    // The node receives this many changes in several batches.
-    let mut client = cluster.channel(1);
-    for number in 0..100 {
-        let arguments = table! { "padding" => "x".repeat(15_000).as_str() };
-        client.declare_queue(1, format!("other{number}"), DURABLE, &arguments).unwrap();
-    }
-    assert_eq!(cluster.api(1).delete("policies/%2F/limited").status, 204);
+    until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/p").status < 500);
     until("the queue has expired on n0", || Instant::now() >= expired_at);
 
     cluster.rejoin(0);
 
     cluster.await_formed();
     declare(&cluster, 0, "barrier");
-    cluster.await_depth(1, "limited", 3);
-    cluster.await_depth(1, "expiring", 1);
-}
-
-#[test]
-fn publishers_that_know_of_a_removed_limit_wait_for_the_node_of_the_queue() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
-    let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &sole_member).unwrap();
-    cluster.await_available(1, "q");
-    let policy = json!({ "pattern": "^q$", "definition": { "max-length": 1 } });
-    assert!(cluster.api(1).put("policies/%2F/p", &policy).status < 300);
-    cluster.isolate(0);
-    cluster.await_down(1, 0);
-    until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/x").status < 500);
-    // These changes keep the node from catching up at once.
-    let mut publisher = cluster.channel(1);
-    for number in 0..100 {
-        let arguments = table! { "padding" => "x".repeat(15_000).as_str() };
-        publisher.declare_queue(1, format!("other{number}"), DURABLE, &arguments).unwrap();
-    }
-    assert_eq!(cluster.api(1).delete("policies/%2F/p").status, 204);
-    publisher.confirm_select(1).unwrap();
-    for _ in 0..3 {
-        publisher.publish_to_queue(1, "q", "kept").unwrap();
-    }
-    publisher.flush().unwrap();
-
-    cluster.rejoin(0);
-
-    assert_eq!(publisher.collect_confirms(1, 3).unwrap().acked().len(), 3);
-    cluster.await_depth(1, "q", 3);
-}
-
-#[test]
-fn a_cut_off_node_discards_nothing_until_it_knows_the_policies() {
-    const COUNT: u32 = 2000;
-    let mut cluster = ClusterBuilder::new().proxied().start();
-    let sole_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
-    let mut client = cluster.channel(0);
-    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
-    let queues = [("c", table! {}), ("q", sole_member)];
-    for (queue, arguments) in &queues {
-        client.declare_queue(1, *queue, DURABLE, arguments).unwrap();
-        for _ in 0..COUNT {
-            client.publish_to_queue(1, queue, "kept").unwrap();
-        }
-    }
-    client.consume(1, "c", "c").unwrap();
-    client.consume(1, "q", "q").unwrap();
-    let deliveries = client.await_deliveries(1, 2 * COUNT as usize).unwrap();
-    cluster.isolate(0);
-    let definition = json!({ "dead-letter-exchange": "", "dead-letter-routing-key": "dead" });
-    let policy = json!({ "pattern": "^.$", "definition": definition });
-    until("the majority adds the policy", || {
-        cluster.api(1).put("policies/%2F/p", &policy).status < 300
-    });
-    client.nack(1, deliveries.last().unwrap().tag, true, false).unwrap();
-    for (queue, _) in &queues {
-        client.inspect_queue(1, queue).unwrap();
-    }
-
-    cluster.rejoin(0);
-    until("the node is current", || cluster.node(0).is_ready());
-    assert_eq!(client.purge(1, "c").unwrap(), 0);
-    client.delete_queue(1, "q").unwrap();
-
-    cluster.await_depth(1, "dead", 2 * COUNT);
-}
-
-#[test]
-fn suspended_dead_letters_are_not_purged_or_deleted_through_another_node() {
-    const COUNT: u32 = 1000;
-    let cluster = ClusterBuilder::new().size(5).proxied().start();
-    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
-    let [home, via, a, b] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
-    let classic = table! { "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead" };
-    let sole_member = table! {
-        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
-        "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1,
-    };
-    let mut client = cluster.channel(home);
-    client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
-    for (queue, arguments) in [("c", classic), ("q", sole_member)] {
-        client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
-        (0..COUNT).for_each(|_| client.publish_to_queue(1, queue, "kept").unwrap());
-        client.consume(1, queue, queue).unwrap();
-    }
-    let deliveries = client.await_deliveries(1, 2 * COUNT as usize).unwrap();
-    let cut = |cluster: &Cluster, node, peers: &[usize], is_cut| {
-        for &peer in peers {
-            cluster.cut(node, peer, is_cut);
-            cluster.cut(peer, node, is_cut);
-        }
-    };
-    // With all its links, `via` would take over as the metadata leader and grant the lease.
-    cut(&cluster, via, &[a], true);
-    cluster.await_down(via, a);
-    cut(&cluster, home, &[leader, a, b], true);
-    // This change waits until the lease of `home` has ended.
-    assert!(cluster.api(leader).put("vhosts/barrier", &json!({})).status < 300);
-    client.nack(1, deliveries.last().unwrap().tag, true, false).unwrap();
-    for queue in ["c", "q"] {
-        client.inspect_queue(1, queue).unwrap();
-    }
-
-    let api = &cluster.api(via);
-    std::thread::scope(|scope| {
-        for path in ["c/contents", "q/contents", "c", "q"] {
-            scope.spawn(move || {
-                let text = api.delete(&format!("queues/%2F/{path}")).text();
-                assert!(text.contains("cannot forward its dead letters"), "{path}: {text}");
-            });
-        }
-    });
-
-    cut(&cluster, home, &[leader, a, b], false);
-    cluster.await_depth(via, "dead", 2 * COUNT);
+    cluster.await_depth(1, "q", 1);
 }
 
 #[test]
@@ -570,7 +511,14 @@ fn either_of_two_nodes_stays_current_without_the_other() {
     for node in 0..2 {
         cluster.channel(node).declare_queue(1, format!("q{node}"), DURABLE, &table! {}).unwrap();
     }
+    let declaring = [0, 1].map(|node| cluster.channel(node));
     cluster.isolate(1);
+    // On the metadata leader, this declaration enters the log and stays pending.
+    let _declaring = declaring.map(|mut client| {
+        let declare = Writer::method(50, 10).u16(0).short_str("").u8(EXCLUSIVE).u32(0);
+        client.send(1, &declare).and_then(|()| client.flush()).unwrap();
+        client
+    });
     let lease_ends_at = Instant::now() + Duration::from_secs(3);
     until("the last grant has ended", || Instant::now() >= lease_ends_at);
     for node in 0..2 {

@@ -82,6 +82,11 @@ impl Session {
         self.core.timers.close_within(CLOSE_OK_TIMEOUT_MS);
     }
 
+    /// Ends a handshake with 320, after which clients reconnect.
+    pub(super) fn refuse_for_now(&mut self, error: &Error, ids: (u16, u16)) {
+        self.close_connection(&Error::new(code::CONNECTION_FORCED, error.text.as_str()), ids);
+    }
+
     /// Closes the connection after a delay, without sending `connection.close`.
     pub(super) fn linger(&mut self, reason: String) {
         self.core.close_reason.get_or_insert(reason);

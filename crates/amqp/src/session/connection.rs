@@ -93,6 +93,10 @@ impl Session {
             (M::StartOk(start_ok), Phase::Starting) => self.on_start_ok(start_ok)?,
             (M::TuneOk(tune_ok), Phase::Tuning) => self.on_tune_ok(&tune_ok)?,
             (M::Open(open), Phase::Opening) => {
+                if let Some(error) = self.login_failure.take() {
+                    self.refuse_for_now(&error, (10, 40));
+                    return Ok(());
+                }
                 let vhost = String::from(open.virtual_host);
                 self.core.vhost.clone_from(&vhost);
                 self.core.requests.push(Request::Open { vhost });
@@ -148,6 +152,10 @@ impl Session {
     pub(super) fn on_authenticated(&mut self, user: String) {
         self.core.user = user;
         self.frame_max_in = self.config.limits.frame_size;
+        self.send_tune();
+    }
+
+    pub(super) fn send_tune(&mut self) {
         self.send_connection_method(connection::AMQPMethod::Tune(connection::Tune {
             channel_max: self.config.channel_max,
             frame_max: self.config.limits.frame_size,

@@ -116,6 +116,10 @@ impl Session {
             PendingRequest::Authenticate if error.code == code::ACCESS_REFUSED => {
                 self.refuse_login(&error.text);
             }
+            PendingRequest::Authenticate if error.code == code::INTERNAL_ERROR => {
+                self.login_failure = Some(Box::new(error));
+                self.send_tune();
+            }
             PendingRequest::Authenticate => self.close_connection(&error, (10, 11)),
             PendingRequest::Open => self.close_connection(&error, (10, 40)),
             PendingRequest::UpdateSecret => self.close_connection(&error, (10, 70)),

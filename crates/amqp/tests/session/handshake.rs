@@ -5,7 +5,7 @@ use amq_protocol::types::{AMQPValue, FieldTable, ShortString};
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Reply, Request, SaslCredentials};
 use client_api::status::SaslMechanism;
-use connection_driver::protocol::Limits;
+use connection_driver::protocol::{Limits, Protocol as _};
 use connection_driver::session::Session as _;
 
 use crate::harness::{Harness, ReceivedFrame, capabilities, open, start_ok, tune_ok};
@@ -212,6 +212,29 @@ fn refused_login_without_capability_closes_after_delay() {
     harness.tick(3_000);
     assert!(harness.session.wants_close());
     assert_eq!(harness.take_frames(), []);
+}
+
+/// Clients report any failure between `connection.start` and `connection.tune` as a wrong password.
+#[test]
+fn temporary_refusal_precedes_start_or_follows_tune() {
+    let error = Error::unavailable("try again");
+    let mut harness = Harness::new(SessionConfig::default());
+    harness.session.on_unavailable(&error);
+    harness.feed(HEADER);
+    harness.expect_close(320, "CONNECTION_FORCED - try again");
+    assert!(harness.session.wants_close());
+
+    let mut harness = awaiting_start_ok();
+    harness.replies.push(Reply::Refused(error));
+    harness.send_method(0, start_ok(&capabilities()));
+    assert!(matches!(
+        harness.take_method(0),
+        AMQPClass::Connection(connection::AMQPMethod::Tune(_))
+    ));
+    harness.send_method(0, tune_ok(1, 4096, 0));
+    harness.send_method(0, open("/"));
+    harness.expect_close(320, "CONNECTION_FORCED - try again");
+    assert!(matches!(harness.requests[..], [Request::Authenticate { .. }]));
 }
 
 #[test]

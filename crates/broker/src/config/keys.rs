@@ -223,8 +223,8 @@ settings! {
         /// and of a stream declared without x-initial-cluster-size.
         /// Rounded down to an odd number.
         initial_group_size: u64 = 3, count(1, 255);
-        /// How long a publish to a quorum queue waits for a leader with a majority before it is
-        /// nacked.
+        /// How long a publish or request waits for a majority of the cluster, or for the leader of
+        /// its queue, before it fails.
         publish_timeout: Duration = "30s", millis(1, 600_000);
         /// How long a quorum queue waits for a consumer's unreachable node before it requeues the
         /// consumer's unacknowledged messages.

@@ -433,7 +433,7 @@ async fn classic_queue_serves_remote_nodes() {
     assert_eq!(delivered_bodies(&c.events(4).await), numbers(26..30));
     c.cancel(QUEUE, consumer).await;
     assert_eq!(b.purge(QUEUE).await, Some(0));
-    assert_eq!(b.delete(QUEUE, true, true).await, DeleteResult::Stopped { ready: 0, term: 1 });
+    assert_eq!(b.delete(QUEUE, true, true).await, DeleteResult::Deleted(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,8 +15,7 @@ use metadata::state::State;
 use model::id::QueueId;
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
-use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec, journal_owner};
 use queue_shard::totals::{Counters, Totals};
@@ -32,9 +31,6 @@ pub(crate) struct MetadataFanout {
     /// New settings of queues. They wait until their state is published, because a new limit may need
     /// its routes for dead letters.
     pub(crate) unpublished: Mutex<BTreeMap<QueueId, QueueSpec>>,
-    /// They then wait until the metadata is current, because a node that catches up must not enforce
-    /// a policy that was removed long ago.
-    pub(crate) changed: Mutex<BTreeMap<QueueId, QueueSpec>>,
 }
 
 impl MetadataFanout {
@@ -51,7 +47,6 @@ impl MetadataObserver for MetadataFanout {
         let mut unpublished = self.unpublished.lock();
         for queue in outcome.queues_created.iter().chain(&outcome.queues_deleted) {
             unpublished.remove(&queue.id);
-            self.changed.lock().remove(&queue.id);
         }
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
@@ -81,16 +76,11 @@ impl MetadataObserver for MetadataFanout {
                 );
             }
             self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id.0);
-            let delete =
-                || Command::cast(queue.id, QueueCommand::Delete(DeleteConditions::default()));
+            let remove = || Command::Queue(queue.id, QueueOp::Remove);
             if let Some(owner) = journal_owner(state, queue) {
-                self.pairs.post(owner.journal, delete);
+                self.pairs.post(owner.journal, remove);
             }
-            if queue.is_local_to(node.local.node) {
-                self.post(queue.id, delete());
-            } else {
-                self.post(queue.id, Command::Queue(queue.id, QueueOp::Remove));
-            }
+            self.post(queue.id, remove());
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {
@@ -116,21 +106,14 @@ impl MetadataObserver for MetadataFanout {
         }
     }
 
-    fn on_current(&self) {
-        // The lock keeps these from overtaking the deletion of their queues.
-        let mut changed = self.changed.lock();
-        for (id, spec) in std::mem::take(&mut *changed) {
+    fn after_publish(&self) {
+        for (id, spec) in std::mem::take(&mut *self.unpublished.lock()) {
             let spec = Box::new(spec);
             if let Some(owner) = spec.placement.journal() {
                 self.pairs.post(owner.journal, || Command::configure(spec.clone()));
             }
             self.post(id, Command::configure(spec));
         }
-    }
-
-    fn after_publish(&self) {
-        let published = std::mem::take(&mut *self.unpublished.lock());
-        self.changed.lock().extend(published);
         self.pairs.notify_changes();
     }
 }

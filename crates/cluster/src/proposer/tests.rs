@@ -44,8 +44,18 @@ fn fixture() -> Fixture {
 
 impl Fixture {
     fn submit(&self, command: &'static [u8]) -> tokio::task::JoinHandle<CommandResult> {
-        let proposer = Arc::clone(&self.proposer);
-        tokio::spawn(async move { proposer.submit(Bytes::from_static(command), false).await })
+        self.submit_within(command, Duration::ZERO)
+    }
+
+    fn submit_within(
+        &self,
+        command: &'static [u8],
+        patience: Duration,
+    ) -> tokio::task::JoinHandle<CommandResult> {
+        let (proposer, command) = (Arc::clone(&self.proposer), Bytes::from_static(command));
+        tokio::spawn(
+            async move { proposer.submit(command, false, proposer.time_out(patience)).await },
+        )
     }
 
     async fn next_proposal(&mut self) -> (NodeId, u64, Vec<Bytes>) {
@@ -77,6 +87,25 @@ async fn submit_without_majority_times_out_then_fails_fast() {
     fixture.proposer.on_leader_changed(2, Some(THIRD));
     let commands = vec![Bytes::new(), Bytes::from_static(b"lasting")];
     assert_eq!(fixture.next_proposal().await, (THIRD, 1, commands));
+}
+
+#[tokio::test(start_paused = true)]
+async fn patient_command_waits_until_the_outage_has_lasted_that_long() {
+    let (mut fixture, patience) = (fixture(), Duration::from_secs(30));
+    let submitted = fixture.submit_within(b"a", patience);
+    tokio::time::sleep(Duration::from_secs(25)).await;
+    fixture.proposer.on_up(OTHER);
+    fixture.proposer.on_leader_changed(1, Some(OTHER));
+    assert_eq!(fixture.next_proposal().await, (OTHER, 1, vec![Bytes::from_static(b"a")]));
+    fixture.proposer.on_command_applied(1, Ok(created()));
+    assert!(submitted.await.unwrap().is_ok());
+
+    fixture.proposer.on_down(OTHER);
+    let lost_at = Instant::now();
+    for command in [b"b", b"c"] {
+        assert_eq!(fixture.submit_within(command, patience).await.unwrap(), Err(no_majority()));
+        assert_eq!(lost_at.elapsed(), patience);
+    }
 }
 
 #[tokio::test(start_paused = true)]

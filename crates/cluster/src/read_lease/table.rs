@@ -146,9 +146,9 @@ impl Table {
         }
     }
 
-    /// Whether even the nodes without a lease have applied `index`.
-    pub(super) fn is_applied_everywhere(&self, index: u64) -> bool {
-        self.other_members().all(|node| self.reported.get(&node) >= Some(&index))
+    /// The other nodes, with or without a lease, that have not reported `index` as applied.
+    pub(super) fn behind(&self, index: u64) -> impl Iterator<Item = NodeId> {
+        self.other_members().filter(move |node| self.reported.get(node) < Some(&index))
     }
 
     pub(super) fn is_propagated(&self, index: u64) -> bool {

@@ -204,6 +204,6 @@ fn only_access_changes_cast_doubt_on_a_login() {
         let sender = model::sequencing::NodeBoot { node: NODES[0], boot: 1 };
         let commands = vec![Bytes::new(), command.encode()];
         let proposal = Proposal { sender, first_seq: 1, commands }.encode();
-        assert_eq!(contains(proposal, changes_access), expected, "{command:?}");
+        assert_eq!(contains(proposal, &changes_access), expected, "{command:?}");
     }
 }

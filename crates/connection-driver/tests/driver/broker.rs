@@ -9,11 +9,12 @@ use client_api::request::{
     CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
     WrittenDeliveries,
 };
-use client_api::session::{BoxFuture, ClientSession};
+use client_api::session::{BoxFuture, ClientSession, Hold};
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
 
 pub(crate) const GET_BODY_BYTES: usize = 100_000;
 
@@ -31,6 +32,8 @@ pub(crate) struct BrokerState {
     pub(crate) expensive_publishes: AtomicBool,
     /// Whether it is up to the test to confirm publishes.
     pub(crate) withholds_confirms: AtomicBool,
+    /// Until this time, logins and requests wait and publishes are held.
+    pub(crate) outage_ends_at: Mutex<Option<Instant>>,
     pub(crate) has_storage_limit: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
@@ -53,6 +56,12 @@ impl BrokerState {
             }
             changed.await;
         }
+    }
+
+    /// Completes at the end of the current outage, if there is one.
+    fn outage(&self) -> Option<BoxFuture<'static, ()>> {
+        let end = self.outage_ends_at.lock().unwrap().filter(|end| Instant::now() < *end)?;
+        Some(Box::pin(sleep_until(end)))
     }
 
     /// Messages that have been written to consumers.
@@ -79,6 +88,23 @@ impl EchoBroker {
 }
 
 impl ClientSession for EchoBroker {
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if let Some(outage) = self.shared.outage() {
+                outage.await;
+            }
+            Ok(())
+        })
+    }
+
+    fn can_publish_at_once(&mut self) -> bool {
+        self.shared.outage().is_none() && !self.has_remote_permissions()
+    }
+
+    fn hold(&mut self, _: &Publish) -> Option<Hold> {
+        self.shared.outage().map(|release| Hold { reason: "outage", release })
+    }
+
     fn has_storage_limit(&self) -> bool {
         self.shared.has_storage_limit.load(Ordering::SeqCst)
     }
@@ -130,6 +156,9 @@ impl ClientSession for EchoBroker {
 
     fn call(&mut self, request: Request) -> BoxFuture<'_, Reply> {
         Box::pin(async move {
+            if let Some(outage) = self.shared.outage() {
+                outage.await;
+            }
             match request {
                 Request::Authenticate { mechanism, .. } => {
                     let user = self.user.clone().unwrap_or_else(|| format!("{mechanism:?}"));

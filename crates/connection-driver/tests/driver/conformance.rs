@@ -33,6 +33,10 @@ impl ServerHandle {
         assert_eq!(self.status().await.session.state, "blocking");
     }
 
+    fn begin_outage(&self, duration: Duration) {
+        *self.shared.outage_ends_at.lock().unwrap() = Some(Instant::now() + duration);
+    }
+
     /// Delivers a persistent message.
     fn deliver(&self, key: &str, seq: u64, size: usize) {
         self.mailbox.post_one(Event::Deliver(Delivery {
@@ -199,6 +203,56 @@ async fn an_alarm_blocks_a_publish_and_suspends_the_heartbeat_timeout() {
             [Received::Delivery(6), Received::Ack(1)]
         );
         peer.expect_silence().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_held_publish_blocks_its_connection_like_an_alarm() {
+    for variant in variants() {
+        let (mut peer, server) = variant.subscribe().await;
+        server.begin_outage(seconds(90));
+        peer.publish(1, 6).await;
+        peer.publish(2, 7).await;
+        sleep(seconds(60)).await;
+        assert_eq!(server.status().await.session.state, "blocked");
+        assert!(!server.has_logged("publish"));
+        server.deliver("q", 100, 5);
+        for size in 5..=7 {
+            let mut received = peer.next().await;
+            while matches!(received, Received::Ack(_)) {
+                received = peer.next().await;
+            }
+            assert_eq!(received, Received::Delivery(size));
+        }
+        assert_eq!(server.status().await.session.state, "running");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeats_are_sent_during_a_slow_request() {
+    // An MQTT server only answers the pings of its client.
+    for variant in variants().filter(|variant| !variant.protocol.is_mqtt()) {
+        let (mut peer, server) = variant.connect().await;
+        server.begin_outage(seconds(35));
+        peer.send(&variant.protocol.subscribe()).await;
+        for _ in 0..3 {
+            let received = timeout(seconds(11), peer.next_frame()).await;
+            assert_eq!(received, Ok(Received::Heartbeat));
+            peer.send(variant.protocol.heartbeat()).await;
+        }
+        assert_eq!(peer.next().await, Received::Ready);
+        peer.expect_silence().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_wait_for_admission_does_not_count_towards_the_handshake_timeout() {
+    for variant in variants() {
+        let (mut peer, server) = variant.start(4096, &MemoryBudget::default());
+        server.begin_outage(seconds(9));
+        peer.upgrade("").await;
+        sleep(seconds(15)).await;
+        peer.call(&variant.protocol.login()).await;
     }
 }
 

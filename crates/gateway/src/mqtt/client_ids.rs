@@ -234,8 +234,7 @@ impl HeldClientId {
     /// Whether it is certain that no other connection has been given the client ID.
     pub(super) async fn is_current(&self) -> bool {
         let store = &self.cx.metadata_store;
-        let is_fresh = store.read_lease.is_valid()
-            || self.cx.cluster.is_only_voter()
+        let is_fresh = self.cx.cluster.has_current_metadata()
             || matches!(
                 timeout(BARRIER_TIMEOUT, store.submit(Command::barrier())).await,
                 Ok(Ok(_))

@@ -34,7 +34,7 @@ impl Gateway {
             return Ok(());
         }
         // A node that was suspended must not overwrite what the client has published elsewhere.
-        self.ensure_current_metadata().await?;
+        self.wait_current().await?;
         self.claim().map_or(Ok(()), |claim| self.cx.router.state().check_claim(claim))?;
         let VhostSession { state, vhost, principal, .. } = self.session()?;
         if state.queue(vhost, RETAINED_QUEUE).is_some() || publish.message.body().is_empty() {

@@ -21,6 +21,7 @@ use axum::http::StatusCode;
 use futures_util::future::join_all;
 use metadata::objects::Name;
 use metadata::objects::vhost::Vhost;
+use model::refusal::RefusalKind;
 
 use super::context::RequestContext;
 use crate::http::error::{ApiError, ApiResult};
@@ -124,10 +125,10 @@ impl<N: AdminApi> RequestContext<N> {
     }
 
     /// Asks the backend of an external user about the virtual host in the path, or else about all.
-    pub(super) async fn find_external_vhosts(&self) -> BTreeSet<Name> {
+    pub(super) async fn find_external_vhosts(&self) -> ApiResult<BTreeSet<Name>> {
         let mut admitted = BTreeSet::new();
         if self.user.has_internal_permissions() {
-            return admitted;
+            return Ok(admitted);
         }
         let candidates: Vec<Name> = match self.param("vhost") {
             Some(vhost) => vec![vhost.into()],
@@ -139,10 +140,17 @@ impl<N: AdminApi> RequestContext<N> {
             for vhost in chunk {
                 checks.push(self.user.access(&self.state, vhost));
             }
-            let results = join_all(checks).await;
-            admitted.extend(results.into_iter().flatten().map(|access| access.vhost));
+            for result in join_all(checks).await {
+                match result {
+                    Ok(access) => _ = admitted.insert(access.vhost),
+                    Err(refusal) if refusal.kind == RefusalKind::Unavailable => {
+                        return Err(refusal.into());
+                    }
+                    Err(_) => {}
+                }
+            }
         }
-        admitted
+        Ok(admitted)
     }
 
     fn has_vhost_access(&self, vhost: &str) -> bool {

@@ -145,14 +145,18 @@ pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> Ap
         return check_credentials(node, parts, &user, Some(password.as_slice())).await;
     }
     let session = api.session_key.verify(&node.state(), &parts.headers, lifetime, now_ms());
-    // A user who could not log in now counts as logged out.
+    // A user who could not log in now counts as logged out, unless a backend is only unavailable.
+    let unless_denied = |result: ApiResult<Principal>| match result {
+        Err(error) if error.status.is_server_error() => Err(error),
+        result => Ok(result.ok()),
+    };
     let session_user = match session {
         Some(Session::Internal(user)) => {
-            let principal = check_credentials(node, parts, &user.name, None).await.ok();
+            let principal = unless_denied(check_credentials(node, parts, &user.name, None).await)?;
             principal.filter(|principal| principal.incarnation == user.incarnation)
         }
         Some(Session::External(Credentials { user, password })) => {
-            check_credentials(node, parts, &user, Some(password.as_slice())).await.ok()
+            unless_denied(check_credentials(node, parts, &user, Some(password.as_slice())).await)?
         }
         None => None,
     };
@@ -177,6 +181,7 @@ async fn check_credentials<N: AdminApi>(
         LoginRefusal::LoopbackOnly => {
             ApiError::not_authorised("User can only log in via localhost")
         }
+        _ if refusal.is_temporary() => ApiError::unavailable(refusal.reason(user)),
         _ => ApiError::not_authenticated("Not_Authorized"),
     })?;
     if !user.is_management() {

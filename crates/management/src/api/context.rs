@@ -254,7 +254,7 @@ async fn handle<N: AdminApi>(
     next: Next,
 ) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
-    cx.external_vhosts = cx.find_external_vhosts().await;
+    cx.external_vhosts = cx.find_external_vhosts().await?;
     let _memory = cx.read_body(options, &parts.method, body).await?;
     let (name, tenants) = (Arc::clone(&cx.user.name), cx.tenants.clone());
     // A publish mostly waits for its confirm, and its body is counted already. However, each one that
@@ -272,15 +272,31 @@ async fn handle<N: AdminApi>(
         });
         cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
         cx.authorize(options.access)?;
-        let memory = cx.memory.clone();
+        let (node, memory) = (Arc::clone(&cx.node), cx.memory.clone());
         parts.extensions.insert(Arc::new(cx));
-        memory
-            .account_for(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)
-            .await
+        let mut response = next.run(Request::from_parts(parts, axum::body::Body::empty())).await;
+        if options.changes_policies && response.status().is_success() {
+            report_nodes_behind(&*node, &mut response).await;
+        }
+        memory.account_for(response).await
     };
     match tenants.filter(|_| takes_turn) {
         Some(tenants) => tenants.take_turn(&name, handler).await,
         None => handler.await,
+    }
+}
+
+async fn report_nodes_behind(node: &impl AdminApi, response: &mut Response) {
+    let nodes = node.nodes_behind().await.join(", ");
+    if !nodes.is_empty()
+        && let Ok(value) = nodes.parse()
+    {
+        tracing::warn!(
+            nodes,
+            "these nodes have not applied a change of definitions; until they reach a majority, \
+             their queues can discard messages under the earlier policies"
+        );
+        response.headers_mut().insert(admin_api::NODES_BEHIND, value);
     }
 }
 

@@ -96,6 +96,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::Administrator, routes!(export)).alias("/all-configuration"),
         Route::new(Access::Administrator, routes!(export_vhost)),
         Route::new(Access::Administrator, routes!(import))
+            .changes_policies()
             .body(BodyKind::Definitions)
             .alias("/all-configuration")
             .alias("/definitions/{vhost}"),

@@ -66,7 +66,7 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let access = cx
         .user
         .prefetch_decisions(&access, |access| check_permissions(access, &request.source).is_ok())
-        .await;
+        .await?;
     let started = cx.node.start_move(cx.user.clone(), access, request)?;
     tracing::info!(
         target: "audit", by = cx.actor.as_str(), id = started.id.as_str(), vhost,

@@ -22,8 +22,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
             .alias("/parameters/{component}")
             .alias("/parameters/{component}/{vhost}"),
         Route::new(Access::VhostPolicymaker, routes!(get)),
-        Route::new(Access::VhostPolicymaker, routes!(put)),
-        Route::new(Access::VhostPolicymaker, routes!(delete)),
+        Route::new(Access::VhostPolicymaker, routes!(put)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, routes!(delete)).changes_policies(),
         Route::new(Access::Policymaker, routes!(list_global)),
         Route::new(Access::Policymaker, routes!(get_global)),
         Route::new(Access::Administrator, routes!(put_global)),

@@ -20,12 +20,12 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list_regular)).alias("/policies/{vhost}"),
         Route::new(Access::Management, routes!(get_regular)),
-        Route::new(Access::VhostPolicymaker, routes!(put_regular)),
-        Route::new(Access::VhostPolicymaker, routes!(delete_regular)),
+        Route::new(Access::VhostPolicymaker, routes!(put_regular)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, routes!(delete_regular)).changes_policies(),
         Route::new(Access::Management, routes!(list_operator)).alias("/operator-policies/{vhost}"),
         Route::new(Access::Management, routes!(get_operator)),
-        Route::new(Access::Administrator, routes!(put_operator)),
-        Route::new(Access::Administrator, routes!(delete_operator)),
+        Route::new(Access::Administrator, routes!(put_operator)).changes_policies(),
+        Route::new(Access::Administrator, routes!(delete_operator)).changes_policies(),
         Route::new(Access::VhostPolicymaker, routes!(dry_run::regular)),
         Route::new(Access::Administrator, routes!(dry_run::operator)),
     ]

@@ -39,6 +39,7 @@ pub(super) struct RouteOptions {
     pub(super) access: Access,
     pub(super) body: BodyKind,
     pub(super) is_probe: bool,
+    pub(super) changes_policies: bool,
 }
 
 /// Selects the size limits and the accepted formats of a request body.
@@ -54,7 +55,12 @@ pub(super) enum BodyKind {
 impl<N> Route<N> {
     /// Creates a route from `routes!` with a single handler.
     pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api<N>>) -> Self {
-        let options = RouteOptions { access, body: BodyKind::Object, is_probe: false };
+        let options = RouteOptions {
+            access,
+            body: BodyKind::Object,
+            is_probe: false,
+            changes_policies: false,
+        };
         Self { handler, aliases: Vec::new(), options, is_documented: true }
     }
 
@@ -71,6 +77,11 @@ impl<N> Route<N> {
     /// Fails with 503, before authentication, while the runtime that serves clients is stalled.
     pub(super) fn probe(self) -> Self {
         Self { options: RouteOptions { is_probe: true, ..self.options }, ..self }
+    }
+
+    /// Adds the header [`NODES_BEHIND`](admin_api::NODES_BEHIND) to a successful response.
+    pub(super) fn changes_policies(self) -> Self {
+        Self { options: RouteOptions { changes_policies: true, ..self.options }, ..self }
     }
 
     /// Omits a route that always fails from the API description.

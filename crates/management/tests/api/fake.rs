@@ -481,6 +481,10 @@ impl AdminApi for FakeNode {
         self.sync_metadata().await
     }
 
+    async fn nodes_behind(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
         Authenticator::default().passwords().hash(password.as_bytes()).await
     }

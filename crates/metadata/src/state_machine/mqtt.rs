@@ -103,17 +103,11 @@ impl State {
         claims.filter(|claim| claim.owner.node() == node.number)
     }
 
-    /// The queues of the sessions that end with their connections to `node`.
-    pub fn clean_session_queues(&self, node: NodeId) -> impl Iterator<Item = &Arc<Queue>> {
-        self.all_queues().filter(move |queue| {
-            queue.exclusive_owner.is_some()
-                && queue.home == node
-                && is_subscription_queue(&queue.name)
-        })
-    }
-
     pub(super) fn end_clean_sessions(&mut self, node: NodeId, out: &mut Outcome) {
-        for queue in self.clean_session_queues(node).cloned().collect::<Vec<_>>() {
+        let queues = self.all_queues().filter(|it| it.home == node && it.exclusive_owner.is_some());
+        for queue in
+            queues.filter(|it| is_subscription_queue(&it.name)).cloned().collect::<Vec<_>>()
+        {
             self.drop_queue(&queue, out);
         }
     }

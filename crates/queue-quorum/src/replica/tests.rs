@@ -305,9 +305,9 @@ fn leader_of_unused_queue_proposes_nothing() {
 }
 
 /// A policy can change while the queue has no leader, or the leader can fail before committing the
-/// change. But the new leader's node can also be the one that has missed a change.
+/// change.
 #[test]
-fn new_leader_proposes_other_settings_only_when_they_are_current() {
+fn new_leader_proposes_the_settings_of_its_node() {
     let with_max_length = |max_length| QueueSpec {
         settings: Settings { max_length: Some(max_length), ..Settings::new(Semantics::Quorum) }
             .into(),
@@ -327,12 +327,7 @@ fn new_leader_proposes_other_settings_only_when_they_are_current() {
     replica.step_down();
     replica.configure(&with_max_length(5));
     assert_eq!(apply(&mut replica), Some(7), "there is no leader");
-    replica.become_leader(2, &with_max_length(1));
-    replica.tick();
-    assert!(replica.awaits_metadata());
-    replica.sync_settings(&with_max_length(1), true);
-    assert_eq!(apply(&mut replica), None, "the node may have missed a change");
-    replica.sync_settings(&with_max_length(5), false);
+    replica.become_leader(2, &with_max_length(5));
     assert_eq!(apply(&mut replica), Some(5));
     replica.configure(&with_max_length(3));
     assert!(
@@ -340,39 +335,9 @@ fn new_leader_proposes_other_settings_only_when_they_are_current() {
         "the change is proposed but never committed"
     );
     replica.become_leader(4, &with_max_length(3));
-    replica.sync_settings(&with_max_length(3), false);
     assert_eq!(apply(&mut replica), Some(3));
     replica.become_leader(5, &with_max_length(3));
-    assert!(!replica.awaits_metadata(), "the settings are up to date");
-}
-
-#[test]
-fn an_outdated_leader_suspends_discards_before_its_next_command() {
-    let settings = Settings { max_length: Some(1), ..Settings::new(Semantics::Quorum) };
-    let spec = QueueSpec { settings: settings.clone().into(), ..at_least_once_spec() };
-    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
-    let apply = |replica: &mut Replica| {
-        let entry = replica.next_proposal(Timestamp(1))?;
-        replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-        replica.leader.as_mut()?.in_flight.clear();
-        Some(replica.machine.queue()?.settings().clone())
-    };
-    replica.become_leader(1, &spec);
-    replica.submit_internal(QueueCommand::Tick);
-    assert_eq!(apply(&mut replica), Some(settings.clone()));
-    for is_outdated in [true, false, true] {
-        replica.sync_settings(&spec, is_outdated);
-        assert_eq!(apply(&mut replica), None, "an idle queue writes nothing");
-    }
-    replica.configure(&spec);
-    replica.submit_internal(QueueCommand::Tick);
-    let suspended = apply(&mut replica).unwrap();
-    assert_eq!((suspended.max_length, suspended.dead_letter), (None, true));
-    replica.become_leader(2, &spec);
-    replica.sync_settings(&spec, true);
-    assert_eq!(replica.limits_digest(&spec), spec.settings.limits_digest());
-    replica.sync_settings(&spec, false);
-    assert_eq!(apply(&mut replica), Some(settings));
+    assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
 }
 
 #[test]

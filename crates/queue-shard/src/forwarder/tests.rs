@@ -152,12 +152,8 @@ impl Fixture {
                     QueueOp::Request(rpc::command::QueueCommand::Count, reply_to),
                 ) => {
                     let is_draining = self.draining.contains(&target);
-                    let counts = QueueCounts {
-                        ready: 0,
-                        consumers: 1,
-                        is_draining,
-                        forwarding: Forwarding::CaughtUp,
-                    };
+                    let counts =
+                        QueueCounts { ready: 0, consumers: 1, is_draining, is_forwarding: false };
                     reply_to.send(rpc::response::Reply::Counted(counts));
                 }
                 other => panic!("{other:?}"),
@@ -356,18 +352,6 @@ fn only_large_fanout_loops_are_cut() {
     assert!((0..=6).all(|visited| !route::exceeds_loop_copy_limit(visited, 6 - visited)));
     assert!(!route::exceeds_loop_copy_limit(0, 5_000) && !route::exceeds_loop_copy_limit(1, 5_000));
     assert!(route::exceeds_loop_copy_limit(2, 10));
-}
-
-#[test]
-fn a_letter_waits_for_a_binding_that_the_node_is_about_to_learn() {
-    let mut fixture = Fixture::new(false);
-    fixture.cx.is_outdated = true;
-    let old = fixture.declare("a");
-    fixture.expire(1, 1);
-    assert!(fixture.serve(old, Some(true)).is_empty());
-    let new = fixture.declare("b");
-    fixture.cx.is_outdated = false;
-    assert_eq!(fixture.serve(new, Some(true)), [1]);
 }
 
 #[test]

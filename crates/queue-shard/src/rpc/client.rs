@@ -40,7 +40,7 @@ use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
 pub use crate::rpc::client::waiter::Waiter;
-use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
+use crate::rpc::client::waiter::{confirm_dropped, fail_publish, nack_refused};
 use crate::rpc::client::window::SendWindow;
 use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::rpc::local_consumer::LocalConsumer;
@@ -168,6 +168,8 @@ pub struct QueueClient {
     refused: u64,
     /// Only a single command may exceed this size.
     pub(crate) max_batch_bytes: usize,
+    /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
+    pub(crate) is_temporary: bool,
 }
 
 impl QueueClient {
@@ -194,6 +196,7 @@ impl QueueClient {
             after_deletion: Vec::new(),
             refused: 0,
             max_batch_bytes: command::TARGET_ENTRY_BYTES,
+            is_temporary: false,
         }
     }
 
@@ -240,15 +243,28 @@ impl QueueClient {
         self.leader
     }
 
-    /// Whether the queue has a leader, takes publishes, and no command has timed out.
+    /// Whether the queue is available and takes publishes.
     pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
-        self.leader.is_some() && !self.is_holding_publishes() && !self.is_backlogged(now)
+        self.is_available(now) && !self.is_holding_publishes()
+    }
+
+    /// Whether the queue has a leader, and no command has timed out.
+    pub fn is_available(&self, now: Timestamp) -> bool {
+        self.leader.is_some() && !self.is_backlogged(now)
     }
 
     /// Whether a command has been waiting for longer than the resend timeout.
     pub fn is_backlogged(&self, now: Timestamp) -> bool {
         let oldest = self.resend_buffer.pending().next();
         oldest.is_some_and(|pending| now.0 >= pending.submitted_at.0 + RESEND_TIMEOUT_MS)
+    }
+
+    /// The connection of each pending publish.
+    pub(super) fn publishers(&self) -> impl Iterator<Item = &Arc<ConnectionHandle>> {
+        self.resend_buffer.pending().filter_map(|pending| match &pending.waiter {
+            Waiter::Publisher { connection, .. } => connection.as_ref(),
+            _ => None,
+        })
     }
 
     /// Returns and resets the number of client publishes that the queue has refused.
@@ -479,7 +495,7 @@ impl QueueClient {
 
     /// Encodes the next batch, as a [`command::CommandRequest`]. Returns `None` if there is nothing
     /// to send or no leader.
-    pub(super) fn next_batch(&mut self, limits_digest: u64) -> Option<(Leader, Bytes)> {
+    pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
         let max_commands = self.sendable_commands();
         let (first, pending) = self.resend_buffer.take_unsent_within(
@@ -494,9 +510,8 @@ impl QueueClient {
             self.first_unsent = end;
             self.window.on_sent(end, size);
         }
-        let mut out = BytesMut::with_capacity(16 + 2 * command::BATCH_HEADER_LEN + size);
+        let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
         out.put_u64_le(leader.term);
-        out.put_u64_le(limits_digest);
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }
@@ -548,7 +563,7 @@ impl QueueClient {
         for event in events {
             match event {
                 QueueEvent::Refused { number } => refused.insert(*number),
-                QueueEvent::Reply { number, reply: Reply::Deleted(_) } => deleted.insert(*number),
+                QueueEvent::Reply { number, reply: Reply::Stopped } => deleted.insert(*number),
                 _ => false,
             };
         }
@@ -770,12 +785,12 @@ impl QueueClient {
         request.reply_to.send(reply);
     }
 
-    /// Nacks a publish, or answers a request with "no queue".
+    /// Fails a publish, or answers a request with "no queue".
     fn fail(&mut self, outboxes: &mut Outboxes, command: QueueCommand, waiter: Waiter) {
         match waiter {
             Waiter::None => {}
             Waiter::Publisher { connection, bytes, confirm } => {
-                nack_unavailable(connection.as_deref(), bytes, confirm);
+                fail_publish(connection, bytes, confirm, self.is_temporary);
             }
             Waiter::Reply(reply_to) => {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
@@ -783,7 +798,7 @@ impl QueueClient {
         }
     }
 
-    /// Nacks publishes that have been pending since before `cutoff`, and returns their number. They
+    /// Fails publishes that have been pending since before `cutoff`, and returns their number. They
     /// may or may not have reached the queue.
     pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
         let mut refused = 0;
@@ -793,7 +808,7 @@ impl QueueClient {
                 break;
             }
             if let (_, Waiter::Publisher { connection, bytes, confirm }) = pending.withdraw() {
-                nack_unavailable(connection.as_deref(), bytes, confirm);
+                fail_publish(connection, bytes, confirm, self.is_temporary);
                 refused += 1;
             }
         }
@@ -816,7 +831,7 @@ impl QueueClient {
             .map(|pending| pending.submitted_at.max(self.disk_full_at))
     }
 
-    /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
+    /// Handles the loss of the home node: fails publishes, answers requests with "no queue" and
     /// cancels consumers.
     pub fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
         for pending in self.resend_buffer.take_all() {
@@ -854,7 +869,7 @@ impl QueueClient {
             match pending.withdraw() {
                 (_, Waiter::None) => {}
                 (_, Waiter::Publisher { connection, bytes, confirm }) => {
-                    nack_unavailable(connection.as_deref(), bytes, confirm);
+                    fail_publish(connection, bytes, confirm, self.is_temporary);
                 }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }
@@ -982,21 +997,9 @@ impl QueueClient {
         for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
                 Waiter::Publisher { connection, bytes, confirm }
-                    if !confirm.accepts_deleted_queue(connection.as_deref()) =>
+                    if confirm.accepts_deleted_queue(connection.as_deref()) =>
                 {
-                    nack_unavailable(connection.as_deref(), bytes, confirm);
-                }
-                Waiter::Publisher { connection, bytes, confirm } => {
-                    if let Some(connection) = &connection {
-                        connection.totals.discards.add(DiscardReason::QueueDeleted, 1);
-                    }
-                    let mut confirms =
-                        PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-                    // Dropping the receipt makes the forwarder route the message again.
-                    if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
-                        confirms.add(confirm);
-                    }
-                    confirms.send();
+                    confirm_dropped(connection, bytes, confirm, DiscardReason::QueueDeleted);
                 }
                 waiter => self.fail(outboxes, pending.command, waiter),
             }

@@ -1,7 +1,7 @@
 //! Queue commands and their encoding, which is used both between nodes and in the Raft log.
 //!
 //! ```text
-//! request = term of the addressed leader u64 · digest of the queue's limits u64 · batch*
+//! request = term of the addressed leader u64 · batch*
 //! entry   = effective version u8 · timestamp u64 · batch*
 //! batch   = node u64 · boot u64 · first command number u64 · count u32 · command*
 //! command = length of the rest u32 · `QueueCommand` in the derived encoding
@@ -29,7 +29,6 @@ use queue_core::command::{Detach, RestoredState};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
-use crate::context::ShardContext;
 use crate::forwarder::ForwardProgress;
 use crate::rpc::stream::StreamProgress;
 use crate::rpc::version::{self, FormatError};
@@ -302,8 +301,6 @@ pub fn write_batch<'a>(
 pub struct CommandRequest {
     /// The term that the request is addressed to.
     pub term: u64,
-    /// The sender's [`TypeSettings::limits_digest`].
-    limits_digest: u64,
     pub batches: Bytes,
 }
 
@@ -313,16 +310,7 @@ impl CommandRequest {
     /// # Errors
     /// Returns an error if it is truncated.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let (term, limits_digest) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
-        Ok(Self { term, limits_digest, batches: bytes })
-    }
-
-    /// Whether the sender may know that a limit in the queue's `limits_digest` has been removed. The
-    /// queue then ignores the request, which is sent again, rather than apply that limit to it.
-    pub fn must_wait(&self, limits_digest: u64, cx: &ShardContext) -> bool {
-        // New settings are posted before the metadata counts as current, so the order matters.
-        self.limits_digest != limits_digest
-            && (!cx.cluster.has_current_metadata() || cx.inbox.has_pending_settings())
+        Ok(Self { term: bytes.try_get_u64_le()?, batches: bytes })
     }
 }
 

@@ -1,13 +1,12 @@
 //! Passes the commands of local connections to a queue's leader.
 
-use bytes::Bytes;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::MAX_CUT_OFF_TIME;
 
 use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
-use crate::rpc::client::{Leader, QueueClient, Waiter};
+use crate::rpc::client::{QueueClient, Waiter};
 use crate::rpc::command::{self, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::transport::QueueTransport;
@@ -50,6 +49,8 @@ pub struct QueueProxy {
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
+    /// Whether the queue was available at the end of the last batch.
+    pub(super) was_available: bool,
     cut_off_since: Option<Timestamp>,
     watched_until: Timestamp,
     next_discard_at: Timestamp,
@@ -61,12 +62,14 @@ impl QueueProxy {
     pub fn new(spec: QueueSpec, local: NodeBoot, now: Timestamp) -> Self {
         let mut client = QueueClient::new(spec.id, local);
         client.max_batch_bytes = command::target_entry_bytes(&spec.settings);
+        client.is_temporary = !spec.durable;
         Self {
             spec,
             client,
             used_at: now,
             dirty: false,
             deadline: None,
+            was_available: true,
             cut_off_since: None,
             watched_until: now,
             next_discard_at: now,
@@ -74,10 +77,13 @@ impl QueueProxy {
         }
     }
 
-    /// Encodes the next request for the leader. Returns `None` if there is nothing to send or no
-    /// leader.
-    pub fn next_request(&mut self) -> Option<(Leader, Bytes)> {
-        self.client.next_batch(self.spec.settings.limits_digest())
+    /// Keeps the publishes that wait for an unavailable queue from reducing the windows of other
+    /// connections. Call at the end of each batch.
+    pub(super) fn check_available(&mut self, now: Timestamp) {
+        let is_available = self.client.is_available(now);
+        if std::mem::replace(&mut self.was_available, is_available) && !is_available {
+            self.client.publishers().for_each(|connection| connection.in_flight.mark_stalled());
+        }
     }
 
     /// Submits a request or handles a response from the leader. Other operations are dropped; the
@@ -184,7 +190,7 @@ impl QueueProxy {
             self.client.resend(cx.now);
             self.next_discard_at = cx.now + MIN_DISCARD_INTERVAL;
         }
-        if let Some(refused) = self.warnings.record(cx.now, refused) {
+        if let Some(refused) = self.warnings.record(cx.now, refused).filter(|_| self.spec.durable) {
             let reason = match self.client.leader() {
                 None => "timed out waiting for the queue to have a leader",
                 Some(_) => "timed out waiting for the queue leader to respond",

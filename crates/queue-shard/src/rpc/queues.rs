@@ -112,6 +112,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             queue.on_forward_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
+        if let Some(connection) = publisher.connection.filter(|_| !proxy.was_available) {
+            connection.in_flight.mark_stalled();
+        }
         let is_forwarded = enqueue.is_forwarded();
         let is_moved =
             is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel());
@@ -169,6 +172,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         if let Some(queue) = self.queues.get_mut(&id) {
             queue.proxy().dirty = false;
             let deadline = queue.flush(cx);
+            queue.proxy().check_available(cx.now);
             cx.set_deadline(id, &mut queue.proxy().deadline, deadline);
         }
         // Publishes are confirmed by the leader's response, not by the shard's journal write.

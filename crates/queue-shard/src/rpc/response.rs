@@ -90,6 +90,9 @@ pub enum Reply {
     Deleted(DeleteResult),
     /// Whether the message to cancel was still pending.
     DelayedCancelled(bool),
+    /// The queue has accepted its deletion, and is about to leave the metadata. Answers a count or a
+    /// publish.
+    Stopped,
     /// The queue is deleted, or the node that serves it is unreachable.
     NoQueue,
 }
@@ -183,7 +186,6 @@ impl QueueEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Forwarding;
     use crate::rpc::golden;
 
     #[test]
@@ -272,7 +274,7 @@ mod tests {
                     ready: 5,
                     consumers: 6,
                     is_draining: true,
-                    forwarding: Forwarding::CaughtUp,
+                    is_forwarding: false,
                 })),
                 reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
                 reply(Reply::Empty),
@@ -284,7 +286,7 @@ mod tests {
                 reply(Reply::Deleted(DeleteResult::Deleted(7))),
                 reply(Reply::Deleted(DeleteResult::InUse)),
                 reply(Reply::Deleted(DeleteResult::NotEmpty)),
-                reply(Reply::Deleted(DeleteResult::NoQueue)),
+                reply(Reply::Stopped),
                 reply(Reply::Consumed(ConsumeResult::Subscribed)),
                 reply(Reply::Consumed(ConsumeResult::NoQueue)),
                 reply(Reply::Consumed(ConsumeResult::TooManyOffsets)),
@@ -340,7 +342,7 @@ mod tests {
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
             E::Reply { reply: Reply::Purged(..), .. }, E::Reply { reply: Reply::Moved(..), .. },
             E::Reply { reply: Reply::Offsets(..), .. }, E::Started { .. },
-            E::Reply { reply: Reply::NoQueue, .. },
+            E::Reply { reply: Reply::NoQueue, .. }, E::Reply { reply: Reply::Stopped, .. },
             E::Reply { reply: Reply::DelayedCancelled(..), .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };

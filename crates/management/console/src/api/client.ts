@@ -1,5 +1,6 @@
 import { parseExact } from "../lib/json";
 import { Store } from "../lib/store";
+import { toast } from "../ui/toast";
 import { accessToken, dropTokens, storedToken } from "./sso";
 import type { CurrentUser } from "./types";
 
@@ -52,6 +53,8 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
   const response = await fetch(`api/${url}`, { ...init, headers, cache: "no-store" }).catch(() => {
     throw new ApiError(0, "unreachable", "The broker did not respond.");
   });
+  const behind = response.headers.get("leveret-nodes-behind");
+  if (behind) toast(`The change has not been applied on ${behind} yet.`, "warn");
   if (response.ok) return response;
   const { error = "", reason } = await response.json().catch(() => ({}));
   // A missing permission is also a 401, but spelled `not_authorised`. A late response to a token

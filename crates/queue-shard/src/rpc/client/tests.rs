@@ -9,7 +9,7 @@ use runtime::memory::Pool;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::command::{DeleteConditions, DeleteResult, Forwarding, QueueCounts};
+use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
 use crate::rpc::command::PublishedMessage;
@@ -58,7 +58,7 @@ impl Fixture {
     fn with_pending_get() -> (Self, oneshot::Receiver<Reply>) {
         let mut fixture = Self::new();
         let get_result = fixture.request(get());
-        assert!(fixture.client.next_batch(0).is_some());
+        assert!(fixture.client.next_batch().is_some());
         (fixture, get_result)
     }
 
@@ -187,7 +187,7 @@ async fn requests_do_not_wait_for_publish_blocked_on_disk() {
     fixture.publish(1);
     let mut get_result = fixture.request(get());
     let mut purged = fixture.request(QueueCommand::Purge);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     // Commands 1 and 2 are `Hello` and the publish.
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 4, reply: Reply::Purged(3) }]));
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 3, reply: Reply::Empty }]));
@@ -232,20 +232,20 @@ fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     assert_eq!(fixture.client.leader(), None);
     fixture.client.tick(at(21_000));
     assert_eq!(fixture.client.leader(), Some(NEXT_LEADER));
-    let sent = fixture.client.next_batch(0).expect("a batch is sent to the hinted leader");
+    let sent = fixture.client.next_batch().expect("a batch is sent to the hinted leader");
     assert_eq!(sent.0, NEXT_LEADER);
-    assert_eq!(fixture.client.next_batch(0), None);
+    assert_eq!(fixture.client.next_batch(), None);
     fixture.client.set_leader(at(21_300), Some(NEXT_LEADER));
-    assert_eq!(fixture.client.next_batch(0), Some(sent), "resent after the announcement");
+    assert_eq!(fixture.client.next_batch(), Some(sent), "resent after the announcement");
     fixture.client.set_leader(at(21_400), Some(NEXT_LEADER));
-    assert_eq!(fixture.client.next_batch(0), None, "resent only once");
+    assert_eq!(fixture.client.next_batch(), None, "resent only once");
     // A response proves that the leader was ready, so nothing is resent.
     fixture.client.set_leader(at(21_500), None);
     fixture.client.tick(at(21_500 + LEADER_HINT_DELAY_MS));
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.receive(next_leader_response(1, Vec::new()));
     fixture.client.set_leader(at(22_600), Some(NEXT_LEADER));
-    assert_eq!(fixture.client.next_batch(0), None);
+    assert_eq!(fixture.client.next_batch(), None);
 }
 
 /// A retry would fetch a message that no client receives.
@@ -335,13 +335,13 @@ async fn response_to_later_commands_does_not_confirm_publishes() {
     let mut fixture = Fixture::new();
     fixture.publish(1);
     fixture.publish(2);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     // The previous leader's last proposal is applied.
     fixture.receive(QueueResponse { first: 3, ..next_leader_response(3, Vec::new()) });
     assert_eq!(fixture.confirmed().await, []);
-    assert!(fixture.client.next_batch(0).is_some(), "everything is sent again");
+    assert!(fixture.client.next_batch().is_some(), "everything is sent again");
     fixture.receive(next_leader_response(3, vec![QueueEvent::Refused { number: 2 }]));
     assert_eq!(fixture.confirmed().await, [(1, false), (2, true)]);
 }
@@ -367,7 +367,7 @@ fn consume_and_count_complete_after_lost_replies() {
         ready: 3,
         consumers: 1,
         is_draining: false,
-        forwarding: Forwarding::CaughtUp,
+        is_forwarding: false,
     });
     fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
@@ -514,12 +514,7 @@ fn publish_timeout_does_not_expire_requests() {
         "a publish expires only once"
     );
     fixture.client.set_leader(NOW, Some(LEADER));
-    let counts = QueueCounts {
-        ready: 3,
-        consumers: 1,
-        is_draining: false,
-        forwarding: Forwarding::CaughtUp,
-    };
+    let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false, is_forwarding: false };
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
@@ -534,11 +529,11 @@ async fn queue_deletion_completes_all_pending_commands() {
         fixture.publish(number);
     }
     // Command 1 is `Hello`.
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.receive(response(3, vec![QueueEvent::Refused { number: 3 }]));
     assert_eq!(fixture.confirmed().await, [(2, false), (1, true)]);
     fixture.publish(4);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.publish(5);
     let mut get_result = fixture.request(get());
     let Fixture { client, mut outboxes, connection, mailbox } = fixture;
@@ -555,7 +550,7 @@ fn abandoned_requests_are_not_sent_to_next_leader() {
     let mut fixture = Fixture::new();
     // The leader fails before it replies.
     let abandoned = fixture.request(get());
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.client.set_leader(NOW, None);
     let purge = fixture.request(QueueCommand::Purge);
     let _waiting = fixture.request(get());
@@ -585,8 +580,8 @@ async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
     {
         let mut fixture = Fixture::new();
         fixture.publish(number);
-        assert!(fixture.client.next_batch(0).is_some());
-        let reply = Reply::Deleted(DeleteResult::NoQueue);
+        assert!(fixture.client.next_batch().is_some());
+        let reply = Reply::Stopped;
         fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
         assert_eq!(fixture.confirmed().await, []);
         assert_eq!(fixture.client.oldest_publish(), Some(NOW));
@@ -654,12 +649,12 @@ fn publishes_beyond_the_send_window_wait_for_a_response() {
     let mut fixture = Fixture::new();
     fixture.client.set_send_window(1);
     (1..=2).for_each(|number| fixture.publish(number));
-    assert!(fixture.client.next_batch(0).is_some());
-    assert!(fixture.client.next_batch(0).is_none());
+    assert!(fixture.client.next_batch().is_some());
+    assert!(fixture.client.next_batch().is_none());
     assert_eq!(fixture.client.first_unsent, 3, "the hello and one publish");
     fixture.receive(response(2, Vec::new()));
     assert_eq!(fixture.client.in_flight_bytes(), 0);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
 }
 
 #[tokio::test]
@@ -669,13 +664,13 @@ async fn other_commands_overtake_held_publishes() {
     fixture.client.submit(NOW, QueueCommand::Purge, Waiter::None);
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     fixture.client.set_send_window(0);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     assert_eq!(fixture.client.first_unsent, 4, "the hello, the purge and the attach");
     fixture.receive(next_leader_response(3, vec![QueueEvent::Attached { number: 3 }]));
-    assert!(fixture.client.attaching.is_none() && fixture.client.next_batch(0).is_none());
+    assert!(fixture.client.attaching.is_none() && fixture.client.next_batch().is_none());
     assert_eq!(fixture.confirmed().await, []);
     fixture.client.set_send_window(1000);
-    assert!(fixture.client.next_batch(0).is_some());
+    assert!(fixture.client.next_batch().is_some());
     fixture.receive(next_leader_response(5, Vec::new()));
     assert_eq!(fixture.confirmed().await.last(), Some(&(2, true)));
 }
