@@ -114,7 +114,9 @@ impl State {
         let [policy, operator_policy] = vhost
             .policies_of(queue)
             .map(|policy| policy?.definition.get(TARGET_SIZE_KEY)?.as_u64());
-        let argument = arguments::integer(&queue.arguments, "x-quorum-target-group-size");
+        // RabbitMQ accepts this argument for a stream, but ignores it.
+        let argument = arguments::integer(&queue.arguments, "x-quorum-target-group-size")
+            .filter(|_| queue.kind == QueueKind::Quorum);
         TargetSizeSources {
             policy,
             operator_policy,
@@ -178,7 +180,7 @@ impl VhostState {
 impl CompiledPolicy {
     /// A policy does not apply if the queue type does not support one of its keys.
     pub(crate) fn applies_to_queue(&self, kind: QueueKind, name: &str) -> bool {
-        self.policy.apply_to.covers_queue(kind)
+        self.policy.covers_queue(kind, name)
             && self.supported_kinds.contains(&kind)
             && self.pattern.matches(name)
     }
@@ -369,5 +371,10 @@ mod tests {
         assert_eq!(state.target_size(&queue), expected(None, Some(0)));
         let classic = state.add_queue("classic");
         assert_eq!(state.target_size(&classic), TargetSizeSources::default());
+        let arguments =
+            table([("x-queue-type", text("stream")), ("x-quorum-target-group-size", integer(3))]);
+        let declare = DeclareQueue { arguments, ..crate::fixture::queue("s") };
+        let stream = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
+        assert_eq!(state.target_size(&stream), TargetSizeSources::default());
     }
 }

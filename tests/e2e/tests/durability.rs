@@ -578,7 +578,7 @@ fn idle_node_does_not_write_to_disk() {
     let mut client = broker.channel();
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
-    broker.set_policy("p", "^q$", &json!({ "delivery-limit": -1 }));
+    broker.set_policy("p", "^q$", &json!({ "max-length": 10 }));
     client.round_trip(1).unwrap();
     let written = || broker.node.as_ref().unwrap().written_bytes();
     // The node must not be polled meanwhile, because its responses also count as written bytes.

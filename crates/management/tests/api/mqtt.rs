@@ -46,7 +46,7 @@ async fn tenant_cannot_browse_retained_messages() {
 #[tokio::test(start_paused = true)]
 async fn retained_store_is_a_problem_only_near_a_limit() {
     let (api, store) = setup();
-    let policy = json!({"pattern": "retained", "definition": {"max-length-bytes": 1000}});
+    let policy = json!({"pattern": "amq.mqtt.retained", "definition": {"max-length-bytes": 1000}});
     assert_eq!(api.put("operator-policies/%2F/p", policy).await.status, 201);
     let full = json!("retained_store_full");
     for (ready, ready_bytes, kind) in

@@ -90,6 +90,8 @@ const RETRY_TYPES: &[&str] = &["all", "failed", "returned", "disabled"];
 const RETRY_TYPE_DESCRIPTION: &str =
     "delayed retry type. Must be one of: all, failed, returned, disabled";
 
+/// For RabbitMQ's keys, the excluded queue types must be those of RabbitMQ 4.3, even where a type
+/// ignores the key. Otherwise imported definitions would select other policies.
 const SETTINGS: &[Setting] = &[
     setting("alternate-exchange", Text, "alternate exchange name"),
     setting("consumer-disconnected-timeout", AtLeast(0), "consumer disconnected timeout"),
@@ -99,7 +101,7 @@ const SETTINGS: &[Setting] = &[
     setting("dead-letter-strategy", OneOf(DEAD_LETTER_STRATEGIES), "dead letter strategy")
         .not_classic()
         .not_stream(),
-    setting("delivery-limit", Integer, "delivery limit").for_operators().not_stream(),
+    setting("delivery-limit", Integer, "delivery limit").for_operators().not_classic().not_stream(),
     setting("expires", AtLeast(1), "queue expiry").for_operators().not_stream(),
     setting("message-ttl", AtLeast(0), "message TTL").for_operators().not_stream(),
     setting("max-length", AtLeast(0), "maximum length").for_operators().not_stream(),
@@ -116,25 +118,19 @@ const SETTINGS: &[Setting] = &[
     setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value")
         .not_quorum()
         .not_stream(),
-    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum().not_stream(),
+    setting("queue-version", AtLeast(1), "queue version").for_operators(),
     setting("max-age", Age, "max age").for_operators().not_classic().not_quorum(),
     setting("stream-max-segment-size-bytes", AtLeast(0), "segment size").not_classic().not_quorum(),
-    setting("stream-filter-size-bytes", AtLeast(0), "filter size").not_classic().not_quorum(),
+    setting("stream-filter-size-bytes", AtLeast(0), "filter size"),
     setting("queue-leader-locator", Locator, "queue leader locator value"),
     setting("initial-cluster-size", AtLeast(0), "cluster size").not_classic().not_quorum(),
-    setting("target-group-size", AtLeast(0), "target count").for_operators().not_classic(),
-    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
+    setting("target-group-size", AtLeast(0), "target count")
         .for_operators()
         .not_classic()
         .not_stream(),
-    setting("delayed-retry-min", Positive, "delayed retry minimum delay")
-        .for_operators()
-        .not_classic()
-        .not_stream(),
-    setting("delayed-retry-max", Positive, "delayed retry maximum delay")
-        .for_operators()
-        .not_classic()
-        .not_stream(),
+    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION).for_operators(),
+    setting("delayed-retry-min", Positive, "delayed retry minimum delay").for_operators(),
+    setting("delayed-retry-max", Positive, "delayed retry maximum delay").for_operators(),
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
     // Classic queues ignore these two, so that an operator policy with them still limits all queues.
     setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size")

@@ -232,13 +232,38 @@ fn invalid_values_of_unvalidated_arguments_count_as_unset() {
     }
 }
 
+/// The expected types were read from RabbitMQ 4.3.6.
 #[test]
-fn locator_and_disconnected_timeout_policies_apply_to_all_types() {
-    for definition in
-        [json!({"queue-leader-locator": "random"}), json!({"consumer-disconnected-timeout": 0})]
-    {
-        let policy = policy("p", "", 0, definition);
-        assert_eq!(super::policy::compile(policy, false).unwrap().supported_kinds.len(), 3);
+fn policy_keys_exclude_the_same_queue_types_as_in_rabbitmq() {
+    let all = json!({
+        "alternate-exchange": "x", "consumer-disconnected-timeout": 0, "consumer-timeout": 1,
+        "delayed-retry-type": "disabled", "delayed-retry-min": 1, "delayed-retry-max": 1,
+        "max-length-bytes": 1, "queue-leader-locator": "random", "queue-version": 2,
+        "stream-filter-size-bytes": 16,
+    });
+    let not_streams = json!({
+        "dead-letter-exchange": "x", "dead-letter-routing-key": "k", "expires": 1,
+        "max-length": 1, "message-ttl": 1, "overflow": "drop-head",
+    });
+    let quorum = json!({
+        "dead-letter-strategy": "at-most-once", "delivery-limit": 1, "max-in-memory-bytes": 1,
+        "max-in-memory-length": 1, "target-group-size": 3,
+    });
+    let streams =
+        json!({"initial-cluster-size": 1, "max-age": "1D", "stream-max-segment-size-bytes": 1});
+    for (expected, keys) in [
+        ("classic quorum stream", all),
+        ("classic quorum", not_streams),
+        ("classic", json!({"queue-mode": "lazy"})),
+        ("quorum", quorum),
+        ("stream", streams),
+    ] {
+        for (key, value) in keys.as_object().unwrap() {
+            let compiled = super::policy::compile(policy("p", "", 0, json!({key: value})), false);
+            let kinds = compiled.unwrap().supported_kinds;
+            let kinds: Vec<&str> = kinds.iter().map(|kind| kind.as_str()).collect();
+            assert_eq!(kinds.join(" "), expected, "{key}");
+        }
     }
 }
 

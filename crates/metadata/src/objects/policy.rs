@@ -20,6 +20,19 @@ pub struct Policy {
     pub priority: i64,
 }
 
+impl Policy {
+    /// Whether the policy is meant for this queue, if its pattern matches.
+    ///
+    /// RabbitMQ has no internal queues, so a pattern such as `.*` is not meant for them. It must
+    /// spell out the start of their name.
+    pub fn covers_queue(&self, kind: QueueKind, name: &str) -> bool {
+        let mut prefixes = ["amq.delayed", model::mqtt::RETAINED_QUEUE].into_iter();
+        let internal = prefixes.find(|prefix| name.starts_with(prefix));
+        self.apply_to.covers_queue(kind)
+            && internal.is_none_or(|prefix| self.pattern.replace('\\', "").contains(prefix))
+    }
+}
+
 /// The object types that a policy applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -532,6 +532,20 @@ fn only_highest_priority_policy_applies() {
 }
 
 #[test]
+fn only_an_argument_gives_a_classic_queue_a_delivery_limit() {
+    let policies = [
+        policy("poison", "", 1, json!({"delivery-limit": 3, "message-ttl": 1})),
+        policy("length", "", 0, json!({"max-length": 5})),
+    ];
+    let effective = settings([], &policies, &policies);
+    assert_eq!(effective.policy.as_deref(), Some("length"));
+    assert_eq!(effective.operator_policy.as_deref(), Some("length"));
+    assert_eq!((effective.delivery_limit, effective.ttl), (None, None));
+    let effective = settings([("x-delivery-limit", integer(7))], &policies, &policies);
+    assert_eq!(effective.delivery_limit, Some(7));
+}
+
+#[test]
 fn arguments_policies_and_operator_policies_merge() {
     let regular = policy(
         "p",
@@ -548,7 +562,11 @@ fn arguments_policies_and_operator_policies_merge() {
                "delivery-limit": 4, "message-ttl": 9}),
     );
     let effective = settings(
-        [("x-max-length", integer(5)), ("x-dead-letter-exchange", text("argument"))],
+        [
+            ("x-queue-type", text("quorum")),
+            ("x-max-length", integer(5)),
+            ("x-dead-letter-exchange", text("argument")),
+        ],
         std::slice::from_ref(&regular),
         std::slice::from_ref(&operator),
     );
@@ -565,6 +583,10 @@ fn arguments_policies_and_operator_policies_merge() {
         json!({"max-length": 10, "expires": 500, "overflow": "reject-publish", "delivery-limit": 4,
                "dead-letter-exchange": "policy", "consumer-timeout": 7, "message-ttl": 9})
     );
+    let [regular, operator] = [regular, operator].map(|mut policy| {
+        policy.definition.remove("delivery-limit");
+        policy
+    });
     let effective = settings([("x-overflow", text("reject-publish-dlx"))], &[regular], &[operator]);
     assert_eq!(effective.overflow, Overflow::RejectPublishDlx);
     assert_eq!(effective.max_length, Some(10));

@@ -130,7 +130,7 @@ fn policy_overrides_retention_and_operator_policy_limits_it() {
 fn policy_applies_only_if_streams_support_all_its_keys() {
     for (apply_to, key, applies) in [
         (ApplyTo::Streams, "max-length-bytes", true),
-        (ApplyTo::Queues, "target-group-size", true),
+        (ApplyTo::Queues, "target-group-size", false),
         (ApplyTo::All, "consumer-timeout", true),
         (ApplyTo::QuorumQueues, "max-length-bytes", false),
         (ApplyTo::All, "message-ttl", false),

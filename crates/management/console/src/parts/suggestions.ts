@@ -77,11 +77,7 @@ export const BINDING_ARGUMENTS: Suggestion[] = [
   ["x-match", "string", "For headers exchanges", ["all", "any", "all-with-x", "any-with-x"]],
 ];
 
-const TARGET_SIZE: Suggestion = [
-  "target-group-size",
-  "number",
-  "Members of a quorum queue or stream",
-];
+const TARGET_SIZE: Suggestion = ["target-group-size", "number", "Members of a quorum queue"];
 
 export const POLICY_KEYS = [
   ...QUEUE_SETTINGS,

@@ -114,7 +114,7 @@ async fn dry_run<N: AdminApi>(cx: &RequestContext<N>, is_operator: bool) -> ApiR
         let policies = [&old, &new].map(|it| {
             if is_operator { it.operator_policy.as_deref() } else { it.policy.as_deref() }
         });
-        let is_covered = policy.apply_to.covers_queue(queue.kind);
+        let is_covered = policy.covers_queue(queue.kind, &queue.name);
         let Some(mut effect) = effect(&queue.name, is_covered, policies) else { continue };
         if effect.result == PolicyResult::Overridden
             && !after.supports_policy(&policy, is_operator, queue.kind)
