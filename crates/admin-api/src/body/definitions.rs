@@ -6,6 +6,21 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+/// Prefixes of the policy keys that an import skips, each with the reason.
+const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
+    ("federation-", "federation is not supported"),
+    ("ha-", "classic queues are not mirrored; use quorum queues or a journal pair to replicate"),
+    ("queue-master-locator", "use queue-leader-locator"),
+    ("shards-per-node", "the sharding plugin is not supported"),
+    ("routing-key", "the sharding plugin is not supported"),
+];
+
+/// Why an import skips this key of a policy; `None` if it does not.
+pub fn skip_reason_of_policy_key(key: &str) -> Option<&'static str> {
+    let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
+    found.map(|(_, reason)| *reason)
+}
+
 /// An internal user.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct User {
@@ -169,6 +184,9 @@ pub struct ImportDryRunObject {
     pub changed_fields: Vec<String>,
     /// Why the object is `skipped` or `refused`.
     pub reason: Option<String>,
+    /// For a queue that would exist, its policy merged with its operator policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub effective_policy_definition: Option<Map<String, Value>>,
 }
 
 /// An import continues after a `skipped` object, and stops at a `refused` one.

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use admin_api::body::definitions::skip_reason_of_policy_key;
 use serde_json::Value;
 
-use super::definitions::skipped_queues;
+use super::definitions::{queue_key, skipped_queues};
 use super::queues::{self, DEFAULT_DELIVERY_LIMIT, Key, Queue, Queues};
 use super::text;
 use crate::client::elements;
@@ -75,6 +76,7 @@ impl fmt::Display for Finding {
 /// `objects` is the result of Leveret's import dry run.
 pub(super) fn check(inventory: &Inventory, source_user: &str, objects: &[Value]) -> Vec<Finding> {
     let mut findings = check_import(objects);
+    findings.extend(objects.iter().filter_map(|entry| check_policy(&inventory.queues, entry)));
     let skipped = skipped_queues(objects.iter().filter(|entry| entry["result"] == "skipped"));
     let mut drained = Vec::new();
     for (key, queue) in &inventory.queues {
@@ -129,7 +131,26 @@ fn check_import(objects: &[Value]) -> Vec<Finding> {
     findings
 }
 
+/// Reports a queue that would get other policy settings than it has. The keys that the import
+/// skips are reported with their policy instead.
+fn check_policy(queues: &Queues, entry: &Value) -> Option<Finding> {
+    const FIELD: &str = "effective_policy_definition";
+    let key = queue_key(entry)?;
+    // Older versions of RabbitMQ list an empty definition as an array.
+    let mut old = queues.get(&key)?.0.get(FIELD)?.as_object().cloned().unwrap_or_default();
+    old.retain(|name, _| skip_reason_of_policy_key(name).is_none());
+    let (old, new) = (Value::Object(old), entry.get(FIELD)?);
+    (old != *new).then(|| {
+        let detail = format!("its effective policy changes from {old} to {new}");
+        Finding::about(Level::Warning, "queue", &key, &detail)
+    })
+}
+
 fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
+    let flag = &queue.0["arguments"]["x-message-deduplication"];
+    let deduplication = (flag == true || flag == "true").then_some(
+        "Leveret drops its duplicates; RabbitMQ ignores x-message-deduplication without a plugin",
+    );
     if queue.is_stream() {
         let mut warnings = vec![
             "streams are copied from their first message and stay on RabbitMQ; offsets change, and \
@@ -140,6 +161,7 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
             "Leveret drops the oldest messages at its retention limits, which RabbitMQ exceeds by \
              up to a segment file; to keep all, raise the limits by policy on RabbitMQ first",
         ));
+        warnings.extend(deduplication);
         return warnings;
     }
     let is_single_active = queue.0["arguments"]["x-single-active-consumer"] == true;
@@ -173,8 +195,13 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
             queue.expires().is_some(),
             "expires on Leveret if it is unused while this command is not running",
         ),
+        (
+            queue.0["type"] == "classic" && queue.setting("consumer-timeout").is_some(),
+            "its consumer timeout applies on Leveret; RabbitMQ 4.3 ignores it for classic queues",
+        ),
     ];
-    warnings.into_iter().filter_map(|(applies, detail)| applies.then_some(detail)).collect()
+    let warnings = warnings.into_iter().filter_map(|(applies, detail)| applies.then_some(detail));
+    warnings.chain(deduplication).collect()
 }
 
 /// `config` lists the settings of a Leveret node. RabbitMQ's API does not describe single messages,

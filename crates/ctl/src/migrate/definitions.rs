@@ -134,11 +134,13 @@ pub(super) fn add_placement_policies(definitions: &mut Value, in_use: &BTreeSet<
 
 /// The queues among the objects that an import has skipped.
 pub(super) fn skipped_queues<'a>(skipped: impl IntoIterator<Item = &'a Value>) -> BTreeSet<Key> {
-    let key = |entry: &Value| {
-        let name = text(entry, "object").strip_prefix("queue '")?.strip_suffix('\'')?;
-        Some((text(entry, "vhost").to_owned(), name.to_owned()))
-    };
-    skipped.into_iter().filter_map(key).collect()
+    skipped.into_iter().filter_map(queue_key).collect()
+}
+
+/// The queue that an entry in the result of an import describes; `None` for other objects.
+pub(super) fn queue_key(entry: &Value) -> Option<Key> {
+    let name = text(entry, "object").strip_prefix("queue '")?.strip_suffix('\'')?;
+    Some((text(entry, "vhost").to_owned(), name.to_owned()))
 }
 
 /// The array `name` of the definitions, which is created if it is missing.

@@ -142,6 +142,30 @@ fn check_reports_what_needs_attention() {
 }
 
 #[test]
+fn check_reports_queues_whose_settings_change() {
+    let policy = |definition| json!({"messages": 0, "effective_policy_definition": definition});
+    let timeout = json!({"messages": 0, "type": "classic",
+                         "effective_policy_definition": {"consumer-timeout": 1}});
+    let unique = json!({"messages": 0, "arguments": {"x-message-deduplication": true}});
+    let queues = listing(&[
+        ("gains", policy(json!([]))),
+        ("same", policy(json!({"ha-mode": "all", "queue-version": 2}))),
+        ("timeout", timeout),
+        ("unique", unique),
+    ]);
+    let objects = ["gains", "same", "unique"].map(|name| {
+        json!({"result": "created", "vhost": "/", "object": format!("queue '{name}'"),
+               "effective_policy_definition": {"queue-version": 2}})
+    });
+    let findings = check::check(&Inventory { queues, ..Inventory::default() }, "u", &objects);
+    let warnings = lines(&findings, Level::Warning);
+    let warnings: Vec<&str> = warnings.lines().filter(|line| line.starts_with("queue")).collect();
+    let [gains, timeout, unique] = warnings[..] else { panic!("{warnings:#?}") };
+    assert!(gains.contains("'gains'") && gains.contains("policy changes from {} to"), "{gains}");
+    assert!(timeout.contains("consumer timeout") && unique.contains("duplicates"), "{warnings:#?}");
+}
+
+#[test]
 fn amqp_uri_gets_encoded_credentials_and_vhost() {
     let address = AmqpAddress::new("amqps://mq:5671/?verify=verify_none", "u", "p@/").ok().unwrap();
     assert_eq!(address.uri("/"), "amqps://u:p%40%2F@mq:5671/%2F?verify=verify_none");

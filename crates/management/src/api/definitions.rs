@@ -12,7 +12,9 @@ mod file;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use admin_api::body::definitions::{ImportResult, Parameter, SkippedDefinition};
+use admin_api::body::definitions::{
+    ImportResult, Parameter, SkippedDefinition, skip_reason_of_policy_key,
+};
 use admin_api::body::with_fields;
 use admin_api::shared_subscriptions::{is_transient_group, is_transient_membership};
 use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
@@ -24,7 +26,7 @@ use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
-use metadata::objects::policy::Policy;
+use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::id::NodeId;
@@ -50,15 +52,6 @@ use crate::http::body::{JsonObject, decode, missing_field};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::{validate_name, validate_short_string};
 use crate::http::response::ApiResponse;
-
-/// Prefixes of the policy keys that an import skips, each with the reason.
-const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
-    ("federation-", "federation is not supported"),
-    ("ha-", "classic queues are not mirrored; use quorum queues or a journal pair to replicate"),
-    ("queue-master-locator", "use queue-leader-locator"),
-    ("shards-per-node", "the sharding plugin is not supported"),
-    ("routing-key", "the sharding plugin is not supported"),
-];
 
 /// The arrays of a definitions file, in the order of an import.
 const SECTIONS: [(&str, Section); 10] = [
@@ -668,11 +661,21 @@ fn add_parameter(
 fn retain_supported(mut policy: Policy, kind: &str, skipped: &mut Skipped) -> Option<Policy> {
     let object = ObjectName::new(kind, &policy.name, Some(&policy.vhost));
     let was_empty = policy.definition.is_empty();
+    // These keys keep a policy from quorum queues and streams, which must not get its other keys.
+    let is_classic_only = |key: &String| key.starts_with("ha-") || key == "queue-master-locator";
+    let serves_exchanges =
+        policy.apply_to.covers_exchanges() && policy.definition.contains_key("alternate-exchange");
+    if policy.definition.keys().any(is_classic_only)
+        && matches!(policy.apply_to, ApplyTo::All | ApplyTo::Queues)
+        && !serves_exchanges
+    {
+        policy.apply_to = ApplyTo::ClassicQueues;
+    }
     policy.definition.retain(|key, _| {
-        let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
-        if let Some((_, reason)) = found {
+        let found = skip_reason_of_policy_key(key);
+        if let Some(reason) = found {
             let part = ObjectName { label: format!("{key} of {}", object.label), ..object.clone() };
-            skipped.push(skip(part, *reason));
+            skipped.push(skip(part, reason));
         }
         found.is_none()
     });

@@ -90,6 +90,21 @@ async fn import_skips_federation_and_mirroring_keys_of_policies() {
 }
 
 #[tokio::test]
+async fn policy_for_mirrored_queues_stays_away_from_other_queue_types() {
+    let queue = |kind: &str| json!({"name": kind, "durable": true, "type": kind});
+    let definition = json!({"ha-mode": "all", "max-length-bytes": 5});
+    let definitions = json!({
+        "queues": [queue("classic"), queue("quorum"), queue("stream")],
+        "policies": [{"name": "mirrored", "pattern": "", "definition": definition}],
+    });
+    let report = test_api().post("dry-run/definitions/%2F", definitions).await.json;
+    let objects = report["objects"].as_array().unwrap().iter();
+    let policies: Value =
+        objects.filter_map(|entry| entry.get("effective_policy_definition")).cloned().collect();
+    assert_eq!(policies, json!([{"max-length-bytes": 5}, {}, {}]), "{report:#}");
+}
+
+#[tokio::test]
 async fn imported_queue_keeps_its_type_despite_the_default() {
     let api = test_api();
     let definitions = json!({

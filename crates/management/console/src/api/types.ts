@@ -484,6 +484,7 @@ export interface ImportDryRun {
 
 export interface ImportDryRunObject {
   changed_fields: Array<string>;
+  effective_policy_definition?: Record<string, unknown> | null;
   object: string;
   reason?: string | null;
   result: ImportDryRunResult;

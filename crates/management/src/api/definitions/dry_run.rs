@@ -52,6 +52,7 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             result: ImportDryRunResult::Skipped,
             changed_fields: Vec::new(),
             reason: Some(reason),
+            effective_policy_definition: None,
         });
     }
     let mut state = State::clone(&cx.state);
@@ -102,7 +103,21 @@ fn apply<N: AdminApi>(
         _ => label,
     };
     let vhost = vhost.as_deref().map(str::to_owned);
-    ImportDryRunObject { object, vhost, result, changed_fields, reason }
+    // An import applies all policies before the queues.
+    let effective_policy_definition = match command {
+        Command::DeclareQueue(declare) => state
+            .queue(&declare.vhost, &declare.name)
+            .map(|queue| state.effective_queue(queue).effective_policy_definition),
+        _ => None,
+    };
+    ImportDryRunObject {
+        object,
+        vhost,
+        result,
+        changed_fields,
+        reason,
+        effective_policy_definition,
+    }
 }
 
 /// The fields of the object that `command` replaces. Null if it does not exist, and for queues,
