@@ -86,6 +86,22 @@ async fn aborted_connection_writes_nothing_to_queues_that_it_did_not_use() {
 }
 
 #[tokio::test]
+async fn quorum_consumer_without_prefetch_count_gets_a_limit() {
+    let fixture = Fixture::start().await;
+    let mut client = fixture.client().await;
+    for (kind, expected) in [("quorum", [2000, 3000, 0]), ("classic", [0, 3000, 0])] {
+        let mut declare = queue(kind);
+        declare.arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+        client.declare(declare).await;
+        for (no_ack, prefetch) in [(false, 0), (false, 3000), (true, 0)] {
+            client.consume(kind, no_ack, prefetch).await;
+        }
+        let consumers = fixture.view(kind).await.consumers;
+        assert_eq!(consumers.iter().map(|it| it.prefetch).collect::<Vec<_>>(), expected, "{kind}");
+    }
+}
+
+#[tokio::test]
 async fn cancelled_get_requeues_message() {
     let fixture = Fixture::start().await;
     let mut client = fixture.client().await;

@@ -255,7 +255,8 @@ pub struct Consume {
 /// The flow control mode that limits a consumer's unsettled deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Flow {
-    /// A per-consumer prefetch count (`basic.qos` with `global=false`); 0 means unlimited.
+    /// A per-consumer prefetch count (`basic.qos` with `global=false`). 0 means unlimited,
+    /// or 2,000 for a quorum queue.
     Prefetch(u16),
     /// Each delivery needs a grant from the session (`basic.qos` with `global=true`).
     Granted,

@@ -30,6 +30,9 @@ use tokio::time::Instant;
 use crate::connections::ConsumerRecord;
 use crate::{Gateway, VhostSession, reply_to, revocation, stream, timeout_error};
 
+/// RabbitMQ's limit for a consumer of a quorum queue that acknowledges and has no prefetch count.
+/// Each message that a consumer holds when it fails counts against the delivery limit.
+const DEFAULT_QUORUM_FLOW: Flow = Flow::Prefetch(2000);
 /// How long a purge or deletion waits for dead letters. It covers an election.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -357,6 +360,12 @@ impl Gateway {
         credit.hold(slots.into());
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
+        // The limit is part of the logged subscription, so earlier ones replay as they were applied.
+        let is_quorum_queue = holds_messages && queue.has_raft_group();
+        let flow = match consume.flow {
+            Flow::Prefetch(0) if is_quorum_queue && !consume.no_ack => DEFAULT_QUORUM_FLOW,
+            flow => flow,
+        };
         let spec = ConsumerSpec {
             node_boot: self.cx.cluster.local,
             connection: connection.id,
@@ -367,7 +376,7 @@ impl Gateway {
             exclusive: consume.exclusive && holds_messages,
             priority,
             timeout,
-            flow: consume.flow,
+            flow,
             window: credit.window(window),
             credit: credit.bytes,
             arguments: Arc::new(consume.arguments),
