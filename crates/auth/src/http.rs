@@ -281,7 +281,9 @@ impl ExternalPermissions for Decisions {
         let (endpoint, kind, name) = match resource {
             Resource::Queue(name) => (Endpoint::Resource, "queue", name),
             Resource::Exchange(name) => (Endpoint::Resource, "exchange", name),
-            Resource::Topic { exchange, .. } => (Endpoint::Topic, "topic", exchange),
+            Resource::Topic { exchange, .. } | Resource::MqttTopic { exchange, .. } => {
+                (Endpoint::Topic, "topic", exchange)
+            }
         };
         let mut parameters = vec![
             ("vhost", vhost),
@@ -289,7 +291,9 @@ impl ExternalPermissions for Decisions {
             ("name", name),
             ("permission", right.as_str()),
         ];
-        if let Resource::Topic { routing_key, .. } = resource {
+        if let Resource::Topic { routing_key, .. } | Resource::MqttTopic { routing_key, .. } =
+            resource
+        {
             parameters.extend([
                 ("routing_key", routing_key),
                 ("variable_map.username", self.user.name.as_str()),

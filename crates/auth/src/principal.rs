@@ -184,7 +184,7 @@ impl Principal {
                 Arc::new(Constant(false))
             }
         };
-        state.external_access(user, vhost, permissions)
+        Ok(state.external_access(user, vhost, permissions)?.for_client(self.client_id.clone()))
     }
 
     /// Returns a copy of `access` that includes the backend's decisions on everything that `check`

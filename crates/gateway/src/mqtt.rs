@@ -74,15 +74,17 @@ pub(crate) fn check_subscription(
     binding: &Binding,
 ) -> Result<(), Error> {
     access.check_queue(Right::Read, binding.destination.name())?;
-    state.check_routing_key(access, Right::Read, &binding.source, &binding.routing_key)
+    state.check_binding_source(access, binding)
 }
 
 impl VhostSession {
     /// Checks the permissions for a publish that happens later.
     async fn authorize_publish(&self, publish: &Publish) -> Result<(), Error> {
         let (exchange, key) = (publish.message.exchange(), publish.message.routing_key());
-        let check =
-            |access: &Access| self.state.check_routing_key(access, Right::Write, exchange, key);
+        let topic = amqp_codec::mqtt::topic(&publish.message);
+        let check = |access: &Access| {
+            self.state.check_routing_key(access, Right::Write, exchange, key, Some(&topic))
+        };
         self.principal.authorize(&self.access, check).await
     }
 

@@ -4,7 +4,8 @@ use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use amqp_codec::properties::Properties;
+use amqp_codec::mqtt::TOPIC_HEADER;
+use amqp_codec::properties::{MessageHeaders as _, Properties};
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutcome, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
@@ -698,7 +699,12 @@ fn check_topic_permissions(
     }
     let mut keys =
         std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
-    keys.try_for_each(|key| access.check_topic(Right::Write, &exchange.name, key))
+    keys.try_for_each(|key| access.check_topic(Right::Write, &exchange.name, key))?;
+    // With the header, a publisher of any protocol chooses among the topics that share a key.
+    if access.is_mqtt_client() || message.header(TOPIC_HEADER).is_some() {
+        access.check_mqtt_topic(Right::Write, &exchange.name, &amqp_codec::mqtt::topic(message))?;
+    }
+    Ok(())
 }
 
 async fn wait_all_accepted(mode: ConfirmMode) -> bool {

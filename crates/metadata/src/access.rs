@@ -67,6 +67,12 @@ pub enum Resource<'a> {
         exchange: &'a str,
         routing_key: &'a str,
     },
+    /// The [exact key](model::mqtt::exact_key) of an MQTT topic or filter. A dot in the value of a
+    /// placeholder corresponds to `/` in it.
+    MqttTopic {
+        exchange: &'a str,
+        routing_key: &'a str,
+    },
 }
 
 /// The permissions of a user that a backend other than the metadata authorises.
@@ -233,7 +239,12 @@ impl Access {
         }
     }
 
-    /// Replaces `{client_id}` in the topic permissions by the ID of an MQTT client.
+    /// Whether the user is connected by MQTT.
+    pub fn is_mqtt_client(&self) -> bool {
+        self.client_id.is_some()
+    }
+
+    /// Marks the access of an MQTT client, whose ID replaces `{client_id}` in the topic permissions.
     #[must_use]
     pub fn for_client(self, client_id: Option<Name>) -> Self {
         self.expand(client_id, &[])
@@ -326,6 +337,13 @@ impl Access {
     /// topic exchanges.
     pub fn check_topic(&self, right: Right, exchange: &str, routing_key: &str) -> Result {
         self.check(right, Resource::Topic { exchange, routing_key })
+    }
+
+    /// Checks an MQTT topic or filter, in addition to its routing key: `a.b/c` and `a/b/c` share
+    /// that key, but may belong to different users. Call this only for topic exchanges.
+    pub fn check_mqtt_topic(&self, right: Right, exchange: &str, topic: &str) -> Result {
+        let routing_key = &model::mqtt::exact_key(topic);
+        self.check(right, Resource::MqttTopic { exchange, routing_key })
     }
 
     /// Checks that the user may have the broker publish to `exchange` later, as for dead letters.
@@ -425,6 +443,9 @@ impl Access {
             Resource::Topic { exchange, routing_key } => {
                 self.topic_permission(exchange).is_none_or(|topic| topic.allows(right, routing_key))
             }
+            Resource::MqttTopic { exchange, routing_key } => self
+                .topic_permission(exchange)
+                .is_none_or(|topic| topic.allows_exact_key(right, routing_key)),
         }
     }
 
@@ -432,7 +453,8 @@ impl Access {
         let object = match resource {
             Resource::Queue(name) => format!("queue '{name}'"),
             Resource::Exchange(name) => format!("exchange '{name}'"),
-            Resource::Topic { exchange, routing_key } => {
+            Resource::Topic { exchange, routing_key }
+            | Resource::MqttTopic { exchange, routing_key } => {
                 format!("topic '{routing_key}' in exchange '{exchange}'")
             }
         };

@@ -11,6 +11,10 @@ pub const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
 /// Each member of a shared subscription has a binding to its queue. This argument of the binding
 /// names the member's own queue.
 pub const MEMBER_ARGUMENT: &str = "x-mqtt-member";
+/// The argument that has the filter of a subscription if its binding key does not preserve it.
+pub const FILTER_ARGUMENT: &str = "x-mqtt-filter";
+/// Followed by `GROUP/FILTER` in the filter of a shared subscription.
+pub const SHARE_PREFIX: &str = "$share/";
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
 /// The longest client ID that fits in a queue name, in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 255 - SESSION_QUEUE_PREFIX.len() - "qos0".len();
@@ -86,6 +90,24 @@ pub fn literal_prefix(filter: &str) -> &str {
 pub fn routing_key(topic: &str) -> String {
     let key = topic.replace('/', ".");
     if key.contains('+') { key.replace('+', "*") } else { key }
+}
+
+/// Like [`routing_key`], but each level is one word, in which `/` stands for a dot. No two topics
+/// have the same exact key.
+pub fn exact_key(topic: &str) -> String {
+    let translate = |character| match character {
+        '/' => '.',
+        '.' => '/',
+        '+' => '*',
+        other => other,
+    };
+    topic.chars().map(translate).collect()
+}
+
+/// The filter without the group of a shared subscription.
+pub fn without_group(filter: &str) -> &str {
+    let shared = filter.strip_prefix(SHARE_PREFIX).and_then(|shared| shared.split_once('/'));
+    shared.map_or(filter, |(_, filter)| filter)
 }
 
 /// The topic of a message that has only a routing key.

@@ -6,17 +6,14 @@ use std::num::NonZeroU32;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::table;
 use client_api::mqtt::StoredSubscription;
-use model::mqtt::{self, MEMBER_ARGUMENT, SHARED_QUEUE_PREFIX};
+use model::mqtt::{self, FILTER_ARGUMENT, MEMBER_ARGUMENT, SHARE_PREFIX, SHARED_QUEUE_PREFIX};
 use rmqtt_codec::v5::{QoS, RetainHandling, SubscriptionOptions};
 
 use crate::message::Outgoing;
 use crate::packet::MAX_LENGTH;
 
-pub(crate) const SHARE_PREFIX: &str = "$share/";
 /// RabbitMQ's argument for the options of MQTT 5.
 const OPTIONS_ARGUMENT: &str = "x-mqtt-subscription-opts";
-/// Present if the binding key does not preserve the filter.
-const FILTER_ARGUMENT: &str = "x-mqtt-filter";
 /// Each delivery is compared with every wildcard filter, and a shared subscription has a consumer.
 const MAX_PATTERNS: usize = 1024;
 

@@ -65,11 +65,11 @@ impl Scopes {
 
     /// Whether any permission applies to the virtual host.
     pub(crate) fn allows_vhost(&self, vhost: &str) -> bool {
-        self.permissions.iter().any(|permission| self.matches(&permission.vhost, vhost, vhost))
+        self.permissions.iter().any(|permission| self.matches(&permission.vhost, vhost, vhost, "."))
     }
 
-    fn matches(&self, pattern: &Pattern, text: &str, vhost: &str) -> bool {
-        let mut parts = pattern.0.iter().map(|part| self.expand(part, vhost));
+    fn matches(&self, pattern: &Pattern, text: &str, vhost: &str, dot: &str) -> bool {
+        let mut parts = pattern.0.iter().map(|part| self.expand(part, vhost, dot));
         let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(&*first)) else {
             return false;
         };
@@ -87,7 +87,8 @@ impl Scopes {
     }
 
     /// Replaces `{vhost}` and `{CLAIM}`. The values are literal: a `*` in them is not a wildcard.
-    fn expand<'a>(&self, part: &'a str, vhost: &str) -> Cow<'a, str> {
+    /// Their dots become `dot`.
+    fn expand<'a>(&self, part: &'a str, vhost: &str, dot: &str) -> Cow<'a, str> {
         let Some((before, rest)) = part.split_once('{') else { return Cow::Borrowed(part) };
         let mut expanded = before.to_owned();
         for piece in rest.split('{') {
@@ -95,7 +96,8 @@ impl Scopes {
                 "vhost" => Some([vhost, after]),
                 _ => Some([self.variables.get(name)?.as_str(), after]),
             });
-            expanded.extend(variable.unwrap_or(["{", piece]));
+            let [value, after] = variable.unwrap_or(["{", piece]);
+            expanded.extend([&value.replace('.', dot), after]);
         }
         Cow::Owned(expanded)
     }
@@ -103,18 +105,20 @@ impl Scopes {
 
 impl ExternalPermissions for Scopes {
     fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool {
-        let (name, routing_key) = match resource {
-            Resource::Queue(name) | Resource::Exchange(name) => (name, None),
-            Resource::Topic { exchange, routing_key } => (exchange, Some(routing_key)),
+        let (name, routing_key, dot) = match resource {
+            Resource::Queue(name) | Resource::Exchange(name) => (name, None, "."),
+            Resource::Topic { exchange, routing_key } => (exchange, Some(routing_key), "."),
+            Resource::MqttTopic { exchange, routing_key } => (exchange, Some(routing_key), "/"),
         };
         self.permissions.iter().any(|permission| {
             permission.right == right
                 && !(right == Right::Read
                     && routing_key.is_some()
                     && self.expands_to_wildcard(&permission.routing_key))
-                && self.matches(&permission.vhost, vhost, vhost)
-                && self.matches(&permission.name, name, vhost)
-                && routing_key.is_none_or(|key| self.matches(&permission.routing_key, key, vhost))
+                && self.matches(&permission.vhost, vhost, vhost, ".")
+                && self.matches(&permission.name, name, vhost, ".")
+                && routing_key
+                    .is_none_or(|key| self.matches(&permission.routing_key, key, vhost, dot))
         })
     }
 }

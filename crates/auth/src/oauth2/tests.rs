@@ -229,3 +229,18 @@ fn a_claim_does_not_become_a_wildcard_in_a_binding_key() {
         assert_eq!(scopes.allows("/", Right::Read, topic), expected, "{subject}");
     }
 }
+
+#[test]
+fn a_claim_is_one_level_of_an_mqtt_topic() {
+    for (subject, routing_key, expected) in [
+        ("a", "d.a.b/c", true),
+        ("a", "d.a/b.c", false),
+        ("a.b", "d.a/b.c", true),
+        ("a.b", "d.a.b.c", false),
+    ] {
+        let variables = [("sub".to_owned(), subject.to_owned())].into();
+        let scopes = Scopes::parse(["write:*/x/d.{sub}.*"].into_iter(), variables);
+        let resource = Resource::MqttTopic { exchange: "x", routing_key };
+        assert_eq!(scopes.allows("/", Right::Write, resource), expected, "{subject} {routing_key}");
+    }
+}

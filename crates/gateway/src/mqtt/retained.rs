@@ -63,9 +63,10 @@ impl Gateway {
         let Some(store) = state.queue(vhost, RETAINED_QUEUE) else {
             return Ok(Reply::Retained { messages: Vec::new(), next: None });
         };
-        let (exchange, key) = (&self.cx.config.mqtt_exchange, mqtt::routing_key(&cursor.filter));
+        let (exchange, filter) = (&self.cx.config.mqtt_exchange, cursor.filter.clone());
+        let key = mqtt::routing_key(&filter);
         let check = |state: &State, access: &Access| {
-            state.check_routing_key(access, Right::Read, exchange, &key)
+            state.check_routing_key(access, Right::Read, exchange, &key, Some(&filter))
         };
         principal.authorize(access, |access| check(state, access)).await?;
         let page = self.cx.retained_reader.read(store.id, cursor, max_bytes).await?;

@@ -12,8 +12,16 @@ const CLIENT_ID: &str = "{client_id}";
 #[derive(Debug)]
 pub(crate) struct CompiledTopicPermission {
     pub(crate) permission: Arc<TopicPermission>,
-    write: Matcher,
-    read: Matcher,
+    write: Pattern,
+    read: Pattern,
+}
+
+/// An expression with its placeholders expanded.
+#[derive(Debug)]
+struct Pattern {
+    routing_keys: Matcher,
+    /// For [exact keys](model::mqtt::exact_key), if a placeholder has a dot in its value.
+    exact_keys: Option<Matcher>,
 }
 
 impl CompiledTopicPermission {
@@ -23,21 +31,29 @@ impl CompiledTopicPermission {
 
     /// Without a client ID, `{client_id}` stays as it is.
     pub(crate) fn for_client(permission: Arc<TopicPermission>, client_id: Option<&str>) -> Self {
-        let matcher = |expression: &str, is_read: bool| {
+        let expand = |expression: &str, is_read: bool, dot: &str| {
             let mut expanded = expression.to_owned();
             let values = [Some(&*permission.user), Some(&*permission.vhost), client_id];
             for (name, value) in ["{username}", "{vhost}", CLIENT_ID].into_iter().zip(values) {
                 let Some(value) = value.filter(|_| expanded.contains(name)) else { continue };
                 if is_read && has_wildcard(value) {
-                    return Matcher::NOTHING;
+                    return None;
                 }
                 // A user named `a+` must not match the keys of a user named `aa`.
-                expanded = expanded.replace(name, &escape(value));
+                expanded = expanded.replace(name, &escape(&value.replace('.', dot)));
             }
-            // Expansion can make a valid pattern invalid. Deny all keys in that case.
-            Matcher::permission(&expanded).unwrap_or(Matcher::NOTHING)
+            Some(expanded)
         };
-        let (write, read) = (matcher(&permission.write, false), matcher(&permission.read, true));
+        // Expansion can make a valid pattern invalid. Deny all keys in that case.
+        let compile = |expanded: Option<String>| {
+            expanded.and_then(|it| Matcher::permission(&it).ok()).unwrap_or(Matcher::NOTHING)
+        };
+        let pattern = |expression: &str, is_read: bool| {
+            let [plain, exact] = [".", "/"].map(|dot| expand(expression, is_read, dot));
+            let exact_keys = (exact != plain).then(|| compile(exact));
+            Pattern { routing_keys: compile(plain), exact_keys }
+        };
+        let (write, read) = (pattern(&permission.write, false), pattern(&permission.read, true));
         Self { permission, write, read }
     }
 
@@ -46,14 +62,23 @@ impl CompiledTopicPermission {
     }
 
     pub(crate) fn allows_all_writes(&self) -> bool {
-        self.write.matches_everything()
+        self.write.routing_keys.matches_everything()
     }
 
     pub(crate) fn allows(&self, right: Right, routing_key: &str) -> bool {
+        self.pattern(right).is_none_or(|it| it.routing_keys.matches(routing_key))
+    }
+
+    pub(crate) fn allows_exact_key(&self, right: Right, key: &str) -> bool {
+        let pattern = self.pattern(right);
+        pattern.is_none_or(|it| it.exact_keys.as_ref().unwrap_or(&it.routing_keys).matches(key))
+    }
+
+    fn pattern(&self, right: Right) -> Option<&Pattern> {
         match right {
-            Right::Write => self.write.matches(routing_key),
-            Right::Read => self.read.matches(routing_key),
-            Right::Configure => true,
+            Right::Write => Some(&self.write),
+            Right::Read => Some(&self.read),
+            Right::Configure => None,
         }
     }
 }

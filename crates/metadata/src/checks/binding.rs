@@ -2,6 +2,7 @@
 
 use amq_protocol_types::AMQPValue;
 use model::id::ConnectionId;
+use model::mqtt;
 
 use crate::access::{Access, Right};
 use crate::checks::check_not_default_exchange;
@@ -84,25 +85,38 @@ impl State {
         }
         check_not_default_exchange(&binding.source)?;
         if let Some(access) = access {
-            self.check_routing_key(access, Right::Read, &binding.source, &binding.routing_key)?;
+            self.check_binding_source(access, binding)?;
         }
         Ok(())
     }
 
-    /// Checks a right on an exchange and, if that is a topic exchange, on a key.
+    /// Checks that the user may read the messages that a binding selects.
+    pub fn check_binding_source(&self, access: &Access, binding: &Binding) -> Result {
+        let Binding { source, routing_key: key, .. } = binding;
+        let filter = access.is_mqtt_client().then(|| {
+            arguments::string(&binding.arguments, mqtt::FILTER_ARGUMENT)
+                .map_or_else(|| mqtt::filter_of_key(key), |it| mqtt::without_group(&it).to_owned())
+        });
+        self.check_routing_key(access, Right::Read, source, key, filter.as_deref())
+    }
+
+    /// Checks a right on an exchange and, if that is a topic exchange, on a key and on the MQTT
+    /// topic or filter for which the key stands.
     pub fn check_routing_key(
         &self,
         access: &Access,
         right: Right,
         exchange: &str,
         key: &str,
+        mqtt_topic: Option<&str>,
     ) -> Result {
         access.check_exchange(right, exchange)?;
         let record = self.exchange(&access.vhost, exchange);
-        if record.is_some_and(|record| record.routing_kind() == ExchangeKind::Topic) {
-            access.check_topic(right, exchange, key)?;
+        if record.is_none_or(|record| record.routing_kind() != ExchangeKind::Topic) {
+            return Ok(());
         }
-        Ok(())
+        access.check_topic(right, exchange, key)?;
+        mqtt_topic.map_or(Ok(()), |topic| access.check_mqtt_topic(right, exchange, topic))
     }
 }
 

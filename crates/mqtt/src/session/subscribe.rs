@@ -7,6 +7,7 @@ use amqp_codec::table;
 use client_api::mqtt::{SessionExpiry, StoredSubscription};
 use client_api::request::{Binding, Consume, Error, Flow, MethodFailure, QueueDeclare, Request};
 use connection_driver::protocol::CHANNEL;
+use model::mqtt::SHARE_PREFIX;
 use model::refusal::code;
 use rmqtt_codec::v5::{
     self, Packet, QoS, RetainHandling, SubscribeAckReason, SubscriptionOptions,
@@ -15,7 +16,7 @@ use rmqtt_codec::v5::{
 
 use super::{Action, Session};
 use crate::packet::{self, Failure, Version};
-use crate::subscription::{SHARE_PREFIX, Source, Subscription};
+use crate::subscription::{Source, Subscription};
 
 /// A client that does not read loses its oldest messages with QoS 0, instead of filling the disk.
 const QOS_0_LIMITS: [(&str, i64); 2] =

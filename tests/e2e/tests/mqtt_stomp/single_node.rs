@@ -218,6 +218,43 @@ async fn topic_permissions_expand_the_client_id() {
 }
 
 #[tokio::test]
+async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot() {
+    let Some((mut broker, address)) = start() else { return };
+    for (user, foreign) in [("john.doe", "devices/john/doe"), ("john", "devices/john.doe")] {
+        broker.add_user(user, ".*", ".*", ".*");
+        let pattern = r"^devices\.{username}\.";
+        set_topic_permission(&broker, user, pattern, pattern);
+        let device = || Options::new(address, user).login(user, "secret");
+
+        let own = format!("devices/{user}/v1.2");
+        let mut client = connect(&device().will(will(&own, "off"))).await;
+        retain(&mut client, &own, user).await;
+        client.subscribe(&format!("devices/{user}/#"), QoS::AtLeastOnce).await.unwrap();
+        assert_eq!(consume(&mut client, 1).await, [user]);
+        client.subscribe(&format!("$share/g.h/{own}"), QoS::AtLeastOnce).await.unwrap();
+        client.disconnect().await.unwrap();
+
+        let topic = format!("{foreign}/state");
+        for filter in [format!("{foreign}/#"), format!("$share/g/{topic}")] {
+            let mut client = connect(&device()).await;
+            assert_not_authorized(client.subscribe(&filter, QoS::AtLeastOnce).await);
+        }
+        for forged in [message(&topic, "off", QoS::AtLeastOnce), retained(&topic, "off")] {
+            assert_not_authorized(connect(&device()).await.publish(forged).await);
+        }
+        assert_not_authorized(device().will(will(&topic, "off")).connect().await);
+    }
+    // Other protocols can select the topic with a header.
+    set_topic_permission(&broker, "guest", r"^devices\.john\.", "");
+    let mut sender = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
+    let destination = ("destination", "/topic/devices.john.doe.state");
+    sender.call("SEND", &[destination], "off").unwrap();
+    let forged = [destination, ("x-mqtt-topic", "devices/john.doe/state")];
+    let error = sender.call("SEND", &forged, "off").unwrap_err();
+    assert!(error.to_string().contains("access_refused"), "{error}");
+}
+
+#[tokio::test]
 async fn dots_in_a_topic_do_not_separate_levels() {
     let Some((_broker, address)) = start() else { return };
     let mut client = subscriber(&Options::new(address, "one level"), "a/+/c").await;

@@ -253,6 +253,38 @@ fn topic_permissions_contain_the_literal_client_id() {
 }
 
 #[test]
+fn topic_permissions_tell_dots_from_levels() {
+    for (pattern, name, topic, expected) in [
+        (r"^d\.{username}\.", "a", "d/a/v1.2", true),
+        (r"^d\.{username}\.", "a", "d/a.b/x", false),
+        (r"^d\.{username}\.", "a.b", "d/a.b/v1.2", true),
+        (r"^d\.{username}\.", "a.b", "d/a/b/x", false),
+        (r"^d\.{username}\.", "a/b", "d/a.b/x", false),
+        (r"^d\.{username}\.", "a/b", "d/a/b/x", false),
+        (r"^d\.{username}\.", "+", "d/+/x", false),
+        (r"^d\.{username}\.{client_id}$", "{client_id}", "d/{client_id}/{client_id}", true),
+        (r"^d\.{client_id}\.", "a", "d/a.b/x", false),
+        (r"^d\.{client_id}\.", "a.b", "d/a.b/x", true),
+        (r"\.{client_id}$", "b", "d/a.b", false),
+        (r"^d\.a\.", "u", "d/a.b/x", false),
+        (r"^v1[./]0\.", "u", "v1.0/x", true),
+    ] {
+        let mut state = state();
+        state.add_user(name, ".*", ".*", ".*");
+        let (vhost, user, exchange) = ("/".into(), name.into(), "amq.topic".into());
+        let (write, read) = (pattern.to_owned(), pattern.to_owned());
+        let permission = TopicPermission { vhost, user, exchange, write, read };
+        state.apply(Command::PutTopicPermission(permission)).unwrap();
+        let access = state.access(name, "/").unwrap().for_client(Some(name.into()));
+        for right in [Right::Read, Right::Write] {
+            let key = model::mqtt::routing_key(topic);
+            let result = state.check_routing_key(&access, right, "amq.topic", &key, Some(topic));
+            assert_eq!(result.is_ok(), expected, "{pattern} {name} {topic}");
+        }
+    }
+}
+
+#[test]
 fn a_replaced_connection_changes_nothing() {
     let mut state = two_nodes();
     state.apply(Command::DeclareQueue(queue("q"))).unwrap();
