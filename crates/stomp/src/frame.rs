@@ -248,7 +248,8 @@ impl Head {
         for next in text.chars() {
             match next {
                 '\n' => self.text.push_str("\\n"),
-                '\r' if self.version == Version::V1_2 => self.text.push_str("\\r"),
+                // Version 1.1 forbids this escape, but no colon can follow that would make a header.
+                '\r' if self.version != Version::V1_1 => self.text.push_str("\\r"),
                 ':' if has_escapes => self.text.push_str("\\c"),
                 '\\' if has_escapes => self.text.push_str("\\\\"),
                 '\0' => self.text.push(char::REPLACEMENT_CHARACTER),

@@ -75,13 +75,20 @@ pub(crate) fn to_message(
         .map_err(|error| Failure::from(&error))
 }
 
+/// Whether a client could take a stored header for one that the broker sets or has checked, such as
+/// `user-id`. Some clients trim names, or end a line at a carriage return.
+fn is_forgery_risk(name: &str) -> bool {
+    let is_padding = |it: char| it.is_whitespace() || it.is_control() || it == '\u{feff}';
+    RESERVED.contains(&name) || name.trim_matches(is_padding) != name || name.contains('\r')
+}
+
 /// Adds the headers and properties of a message to its `MESSAGE` frame. Values that have no text
 /// form are left out.
 pub(crate) fn describe(head: &mut Head, message: &Message) {
     let properties = Properties::parse_unchecked(message.properties()).unwrap_or_default();
     for (name, value) in table::entries(properties.headers.unwrap_or_default()) {
         if let (Ok(name), Some(value)) = (str::from_utf8(name), value.as_text())
-            && !RESERVED.contains(&name)
+            && !is_forgery_risk(name)
         {
             head.header(name, &value);
         }

@@ -99,7 +99,7 @@ fn delivered(version: &str, message: &Message) -> String {
 #[test]
 fn headers_are_escaped_as_the_version_requires() {
     for (version, stored, sent) in [
-        ("1.0", r"\r\n\c\\:", "|a\\cb:\r\\n:\\0|"),
+        ("1.0", r"\r\n\c\\:", r"|a\cb:\r\n:\0|"),
         ("1.1", "\r\n:\\:", "|a\\cb:\r\\n\\c\\\\0|"),
         ("1.2", "\r\n:\\:", r"|a\cb:\r\n\c\\0|"),
     ] {
@@ -134,7 +134,9 @@ fn properties_and_headers_survive_a_round_trip() {
 #[test]
 fn a_publisher_cannot_forge_the_headers_of_the_frame() {
     let mut headers = Vec::new();
-    for name in ["ack", "content-length", "subscription", "user-id"] {
+    let reserved = ["ack", "content-length", "subscription", "user-id"];
+    let similar = ["user-id ", "\tuser-id", "\u{feff}user-id", "a\ruser-id", "x-routed-by\u{a0}"];
+    for name in reserved.into_iter().chain(similar) {
         table::append(&mut headers, name, Value::string(b"forged"));
     }
     table::append(&mut headers, "number", Value { tag: b'b', bytes: &[7] });
