@@ -221,6 +221,11 @@ impl JournalMember {
         self.copy.as_ref().is_some_and(JournalCopy::is_serving)
     }
 
+    /// Whether the copy is neither served nor overwritten until an operator discards or adopts it.
+    pub(crate) fn needs_operator(&self) -> bool {
+        matches!(self.class, Some(CopyClass::Blocked(reason)) if reason != BlockReason::Unreadable)
+    }
+
     /// Whether the copy has lost data, so that adopting it merges the other copy.
     pub(crate) fn is_damaged(&self) -> bool {
         self.copy.as_ref().is_some_and(|copy| copy.state_file == StateFileStatus::Damaged)

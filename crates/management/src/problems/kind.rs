@@ -27,6 +27,7 @@ pub(super) enum ProblemKind {
     MetadataOutdated,
     JournalDamaged,
     JournalNotServed,
+    JournalCopyBlocked,
     JournalOutOfSync,
     QueueNoMajority,
     QueueNoLeader,
@@ -110,6 +111,7 @@ impl ProblemKind {
                 "runbooks/damaged-disk.html"
             }
             Self::JournalNotServed | Self::JournalOutOfSync => "journal-pairs.html",
+            Self::JournalCopyBlocked => "journal-pairs.html#recover-manually",
             Self::QueueMemberLost | Self::QueueBelowTarget => "reconciliation.html",
             Self::QueueWithoutConsumers | Self::ConsumersTooSlow | Self::ConsumerStuck => {
                 "problems.html#clear-a-backlog"
@@ -267,6 +269,14 @@ impl ProblemKind {
                 "Start the nodes that are down. If no copy may activate although all are reachable, \
                  choose the copy to keep.",
                 "check_if_journals_are_served",
+            ),
+            Self::JournalCopyBlocked => (
+                Warning,
+                Journal,
+                "A blocked copy prevents the replication of",
+                "Discard that copy with `leveretctl journal discard_copy`, or continue from it with \
+                 `leveretctl journal adopt`. Either can lose messages; preview it with `--dry_run`.",
+                ACTIVATION_LIST,
             ),
             Self::JournalOutOfSync => (
                 Warning,

@@ -346,6 +346,9 @@ fn check_journals(facts: &Facts, findings: &mut Findings) {
         let info = JournalInfo::new(&facts.state, &facts.names, &facts.copies, journal);
         let kind = match info.health() {
             JournalHealth::Healthy => continue,
+            JournalHealth::Degraded if info.members.iter().any(JournalMember::needs_operator) => {
+                ProblemKind::JournalCopyBlocked
+            }
             JournalHealth::Degraded => ProblemKind::JournalOutOfSync,
             JournalHealth::Starting | JournalHealth::Down => ProblemKind::JournalNotServed,
         };

@@ -160,6 +160,29 @@ async fn pair_problems_and_stop_check_follow_the_copies() {
 }
 
 #[tokio::test]
+async fn remedy_for_a_blocked_copy_is_to_discard_or_adopt_it() {
+    let (api, uid) = setup_pair().await;
+    force_register(&api, &uid, 6, 7);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "active_unreplicated", 6)]);
+    let newer = journal_copy(&uid, "blocked", 8);
+    // This copy is blocked too, but the active node replaces it.
+    let unreadable = JournalCopy { state_file: StateFileStatus::Unreadable, ..newer.clone() };
+    for (copy, kind, remedy) in [
+        (newer, "journal_copy_blocked", "journal discard_copy"),
+        (unreadable, "journal_out_of_sync", "initial sync"),
+    ] {
+        api.node.set_copies(NODE_B, vec![copy]);
+        let problems = api.get("problems?fresh=true").await.json["problems"].clone();
+        let entries = problems.as_array().unwrap().iter();
+        let mut entries = entries
+            .flat_map(|entry| entry["consequences"].as_array().unwrap().iter().chain([entry]));
+        let entry = entries.find(|entry| entry["object"]["name"] == "orders").unwrap();
+        assert_eq!(entry["kind"], kind);
+        assert!(entry["remedy"].as_str().unwrap().contains(remedy), "{entry:#}");
+    }
+}
+
+#[tokio::test]
 async fn lowering_coordinated_sequence_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);

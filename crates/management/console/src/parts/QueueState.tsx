@@ -15,7 +15,8 @@ const EXPLANATIONS: Record<string, string> = {
 function useQueueState({ state = "unknown", members, online, arguments: table }: Queue) {
   const isOutOfSync = useProblems().some(
     ({ kind, examples }) =>
-      kind === "journal_out_of_sync" && examples.some(({ name }) => name === table?.["x-journal"]),
+      ["journal_out_of_sync", "journal_copy_blocked"].includes(kind) &&
+      examples.some(({ name }) => name === table?.["x-journal"]),
   );
   const lacksMember = !!members && !!online && online.length < members.length;
   return state === "running" && (lacksMember || isOutOfSync) ? "degraded" : state;
