@@ -59,6 +59,7 @@ fn print_status(cx: &mut CommandContext<'_>, reports: Vec<ReconciliationReport>)
         "auto_remove",
         "queues",
         "below_target",
+        "remaining",
         "blocked",
         "running",
         "done",

@@ -42,6 +42,7 @@ use crate::step::{Action, Step, StepReason};
 pub struct Plan {
     /// Number of members, including learners.
     pub size: u64,
+    /// Number of voters that have not lost their data.
     pub voters: u64,
     /// The minimum group size, or 0 if unset.
     pub target: u64,
@@ -78,13 +79,19 @@ impl Plan {
     pub fn is_below_target(&self) -> bool {
         self.voters < self.target
     }
+
+    /// Whether a change of members is in progress or can start.
+    pub fn has_work(&self) -> bool {
+        !self.steps.is_empty() || self.blockers.contains(&Blocker::Changing)
+    }
 }
 
 /// Plans the next membership change for a queue.
 pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
+    let is_intact_voter = |member: &&Member| member.is_voter && !observed.is_lost(member.node);
     let plan = Plan {
         size: observed.size(),
-        voters: observed.members.iter().filter(|member| member.is_voter).count() as u64,
+        voters: observed.members.iter().filter(is_intact_voter).count() as u64,
         target: desired.target.effective(),
         ..Plan::default()
     };

@@ -150,7 +150,6 @@ struct QueueState {
     /// The time of this queue's entry in `Scheduler::rechecks`.
     recheck_at: Option<Timestamp>,
     /// The result of the last check.
-    is_below_target: bool,
     blockers: BTreeSet<&'static str>,
 }
 
@@ -295,7 +294,6 @@ impl Scheduler {
         }
         SchedulerStats {
             queues: self.queues.len() as u64,
-            below_target: self.queues.values().filter(|state| state.is_below_target).count() as u64,
             blocked,
             running: self.running.len() as u64,
             waiting: self.pending.len() as u64,
@@ -418,7 +416,6 @@ impl Scheduler {
         let is_wanted = self.checking.remove(&queue) && self.config.enabled;
         let Some(state) = self.queues.get_mut(&queue).filter(|_| is_wanted) else { return };
         self.stats.checked += 1;
-        state.is_below_target = plan.is_below_target();
         state.blockers = plan.blockers.iter().map(Blocker::kind).collect();
         // Mandatory steps go first, unless they fail: the optional step may be what they need.
         let has_failed = self.mandatory_failures.contains_key(&queue);

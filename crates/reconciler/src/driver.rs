@@ -52,12 +52,21 @@ pub struct Reconciler {
     members: Arc<MembershipService>,
     settings: Mutex<ReconciliationConfig>,
     scheduler: Mutex<Scheduler>,
+    backlog: Mutex<Backlog>,
     nodes: Mutex<NodeCache>,
     /// The last result of [`Self::fetch_headroom`], and when it arrived.
     headroom: Mutex<Option<(BTreeMap<NodeId, u64>, Instant)>>,
     /// The error of each queue whose last step failed.
     failures: Mutex<BTreeMap<QueueId, String>>,
     last_inputs: Mutex<ReconcileInputs>,
+}
+
+/// Numbers of queues in the last scan. A pass cannot count them, because it reaches a queue only
+/// when that can take a step.
+#[derive(Debug, Clone, Copy, Default)]
+struct Backlog {
+    below_target: u64,
+    remaining: u64,
 }
 
 /// The nodes, policies and connections last seen, used to detect relevant changes.
@@ -79,6 +88,7 @@ impl Reconciler {
             members,
             settings: Mutex::new(settings),
             scheduler: Mutex::new(scheduler),
+            backlog: Mutex::default(),
             nodes: Mutex::default(),
             headroom: Mutex::default(),
             failures: Mutex::default(),
@@ -161,17 +171,20 @@ impl Reconciler {
     }
 
     /// Plans the mandatory steps of all queues that this node leads. Queues without a leader have
-    /// none; their next leader scans them.
+    /// none; their next leader scans them. Also counts the [`Backlog`].
     async fn scan(&self, tasks: &mut JoinSet<()>) {
         // Every mandatory step changes the metadata.
         if !self.cluster.metadata_group.proposer.is_available() {
             return self.dispatch(Event::Scanned(BTreeMap::new()));
         }
-        let executor = &self.members.executor;
-        let (mut steps, mut started) = (BTreeMap::new(), Vec::new());
+        let (mut steps, mut started, mut backlog) =
+            (BTreeMap::new(), Vec::new(), Backlog::default());
         for queues in self.members.queues.led_queues().chunks(QUEUES_PER_YIELD) {
-            for &queue in queues.iter().filter(|queue| !executor.is_busy(**queue)) {
-                let Some(observed) = observe(&executor.backend, queue) else { continue };
+            for &queue in queues {
+                let Some((desired, observed)) = self.observe(queue) else { continue };
+                let complete = plan(&desired, &observed);
+                backlog.below_target += u64::from(desired.enabled && complete.is_below_target());
+                backlog.remaining += u64::from(complete.has_work());
                 let plan = plan(&DesiredState::default(), &observed);
                 started.extend(plan.started.iter().map(|member| MemberRef::new(queue, member)));
                 if !plan.steps.is_empty() {
@@ -180,6 +193,7 @@ impl Reconciler {
             }
             tokio::task::yield_now().await;
         }
+        *self.backlog.lock() = backlog;
         self.dispatch(Event::Scanned(steps));
         let members = Arc::clone(&self.members);
         tasks.spawn(async move {

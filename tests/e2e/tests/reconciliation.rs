@@ -110,6 +110,29 @@ fn members_of_wiped_node_are_restored_under_load() {
 }
 
 #[test]
+fn status_counts_the_queues_of_a_wiped_node_until_they_are_restored() {
+    // No pass starts until the test requests one.
+    let mut cluster = setup(3).set(&format!("{CONFIG_PREFIX}.trigger_interval"), "30m").start();
+    for queue in ["a", "b", "c"] {
+        cluster.channel(0).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
+        publish(&cluster, 0, queue, 1);
+        await_size(&cluster, 0, queue, 3);
+    }
+    cluster.kill(2);
+    cluster.node(2).wipe();
+    cluster.start(2);
+    let totals = || {
+        let reports = cluster.api(0).get_json("reconciliation");
+        ["below_target", "remaining"].map(|field| {
+            reports.as_array().unwrap().iter().filter_map(|it| it[field].as_u64()).sum::<u64>()
+        })
+    };
+    until_equal("all queues are counted", &[3, 3], totals);
+    cluster.api(0).post("reconciliation/now", &json!({}));
+    until_equal("all queues are restored", &[0, 0], totals);
+}
+
+#[test]
 fn setting_policy_grows_queues_and_clearing_does_not_shrink() {
     let cluster = setup(3).start();
     let single_member = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };

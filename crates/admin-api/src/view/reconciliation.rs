@@ -20,8 +20,11 @@ pub struct ReconciliationReport {
     pub target_group_size: u64,
     /// Quorum queues that the node leads.
     pub queues: u64,
-    /// Queues that had fewer voters than their target when last checked.
+    /// Queues that have fewer voters with data than their target; 0 unless `enabled`. Counted every
+    /// 5 to 30 seconds.
     pub below_target: u64,
+    /// Queues whose members are changing or wait for their turn. Counted with `below_target`.
+    pub remaining: u64,
     /// Blocked queues, by reason.
     pub blocked: BTreeMap<String, u64>,
     /// Steps completed since the node started, by kind.

@@ -121,11 +121,12 @@ fn quorum_status_and_leadership_commands() {
 #[test]
 fn reconcile_commands_print_status_plan_and_trigger_results() {
     let reports = r#"[{"node":"leveret@a","now":100000,"enabled":true,"auto_remove":false,
-        "queues":7,"below_target":2,"blocked":{"member_down":2},"running":1,"done":{"add":3},
+        "queues":7,"below_target":2,"remaining":5,"blocked":{"member_down":2},"running":1,
+        "done":{"add":3},
         "failed":{},"last_pass":70000,"last_duration":250,"next_pass":160000}]"#;
     let (exit, out, _, requests) =
         run_ctl(&["-s", "reconcile", "status"], &[ok::<ReconciliationReport>(reports)]);
-    let line = "leveret@a\ttrue\tfalse\t7\t2\tmember_down 2\t1\tadd 3\tnone\t\
+    let line = "leveret@a\ttrue\tfalse\t7\t2\t5\tmember_down 2\t1\tadd 3\tnone\t\
                 30 s ago, took 250 ms\tin 60 s\n";
     assert_eq!((exit, out.as_str()), (Exit::Success, line));
     assert_eq!(requests, ["GET /api/reconciliation"]);

@@ -9,8 +9,6 @@ use model::time::{Millis, Timestamp};
 pub struct SchedulerStats {
     /// Number of queues led by this node.
     pub queues: u64,
-    /// Queues that had fewer voters than their target when last checked.
-    pub below_target: u64,
     /// Number of blocked queues by [kind of blocker](crate::blocker::Blocker::kind).
     pub blocked: BTreeMap<&'static str, u64>,
     /// Steps completed since the node started, by [kind](crate::step::Action::kind).

@@ -136,6 +136,22 @@ fn wiped_member_is_replaced_without_auto_remove_or_target() {
 }
 
 #[test]
+fn queue_with_a_wiped_member_is_unfinished_until_that_is_replaced() {
+    let progress = |world: &ObservedState| {
+        let plan = plan(&desired(3), world);
+        (plan.is_below_target(), plan.has_work())
+    };
+    let mut world = wiped(observed(3, &[1, 2, 3]), 3, 30);
+    assert_eq!(progress(&world), (true, true));
+    assert_eq!(progress(&ObservedState { is_changing: true, ..world.clone() }), (true, true));
+    assert_eq!(progress(&down(world.clone(), &[30])), (true, false), "the queue is blocked");
+    while let Some(step) = first_step(&desired(3), &world) {
+        apply_action(&mut world, &step.action);
+    }
+    assert_eq!(progress(&world), (false, false));
+}
+
+#[test]
 fn interrupted_replacement_is_completed() {
     let mut world = recorded(wiped(observed(3, &[1, 2, 3]), 3, 30), 30, MemberStage::Started);
     world.members.push(member(30));

@@ -223,7 +223,6 @@ fn queue_is_rechecked_after_step() {
     assert_eq!(harness.check_all(&idle()), [1]);
     let counts = harness.scheduler.stats();
     assert_eq!(counts.done, BTreeMap::from([("add", 1)]));
-    assert_eq!(counts.below_target, 0);
 }
 
 #[test]
@@ -396,7 +395,6 @@ fn only_transient_skips_are_rechecked() {
         assert_eq!(harness.check_all(&blocked_plan(blocker)), [1]);
         let counts = harness.scheduler.stats();
         assert_eq!(counts.blocked, BTreeMap::from([(kind, 1)]));
-        assert_eq!(counts.below_target, 1);
         harness.now += TRIGGER_INTERVAL;
         assert_eq!(harness.check_all(&idle()), if soon { vec![1] } else { vec![] });
     }

@@ -23,6 +23,7 @@ impl Reconciler {
     pub fn report(&self) -> ReconciliationReport {
         let settings = self.settings();
         let counts = self.scheduler.lock().stats();
+        let backlog = *self.backlog.lock();
         let now = system_time_ms();
         let origin = now.saturating_sub(clock::now().0);
         let to_system_time = |at: Timestamp| origin.saturating_add(at.0);
@@ -33,7 +34,8 @@ impl Reconciler {
             auto_remove: settings.auto_remove,
             target_group_size: settings.target_group_size,
             queues: counts.queues,
-            below_target: counts.below_target,
+            below_target: backlog.below_target,
+            remaining: backlog.remaining,
             blocked: counts.blocked.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),
             done: counts.done.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),
             failed: counts.failed.into_iter().map(|(kind, n)| (kind.into(), n)).collect(),

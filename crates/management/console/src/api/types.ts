@@ -1165,6 +1165,7 @@ export interface ReconciliationReport {
   now: number;
   passes: number;
   queues: number;
+  remaining: number;
   running: number;
   target_group_size: number;
   waiting: number;

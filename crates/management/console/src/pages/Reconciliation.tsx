@@ -52,6 +52,7 @@ export function Reconciliation() {
                 },
                 numeric("Queues led", (row) => count(row.queues)),
                 numeric("Below target", (row) => count(row.below_target)),
+                numeric("Remaining", (row) => count(row.remaining)),
                 numeric("Steps running", (row) => count(row.running)),
                 numeric("To check", (row) => count(row.waiting)),
                 numeric("Last pass", (row) =>
