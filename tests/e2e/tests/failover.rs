@@ -78,6 +78,7 @@ fn restarted_follower_catches_up() {
     cluster.start(1);
     let mut client = cluster.channel(2);
     cluster.await_depth(2, "q", 3100);
+    client.qos(1, 3100, false).unwrap();
     client.consume(1, "q", "c").unwrap();
     for n in 0..3100 {
         assert_eq!(client.await_delivery(1).unwrap().text(), n.to_string());

@@ -151,9 +151,11 @@ fn start_with_dead_letters(count: usize) -> Cluster {
     client.bind(1, "work", "amq.direct", "key", &table! {}).unwrap();
     fill(&cluster, "amq.direct", "key", count);
     client.consume(1, "work", "rejecter").unwrap();
-    let last = client.await_deliveries(1, count).unwrap()[count - 1].tag;
+    for done in (0..count).step_by(1000) {
+        let deliveries = client.await_deliveries(1, (count - done).min(1000)).unwrap();
+        client.nack(1, deliveries.last().unwrap().tag, true, false).unwrap();
+    }
     client.cancel(1, "rejecter").unwrap();
-    client.nack(1, last, true, false).unwrap();
     until_equal("all are dead letters", &count, || ready(&mut client, "dead"));
     let policy = json!({ "pattern": "^work$", "definition": { "max-length": count / 2 } });
     assert_eq!(cluster.api(2).put("policies/%2F/limit", &policy).status, 201);
