@@ -284,9 +284,12 @@ impl MetadataStore {
         self.propose(command, Limits::Client, fence, give_up).await
     }
 
-    /// Waits until no current node knows `queue`. Returns an [`Lsn`] like [`Self::submit_unsynced`].
-    pub async fn wait_removed(&self, queue: &Queue) -> Option<Lsn> {
-        self.read_lease.wait_for(|_| self.state().queue_by_id(queue.id).is_none()).await;
+    /// Waits until no current node knows `queue`, or until its [`State::term_of`] is no longer `term`.
+    /// Returns an [`Lsn`] like [`Self::submit_unsynced`].
+    pub async fn wait_removed(&self, queue: &Queue, term: Option<u64>) -> Option<Lsn> {
+        let is_pending =
+            |state: &State| state.queue_by_id(queue.id).is_some() && state.term_of(queue) == term;
+        self.read_lease.wait_for(|_| !is_pending(&self.state())).await;
         let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
         self.read_lease.wait_propagated(self.read_lease.last_change()).await;
         (queue.durable && lsn > *self.durable.borrow()).then_some(lsn)

@@ -377,8 +377,7 @@ fn contains(proposal: Bytes, is_relevant: &impl Fn(&Command) -> bool) -> bool {
     commands.iter().any(|command| Command::decode(command).as_ref().is_ok_and(is_relevant))
 }
 
-/// Returns whether `command` concerns only objects that end with a connection or a node. Missing it
-/// cannot keep a message from a durable queue.
+/// Returns whether `command` concerns only objects that end with a connection or a node.
 fn is_temporary(state: &State, command: &Command) -> bool {
     // A queue that is still unknown has a pending declaration, which decides.
     let is_temporary_queue = |vhost, name| state.queue(vhost, name).is_none_or(|it| !it.durable);

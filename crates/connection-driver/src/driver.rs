@@ -368,6 +368,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let Self { broker, session, socket, mailbox, input, read_at, started_at, .. } = self;
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
         let (mut call, mut completed) = (broker.call(request), Vec::new());
+        let called_at = Millis::from(started_at.elapsed()).0;
         let reply = loop {
             let reply = poll_fn(|cx| {
                 if is_logged_in
@@ -381,7 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match tokio::time::timeout(KEEP_ALIVE_INTERVAL, reply).await {
                 Ok(reply) => break reply,
                 Err(_) if may_write => {
-                    session.keep_alive(Millis::from(started_at.elapsed()).0);
+                    session.keep_alive(called_at, Millis::from(started_at.elapsed()).0);
                     let report = |written| completed.push(written);
                     // The write after the call meets any error again.
                     drop(socket.poll_write(
@@ -505,6 +506,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             }
             return poll_fn(|cx| self.poll_wait(cx, timer.as_mut())).await;
         }
+        let holds_publish = self.held.is_some();
         // The capacity future borrows the broker, so written deliveries are reported afterwards.
         let Self { session, socket, broker, mailbox, events, status_requests, memory, .. } = self;
         let session = &mut **session;
@@ -522,6 +524,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                     read_total: self.read_total,
                     written_total: socket.written_total,
                     has_capacity: false,
+                    holds_publish,
                 };
                 if memory.poll(cx, session, io_state)
                     || completed.len() > before
@@ -567,6 +570,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             read_total: self.read_total,
             written_total: self.socket.written_total,
             has_capacity: true,
+            holds_publish: self.held.is_some(),
         };
         woken |= self.memory.poll(cx, &mut *self.session, io_state);
         if self.session.wants_read() && !self.backpressured && !self.is_waiting_for_memory() {

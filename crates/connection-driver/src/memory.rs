@@ -48,6 +48,8 @@ pub(crate) struct IoState {
     pub(crate) written_total: u64,
     /// The broker accepts more publishes.
     pub(crate) has_capacity: bool,
+    /// The driver has a message that the broker has not accepted yet.
+    pub(crate) holds_publish: bool,
 }
 
 /// A get whose message needs this many bytes.
@@ -231,7 +233,7 @@ impl ConnectionMemory {
             input.stalled_ms(self.now, input.reserved(), io.read_total) >= STALL_TIMEOUT_MS;
         // A complete message stays reserved while it is in flight to its queues, but not for as
         // long as a queue may be unavailable.
-        if !io.has_capacity && !is_stalled {
+        if io.holds_publish || (!io.has_capacity && !is_stalled) {
             return Ok(());
         }
         let released = session.input_usage().released - self.input_released;

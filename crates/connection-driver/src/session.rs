@@ -19,7 +19,7 @@ use client_api::request::{Error, Event, Reply, Request, WrittenDeliveries};
 use client_api::status::SessionStatus;
 use model::refusal::code;
 
-use crate::protocol::{Phase, Protocol, Step};
+use crate::protocol::{Core, Phase, Protocol, Step};
 
 /// Input pauses when buffered replies, confirms and returns exceed this size. One read may contain
 /// thousands of requests that each return a large message.
@@ -73,7 +73,7 @@ pub trait Session: Protocol {
         core.pop_request()
     }
 
-    /// Whether the driver should read input. `false` while an alarm blocks the connection, while
+    /// Whether the driver should read input. `false` while the connection is blocked, while
     /// responses pile up, and after the session has ended.
     fn wants_read(&self) -> bool {
         !self.is_blocked()
@@ -86,8 +86,8 @@ pub trait Session: Protocol {
         self.core().outbox.unmarked_len() > MAX_UNREAD_BYTES || self.has_response_backlog()
     }
 
-    /// Whether an alarm keeps the socket from being read. A closing connection is read again, so
-    /// that the client's answer is received.
+    /// Whether an alarm or a held publish keeps the socket from being read. A closing connection is
+    /// read again, so that the client's answer is received.
     fn is_blocked(&self) -> bool {
         self.core().has_blocked_publish && self.is_running()
     }
@@ -177,10 +177,14 @@ pub trait Session: Protocol {
         }
     }
 
-    /// Like [`Self::on_tick`] while a reply is pending: it handles only outgoing heartbeats.
-    fn keep_alive(&mut self, now_ms: u64) {
-        let core = self.core_mut();
-        if core.timers.is_heartbeat_due(now_ms, &core.outbox) && core.outbox.is_empty() {
+    /// Like [`Self::on_tick`] while a reply has been pending since `since_ms`: it handles only outgoing
+    /// heartbeats.
+    fn keep_alive(&mut self, since_ms: u64, now_ms: u64) {
+        let is_running = self.is_running();
+        let Core { timers, outbox, .. } = self.core_mut();
+        timers.on_unblocked(since_ms);
+        let is_probe_due = is_running && timers.is_probe_due(now_ms);
+        if (timers.is_heartbeat_due(now_ms, outbox) || is_probe_due) && outbox.is_empty() {
             self.send_heartbeat();
         }
     }

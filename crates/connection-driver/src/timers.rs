@@ -152,17 +152,33 @@ impl Timers {
                 due.silence = Some(format!("missed heartbeats from client for {timeout:?}"));
             }
         }
-        if !is_blocked {
-            (self.last_unblocked_at, self.next_probe) = (now, now + MIN_PROBE_INTERVAL_MS);
-        } else if self.next_probe <= now {
-            let backoff = (now - self.last_unblocked_at) / 3;
-            self.next_probe = now + backoff.clamp(MIN_PROBE_INTERVAL_MS, MAX_PROBE_INTERVAL_MS);
-            due.heartbeat = true;
+        if is_blocked {
+            due.heartbeat = self.is_probe_due(now);
+        } else {
+            self.on_unblocked(now);
         }
         due.heartbeat |= self.is_heartbeat_due(now, outbox);
         // A heartbeat is pointless while earlier output is still buffered.
         due.heartbeat &= outbox.is_empty();
         due
+    }
+
+    pub(crate) fn on_unblocked(&mut self, now: u64) {
+        if self.last_unblocked_at < now {
+            (self.last_unblocked_at, self.next_probe) = (now, now + MIN_PROBE_INTERVAL_MS);
+        }
+    }
+
+    /// Whether a connection that is not being read should send a heartbeat. That reveals a disconnect,
+    /// and answers the pings of an MQTT client in time.
+    pub(crate) fn is_probe_due(&mut self, now: u64) -> bool {
+        if now < self.next_probe {
+            return false;
+        }
+        let limit = if self.receive_timeout == 0 { u64::MAX } else { self.receive_timeout };
+        let backoff = (now - self.last_unblocked_at).min(limit) / 3;
+        self.next_probe = now + backoff.clamp(MIN_PROBE_INTERVAL_MS, MAX_PROBE_INTERVAL_MS);
+        true
     }
 
     /// Whether a send interval has ended in which nothing was sent. Starts the next one.

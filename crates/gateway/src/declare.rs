@@ -239,6 +239,8 @@ impl Gateway {
                 !queue.durable && boot() != state.node(queue.home).map(|home| home.boot)
             };
             let queue = state.queue(vhost, name).filter(is_orphaned);
+            // A reserved name cannot be declared again.
+            let queue = queue.filter(|_| !name.starts_with("amq."));
             let Some(queue) = queue.filter(|_| Instant::now() < deadline) else { return Ok(()) };
             let may_delete = |access: &Access| access.check_queue(Right::Configure, name);
             session.principal.authorize(&session.access, may_delete).await?;

@@ -65,6 +65,13 @@ impl Gateway {
             Ok(QueueReply::Deleted(DeleteResult::NotEmpty)) => Err(refuse(&queue, "not empty")),
             Ok(QueueReply::Deleted(DeleteResult::Deleted(ready))) => {
                 self.wait_removed(&queue).await?;
+                if self.cx.router.state().queue_by_id(queue.id).is_some() {
+                    return Err(Error::unavailable(format!(
+                        "queue '{}' in vhost '{}' has restarted or failed over during its deletion; \
+                         delete it again",
+                        queue.name, queue.vhost
+                    )));
+                }
                 Ok(Reply::Count(u32::try_from(ready).unwrap_or(u32::MAX)))
             }
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
@@ -99,11 +106,12 @@ impl Gateway {
         Ok(Reply::Count(0))
     }
 
-    /// Waits until a queue that has stopped is no longer in the metadata.
+    /// Waits until a queue that has stopped is no longer in the metadata, or runs again.
     pub(super) async fn wait_removed(&mut self, queue: &Queue) -> Result<(), Error> {
+        let term = self.session()?.state.term_of(queue);
         let lsn = tokio::select! {
             biased;
-            lsn = self.cx.metadata_store.wait_removed(queue) => lsn,
+            lsn = self.cx.metadata_store.wait_removed(queue, term) => lsn,
             () = self.time_out() => return Err(Error::unavailable(format!(
                 "queue '{}' in vhost '{}' has stopped for its deletion, but its node has failed or \
                  cannot reach a majority of the cluster; try again",

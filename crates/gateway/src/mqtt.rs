@@ -114,10 +114,12 @@ impl VhostSession {
             for binding in subscriptions(state, vhost, exchange, client_id) {
                 let result =
                     principal.authorize(access, |it| check_subscription(state, it, &binding)).await;
-                result.map_err(|Error { text, .. }| {
-                    Error::access_refused(format!(
-                        "cannot resume session '{client_id}': {text}; connect with a clean session"
-                    ))
+                result.map_err(|error| match error.code {
+                    code::ACCESS_REFUSED => Error::access_refused(format!(
+                        "cannot resume session '{client_id}': {}; connect with a clean session",
+                        error.text
+                    )),
+                    _ => error,
                 })?;
             }
         }

@@ -429,8 +429,12 @@ impl Gateway {
         if matches!(mode, ConfirmMode::DryRun) {
             return Ok(());
         }
-        // The proxies of these queues would skip them too, but cannot return the message.
-        if publish.mandatory && targets.iter().all(|target| self.is_skipped(*target)) {
+        // The proxies of these queues would skip them too, but cannot return the message. A shovel
+        // would take that for a deleted queue.
+        if publish.mandatory
+            && targets.iter().all(|target| self.is_skipped(*target))
+            && !self.handle.is_shovel()
+        {
             self.cx.totals.discards.add(DiscardReason::TemporaryQueueSkipped, targets.len() as u64);
             targets = &[];
         }

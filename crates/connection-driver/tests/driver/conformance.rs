@@ -229,18 +229,29 @@ async fn a_held_publish_blocks_its_connection_like_an_alarm() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_held_publish_stays_reserved() {
+    for variant in variants() {
+        let memory = budget();
+        let (mut peer, server) = variant.connect_with(&memory).await;
+        server.begin_outage(seconds(90));
+        peer.publish(1, MIB).await;
+        sleep(seconds(60)).await;
+        assert!(memory.incoming.used() >= MIB as u64);
+        assert_eq!(peer.next().await, Received::Ack(1));
+        peer.expect_silence().await;
+        assert_eq!(memory.incoming.used(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn heartbeats_are_sent_during_a_slow_request() {
-    // An MQTT server only answers the pings of its client.
-    for variant in variants().filter(|variant| !variant.protocol.is_mqtt()) {
+    for variant in variants() {
         let (mut peer, server) = variant.connect().await;
         server.begin_outage(seconds(35));
         peer.send(&variant.protocol.subscribe()).await;
-        for _ in 0..3 {
-            let received = timeout(seconds(11), peer.next_frame()).await;
-            assert_eq!(received, Ok(Received::Heartbeat));
+        while timeout(seconds(10), peer.next_frame()).await.unwrap() != Received::Ready {
             peer.send(variant.protocol.heartbeat()).await;
         }
-        assert_eq!(peer.next().await, Received::Ready);
         peer.expect_silence().await;
     }
 }

@@ -114,6 +114,16 @@ impl State {
         out.queues_created.push(queue);
     }
 
+    /// The boot of a classic queue's node, or the term of its journal pair. In a new one, a queue that
+    /// had stopped for its deletion runs again.
+    pub fn term_of(&self, queue: &Queue) -> Option<u64> {
+        match queue.location() {
+            Location::Node(home) => self.node(home).map(|home| home.boot),
+            Location::Pair(name) => self.journal(name).map(|journal| journal.term),
+            Location::RaftGroup => None,
+        }
+    }
+
     pub(super) fn delete_queue(
         &mut self,
         vhost: &str,
@@ -124,12 +134,7 @@ impl State {
     ) -> Result {
         let queue = self.queue(vhost, name).filter(|queue| id.is_none_or(|id| id == queue.id));
         let Some(queue) = queue else { return Ok(()) };
-        let has_ended = |term| match queue.location() {
-            Location::Node(home) => self.node(home).is_some_and(|home| home.boot > term),
-            Location::Pair(name) => self.journal(name).is_some_and(|journal| journal.term != term),
-            Location::RaftGroup => false,
-        };
-        if term.is_some_and(has_ended) {
+        if term.zip(self.term_of(queue)).is_some_and(|(stopped_in, current)| current > stopped_in) {
             return Err(Refusal::unavailable(format!(
                 "{} has restarted or failed over during its deletion; delete it again",
                 quoted::queue(vhost, name)
