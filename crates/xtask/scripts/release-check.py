@@ -2,7 +2,8 @@
 """Runs every check of a release and prints a table. Usage: release-check.py DIRECTORY [--table]
 
 DIRECTORY keeps a result and a log for each check. Parts of a check that have passed on this commit
-are not repeated. The exit status is 0 only if all selected checks have passed on this commit.
+are not repeated. A check that lacks a prerequisite, such as internet access, is reported as not run.
+The exit status is 0 only if all other selected checks have passed on this commit.
 With --table, nothing is run.
 
   ONLY            a regular expression that selects checks by name
@@ -96,11 +97,17 @@ class Check:
     def has_passed(self, revision):
         return self.state.get("revision") == revision and set(self.parts) <= set(self.state["passed"])
 
+    def is_unavailable(self, revision):
+        """Whether a prerequisite was missing on this commit. That does not excuse an earlier failure."""
+        state = self.state
+        has_failed = state.get("revision") == revision and set(state["failed"]) - set(state["passed"])
+        return bool(state.get("missing")) and state.get("probed") == revision and not has_failed
+
     def run(self, revision):
         with self.log.open("a") as log:
             log.write(f"\n=== {revision}, {time.ctime()}\n")
             missing = next((reason for probe, reason in self.prerequisites if not succeeds(probe, log)), None)
-            self.save(missing=missing)
+            self.save(missing=missing, probed=revision)
             if missing:
                 return
             if self.state.get("revision") != revision:
@@ -169,7 +176,10 @@ def main(directory, table_only):
     print_table([("Check", "Result", "Duration", "Commit"), *(check.row(revision) for check in every)])
     passed = sum(check.has_passed(revision) for check in every)
     print(f"\n{passed} of {len(every)} checks have passed on {revision}. The logs are in {directory}.")
-    return all(check.has_passed(revision) for check in selected)
+    unavailable = [check for check in selected if check.is_unavailable(revision)]
+    if unavailable:
+        print(f"Not run, which does not block a release: {', '.join(check.name for check in unavailable)}.")
+    return all(check.has_passed(revision) or check in unavailable for check in selected)
 
 
 if __name__ == "__main__":
