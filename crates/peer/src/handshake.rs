@@ -42,7 +42,7 @@ const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// Each side announces its highest version, and the connection uses the lower of the two. A newer
 /// peer is therefore accepted: that peer either falls back or refuses the connection. `Hello` is
 /// sent before the peer's version is known, so its layout must never change.
-pub(crate) const VERSION: u16 = 28;
+pub(crate) const VERSION: u16 = 29;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
 
@@ -438,7 +438,8 @@ impl Acceptor {
 fn wrong_version(remote_version: u16) -> Refusal {
     let detail = format!(
         "the older node uses protocol version {remote_version}, and the newer node requires \
-         {VERSION}; they cannot be in one cluster. Move the data with backup and restore"
+         {VERSION}; they cannot be in one cluster. Stop all nodes, and start them with the same \
+         version; see 'Upgrade' in the manual"
     );
     Refusal::new(Reason::WrongVersion, detail)
 }

@@ -217,6 +217,16 @@ fn upgrades_keep_confirmed_messages() {
         cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
         fill(&cluster, 0, "q", 10);
         let loads = start_load(&cluster, 100);
+        runbook.target(&cluster, 0);
+        runbook.run("Prepare the cluster");
+        (0..3).for_each(|node| assert!(cluster.node(node).stop().success()));
+        (0..3).for_each(|node| cluster.spawn(node));
+        for node in 0..3 {
+            runbook.target(&cluster, node);
+            runbook.run("Restart all nodes");
+        }
+        await_healthy(&cluster);
+
         for node in 0..3 {
             runbook.target(&cluster, node);
             runbook.set("NODE", node_name(node));

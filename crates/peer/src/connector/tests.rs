@@ -88,7 +88,7 @@ async fn forward_over_tls(mut near: Box<dyn Stream>, target: SocketAddr) -> Opti
 
 #[tokio::test]
 async fn node_with_an_older_protocol_is_refused_in_both_directions() {
-    let advice = "Move the data with backup and restore";
+    let advice = "Stop all nodes, and start them with the same version";
     let preamble = || [b"LEVRPEER".as_slice(), &(VERSION - 1).to_be_bytes()].concat();
     let node = start("a").await;
 

@@ -16,6 +16,8 @@ use serde_json::json;
 
 use crate::Measurement;
 
+const NEW_VERSION: &str = env!("CARGO_PKG_VERSION");
+
 pub(crate) fn measure(backlog: usize) -> Measurement {
     let old = std::env::var_os("OLD_BIN").expect("set OLD_BIN, or run `make upgrade-test`");
     let old = fs::canonicalize(old).expect("find the old binary");
@@ -34,32 +36,8 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     let loads = start_load(&cluster, backlog);
     let mut names = exercise(&cluster, &loads, 0);
 
-    let mut runbook = Runbook::open("upgrade.md");
-    let new_version = env!("CARGO_PKG_VERSION");
-    for node in 0..3 {
-        eprintln!("upgrading {}", node_name(node));
-        runbook.target(&cluster, node);
-        runbook.set("NODE", node_name(node));
-        runbook.run("Check that the node can stop");
-        runbook.run("Drain the node");
-        assert!(cluster.node(node).stop().success(), "the node did not stop cleanly");
-        await_progress(&loads);
-        cluster.node(node).binary.clone_from(&new);
-        cluster.start(node);
-        assert!(runbook.run("Restart the node").contains(new_version), "wrong version");
-        assert_binaries(&cluster, node + 1, &old, &new);
-        names.extend(exercise(&cluster, &loads, node + 1));
-        if node == 0 {
-            // The old version has replicated the pair to the new version. Reverse the direction.
-            run_until_success(&cluster, 1, &["drain", "leveret@n1"]);
-            await_active(&cluster, 0);
-            cluster.node(1).stop();
-            cluster.start(1);
-            await_in_sync(&cluster, 0);
-            await_progress(&loads);
-        }
-    }
-    runbook.run("Rebalance the leaders");
+    let upgrade = if old_version == "0.3.0" { restart_all } else { restart_in_turn };
+    names.extend(upgrade(&mut cluster, &loads, &old, &new));
 
     for name in &names {
         await_metadata(&cluster, name);
@@ -72,9 +50,72 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     }
     let details: Vec<_> = reports.iter().map(ToString::to_string).collect();
     Measurement {
-        summary: format!("from {old_version} to {new_version}\n  {}", details.join("\n  ")),
+        summary: format!("from {old_version} to {NEW_VERSION}\n  {}", details.join("\n  ")),
         passed,
     }
+}
+
+/// Upgrades from a version with another peer protocol. Returns the names from [`exercise`].
+fn restart_all(cluster: &mut Cluster, loads: &[Workload], old: &Path, new: &Path) -> Vec<String> {
+    let mut runbook = Runbook::open("upgrade.md");
+    runbook.target(cluster, 0);
+    runbook.run("Prepare the cluster");
+
+    // An attempt at a rolling upgrade must tell the operator what to do, and harm nothing.
+    assert!(cluster.node(2).stop().success(), "the node did not stop cleanly");
+    cluster.node(2).binary = new.into();
+    cluster.spawn(2);
+    for node in [0, 2] {
+        cluster.node(node).await_log("Stop all nodes, and start them with the same version");
+    }
+
+    for node in &mut cluster.nodes {
+        assert!(node.stop().success(), "the node did not stop cleanly");
+        node.binary = new.into();
+    }
+    (0..3).for_each(|node| cluster.spawn(node));
+    for node in 0..3 {
+        runbook.target(cluster, node);
+        assert!(runbook.run("Restart all nodes").contains(NEW_VERSION), "wrong version");
+    }
+    assert_binaries(cluster, 3, old, new);
+    exercise(cluster, loads, 1)
+}
+
+/// Performs a rolling upgrade. Returns the names from [`exercise`].
+fn restart_in_turn(
+    cluster: &mut Cluster,
+    loads: &[Workload],
+    old: &Path,
+    new: &Path,
+) -> Vec<String> {
+    let mut runbook = Runbook::open("upgrade.md");
+    let mut names = Vec::new();
+    for node in 0..3 {
+        eprintln!("upgrading {}", node_name(node));
+        runbook.target(cluster, node);
+        runbook.set("NODE", node_name(node));
+        runbook.run("Check that the node can stop");
+        runbook.run("Drain the node");
+        assert!(cluster.node(node).stop().success(), "the node did not stop cleanly");
+        await_progress(loads);
+        cluster.node(node).binary = new.into();
+        cluster.start(node);
+        assert!(runbook.run("Restart the node").contains(NEW_VERSION), "wrong version");
+        assert_binaries(cluster, node + 1, old, new);
+        names.extend(exercise(cluster, loads, node + 1));
+        if node == 0 {
+            // The old version has replicated the pair to the new version. Reverse the direction.
+            run_until_success(cluster, 1, &["drain", "leveret@n1"]);
+            await_active(cluster, 0);
+            cluster.node(1).stop();
+            cluster.start(1);
+            await_in_sync(cluster, 0);
+            await_progress(loads);
+        }
+    }
+    runbook.run("Rebalance the leaders");
+    names
 }
 
 /// Checks the executable of each process, because two builds can report the same version.
