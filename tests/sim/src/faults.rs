@@ -3,6 +3,7 @@
 mod damage;
 mod exhaustion;
 mod minority;
+mod short_outage;
 pub(crate) mod with_assertions;
 mod wrong_clock;
 
@@ -76,6 +77,8 @@ faults! {
     MinorityFailure,
     /// The whole disk of one node hangs, or only its metadata store.
     HungDisk,
+    /// One node fails, or all links or disks do, for less than the publish timeout.
+    ShortOutage,
     /// A node learns of the failover of its pair while it is still restoring its queues.
     SlowStart,
     InterruptedPromotion,
@@ -361,6 +364,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::LastingPartialPartition => return minority::cut_one_link(operator).await,
         Fault::MinorityFailure => return minority::fail_in_turn(operator).await,
         Fault::HungDisk => return minority::hang_disk(operator).await,
+        Fault::ShortOutage => return short_outage::inject(operator).await,
         Fault::DiskAlarm | Fault::FullJournal => exhaustion::run(operator).await,
         Fault::SlowStart => return with_assertions::start_slowly(operator).await,
         Fault::SplitPair => return with_assertions::split_pair(operator).await,

@@ -64,12 +64,14 @@ impl Plan {
         // Short enough that ordinary outages start relocations, and end in the middle of some.
         let has_spare = nodes > group_size;
         let replace_after = if has_spare { pick(&["none", "1s", "1s", "3s"]) } else { "none" };
+        let publish_timeouts: &[u64] =
+            if first_fault == Fault::ShortOutage { &[30] } else { &[3, 30] };
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
         let settings = vec![
             format!("node.shards={}", pick(&[1, 2])),
             format!("quorum_queue.hibernate_after={}", pick(&["none", "1s", "10s"])),
             format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
-            format!("quorum_queue.publish_timeout={}s", pick(&[3, 30])),
+            format!("quorum_queue.publish_timeout={}s", pick(publish_timeouts)),
             // The small window paces the fan-out of the larger messages.
             format!("limits.publish_window={}", pick(&["64KiB", "4MiB"])),
             format!("journal.allow_failback={}", one_in(3)),

@@ -1,7 +1,9 @@
 //! An AMQP connection with one channel. Callers apply their own timeouts.
 
 use amq_protocol::frame::{AMQPContentHeader, AMQPFrame, WriteContext, gen_frame, parse_frame};
-use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, channel, confirm, connection, tx};
+use amq_protocol::protocol::{
+    AMQPClass, BasicProperties, basic, channel, confirm, connection, queue, tx,
+};
 use amq_protocol::types::FieldTable;
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
@@ -88,6 +90,18 @@ impl Client {
 
     pub(crate) async fn roll_back(&mut self) -> Result<()> {
         self.call(method!(Tx, tx::Rollback)).await
+    }
+
+    pub(crate) async fn declare_exclusive(&mut self, name: &str) -> Result<()> {
+        self.call(method!(Queue, queue::Declare, queue: name.into(), exclusive: true)).await
+    }
+
+    pub(crate) async fn bind(&mut self, name: &str, exchange: &str) -> Result<()> {
+        self.call(method!(Queue, queue::Bind, queue: name.into(), exchange: exchange.into())).await
+    }
+
+    pub(crate) async fn delete_queue(&mut self, name: &str) -> Result<()> {
+        self.call(method!(Queue, queue::Delete, queue: name.into())).await
     }
 
     /// Publishes a persistent, mandatory message.

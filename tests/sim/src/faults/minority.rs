@@ -22,7 +22,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(4);
 const BROKEN_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy)]
-enum Failure {
+pub(super) enum Failure {
     Stop,
     Crash,
     PowerLoss,
@@ -34,10 +34,10 @@ enum Failure {
 
 impl Failure {
     /// The failures after which the other nodes see the node as down.
-    const DOWN: [Self; 5] =
+    pub(super) const DOWN: [Self; 5] =
         [Self::Stop, Self::Crash, Self::PowerLoss, Self::Pause, Self::Isolation];
 
-    async fn begin(self, operator: &Operator, node: usize) {
+    pub(super) async fn begin(self, operator: &Operator, node: usize) {
         tracing::info!("{self:?} on node {}", host(node).name);
         match self {
             Self::Stop => host(node).terminate().await,
@@ -50,7 +50,7 @@ impl Failure {
         }
     }
 
-    fn end(self, operator: &Operator, node: usize) {
+    pub(super) fn end(self, operator: &Operator, node: usize) {
         tracing::info!("end of {self:?} on node {}", host(node).name);
         match self {
             Self::Stop | Self::Crash | Self::PowerLoss => operator.start(node),
@@ -172,13 +172,13 @@ pub(super) async fn cut_one_link(operator: &Operator) -> bool {
 }
 
 #[derive(Debug, Clone)]
-struct Queue {
-    name: String,
-    kind: QueueKind,
+pub(super) struct Queue {
+    pub(super) name: String,
+    pub(super) kind: QueueKind,
 }
 
 /// Declares a queue of each replicated kind through `node`, which makes it their leader.
-async fn prepare(operator: &Operator, node: usize) -> Vec<Queue> {
+pub(super) async fn prepare(operator: &Operator, node: usize) -> Vec<Queue> {
     let paired = operator.plan.pair.map(|_| QueueKind::Paired);
     let kinds = [QueueKind::Quorum, QueueKind::Stream].into_iter().chain(paired);
     let queues = join_all(kinds.map(|kind| declare(operator, node, kind))).await;
@@ -198,7 +198,7 @@ async fn declare(operator: &Operator, node: usize, kind: QueueKind) -> Queue {
     Queue { name, kind }
 }
 
-async fn remove(operator: &Operator, queues: &[Queue]) {
+pub(super) async fn remove(operator: &Operator, queues: &[Queue]) {
     for Queue { name, .. } in queues {
         operator.delete(&format!("queues/%2F/{name}")).await;
     }
