@@ -55,6 +55,10 @@ def checks(revision):
 
     special = {
         "chaos": ([], ["make chaos"]),
+        "ordinary-failures": (
+            [AS_ROOT],
+            [f"make acceptance SCENARIO=ordinary-failures ARGS={args}" for args in ("", "--quarter-core")],
+        ),
         "soak": ([], ["make acceptance SCENARIO=soak ARGS=60"]),
         "upgrade": ([OLD_RELEASE], ["make upgrade-test"]),
     }

@@ -13,6 +13,7 @@ pub mod client;
 pub mod cluster;
 pub mod codec;
 pub mod content;
+pub mod cpu_quota;
 pub mod ctl;
 pub mod exposition;
 pub mod golden;

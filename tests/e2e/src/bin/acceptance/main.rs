@@ -17,10 +17,10 @@ mod idle_reconciliation;
 mod leader_failover;
 mod many_queues;
 mod membership;
+mod ordinary_failures;
 mod pairs;
 mod quorum_disk_reclaim;
 mod restarts;
-mod rolling_restart;
 mod slow_consumer;
 mod soak;
 mod stream;
@@ -67,7 +67,9 @@ fn main() -> ExitCode {
         "leader-failover" => leader_failover::measure(argument),
         "many-queues" => many_queues::measure(argument.unwrap_or(10_000)),
         "quorum-disk-reclaim" => vec![quorum_disk_reclaim::measure(argument.unwrap_or(5))],
-        "rolling-restart" => vec![rolling_restart::measure(argument.unwrap_or(3))],
+        "ordinary-failures" => {
+            vec![ordinary_failures::measure(&std::env::args().skip(2).collect::<Vec<_>>())]
+        }
         "pair-failover" => pairs::measure_failover(argument.unwrap_or(100)),
         "pair-throughput" => vec![pairs::measure_throughput(argument.unwrap_or(20))],
         "wiped-node" => membership::measure_wiped_node(argument.unwrap_or(10_000)),
@@ -81,7 +83,7 @@ fn main() -> ExitCode {
             eprintln!(
                 "usage: acceptance SCENARIO [ARGUMENT]\n\
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
-                 leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
+                 leader-failover, many-queues, quorum-disk-reclaim, ordinary-failures, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
                  restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade, \
                  soak (see tests/e2e/README.md)"
