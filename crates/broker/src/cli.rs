@@ -141,7 +141,7 @@ impl ConfigSources {
         errors.extend(parse_errors);
         files::read_values(&mut entries, &mut errors);
         let (config, mut effective) = Config::from_entries(entries, errors)?;
-        effective.notices = notices;
+        effective.notices.extend(notices);
         Ok((config, effective))
     }
 }

@@ -264,9 +264,15 @@ impl EffectiveConfig {
     /// Applies the valid entries over the defaults and returns an error for each invalid entry.
     fn resolve(entries: Vec<ConfigEntry>) -> (Self, Vec<ConfigError>) {
         let mut settings: BTreeMap<_, _> = KEYS.iter().map(default_setting).collect();
-        let mut errors = Vec::new();
+        let (mut errors, mut notices) = (Vec::new(), Vec::new());
         for ConfigEntry { name, raw, origin } in entries {
             match keys::find(&name) {
+                // Every copy of the reference file of 0.3.0 sets it.
+                None if name == "cluster.startup_wait" => {
+                    let outcome =
+                        rabbitmq::Outcome::Unnecessary("a node no longer waits for others");
+                    notices.push(rabbitmq::Notice { origin, name, outcome });
+                }
                 None if is_unrelated_variable(&name, &origin) => {}
                 None => errors.push(ConfigError::unknown_key(origin, &name)),
                 Some(key) => match key.kind.parse(&raw) {
@@ -277,7 +283,7 @@ impl EffectiveConfig {
                 },
             }
         }
-        (Self { settings, notices: Vec::new() }, errors)
+        (Self { settings, notices }, errors)
     }
 
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
