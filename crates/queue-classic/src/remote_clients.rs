@@ -3,7 +3,7 @@
 //!
 //! A broken link loses the messages in flight, so both sides reset. The home node requeues
 //! everything held by the remote node's connections; the remote node nacks its publishes and
-//! cancels its consumers.
+//! cancels its consumers or, if the queue is in a journal pair, sends both again.
 //!
 //! Responses are cumulative, so the home node applies no command after a gap and requests a resend
 //! instead. Only the sender can close a gap: an empty batch states that it no longer waits for the
@@ -150,9 +150,11 @@ impl ClassicQueues {
         let batches = match CommandRequest::decode(batch) {
             // Numbers are kept only for one term, and the addressed term may have applied these.
             Ok(request) if request.term != self.transport.local_boot().boot => return,
-            request => request.and_then(|request| command::read_batches(request.batches)),
+            request => {
+                request.and_then(|it| Ok((it.repeats_before, command::read_batches(it.batches)?)))
+            }
         };
-        let batches = match batches {
+        let (repeats_before, batches) = match batches {
             Ok(batches) => batches,
             Err(error) => return self.log_malformed(queue, &error),
         };
@@ -186,7 +188,9 @@ impl ClassicQueues {
                 self.remote_clients.progress(queue, batch.sender).last_applied = number;
                 match command {
                     QueueCommand::Publish(publish) => {
-                        let Some((accepted, durable)) = self.enqueue_remote(cx, queue, publish)
+                        let is_repeat = number < repeats_before;
+                        let Some((accepted, durable)) =
+                            self.enqueue_remote(cx, queue, publish, is_repeat)
                         else {
                             // The sender confirms once its metadata shows the deletion.
                             response
@@ -237,14 +241,30 @@ impl ClassicQueues {
         cx: &mut ShardContext,
         queue: QueueId,
         publish: PublishedMessage,
+        is_repeat: bool,
     ) -> Option<(bool, bool)> {
-        let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message, .. } =
-            publish;
+        let PublishedMessage {
+            persistent,
+            priority,
+            mut ttl,
+            mut restored,
+            is_forwarded,
+            message,
+            ..
+        } = publish;
+        let classic = self.mark_dirty(cx, queue)?;
+        if is_repeat {
+            // Consumers may have seen it, so it gets the `redelivered` flag.
+            if restored.is_none() {
+                ttl = classic.state_machine.settings().effective_ttl(ttl);
+            }
+            restored.get_or_insert_default().delivered = true;
+        }
         let content = Content::Owned(message);
         let confirm_target = ConfirmTarget::None;
         let enqueue =
             Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
-        Some(self.mark_dirty(cx, queue)?.publish(cx, &enqueue, is_forwarded))
+        Some(classic.publish(cx, &enqueue, is_forwarded))
     }
 
     /// Handles the commands that concern the sender's node, and passes the others to the handler of
@@ -442,7 +462,10 @@ mod tests {
             command::write_batch(&mut encoded, command::LEADER_SENDER, 1, [publish].iter());
             let decoded = command::read_batches(encoded.freeze()).unwrap()[0].next_command();
             let Some(QueueCommand::Publish(publish)) = decoded else { panic!("{decoded:?}") };
-            assert_eq!(queues.enqueue_remote(&mut cx, test_spec("").id, publish), Some(expected));
+            assert_eq!(
+                queues.enqueue_remote(&mut cx, test_spec("").id, publish, false),
+                Some(expected)
+            );
         }
     }
 

@@ -264,7 +264,7 @@ async fn pair_gets_a_publish_again_only_if_its_current_term_lacks_it() {
 }
 
 #[tokio::test]
-async fn delayed_gap_response_does_not_repeat_a_publish_in_the_next_term() {
+async fn only_a_failover_repeats_a_publish_in_the_next_term_and_marks_it() {
     let mut fixture = Fixture::new(QUEUE);
     fixture.configure_pair(1);
     fixture.publish(1);
@@ -282,22 +282,9 @@ async fn delayed_gap_response_does_not_repeat_a_publish_in_the_next_term() {
     fixture.configure_pair(2);
     fixture.publish(2);
     fixture.exchange();
-    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
-}
-
-#[tokio::test]
-async fn failover_nacks_a_publish_that_was_about_to_be_resent() {
-    let mut fixture = Fixture::new(QUEUE);
-    fixture.configure_pair(1);
-    fixture.publish(1);
-    let events = Vec::new();
-    let gap =
-        QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
-    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Response(Box::new(gap)));
-    fixture.configure_pair(2);
-    let mut events = Vec::new();
-    fixture.mailbox.take_events(&mut events);
-    assert!(matches!(events[..], [Event::Confirmed { accepted: false, .. }]), "{events:?}");
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2], 2));
+    let queue = &fixture.home.queues[&QUEUE].state_machine;
+    assert_eq!([1, 2].map(|seq| queue.message_meta(Seq(seq)).unwrap().delivered), [true, false]);
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@
 //! | Queue | The next leader knows | Call | Pending commands | Consumers |
 //! |---|---|---|---|---|
 //! | Quorum queue, stream | everything | [`QueueClient::set_leader`] alone | resent | continue |
-//! | In a journal pair | the messages | [`QueueClient::fail_requests`] | failed if sent | resubscribed |
+//! | In a journal pair | the messages | [`QueueClient::fail_requests`] | publishes resent, others failed | resubscribed |
 //! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
 
 pub mod waiter;
@@ -145,6 +145,8 @@ pub struct QueueClient {
     skip_to: Option<u64>,
     /// Commands from this number on have never been sent. A rewind does not lower it.
     first_unsent: u64,
+    /// See [`command::CommandRequest::repeats_before`].
+    repeats_before: u64,
     window: SendWindow,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
@@ -183,6 +185,7 @@ impl QueueClient {
             is_leader_unconfirmed: false,
             skip_to: None,
             first_unsent: 0,
+            repeats_before: 0,
             window: SendWindow::default(),
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
@@ -510,8 +513,9 @@ impl QueueClient {
             self.first_unsent = end;
             self.window.on_sent(end, size);
         }
-        let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
+        let mut out = BytesMut::with_capacity(16 + 2 * command::BATCH_HEADER_LEN + size);
         out.put_u64_le(leader.term);
+        out.put_u64_le(self.repeats_before);
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }
@@ -850,18 +854,26 @@ impl QueueClient {
     /// Prepares for a journal pair failover, after which the queue has no record of this node's
     /// consumers.
     ///
-    /// Publishes already sent are nacked, because resending could duplicate them. Unsent publishes,
-    /// subscriptions and counts wait for the next leader. Other requests are answered with "no
-    /// queue".
+    /// Publishes, subscriptions and counts wait for the next leader. A publish that was already sent
+    /// may then be stored twice, so it is dropped if it has no confirm. Other requests are answered
+    /// with "no queue".
     pub fn fail_requests(&mut self, outboxes: &mut Outboxes) {
         let failed =
             self.awaiting_reply.extract_if(.., |_, request| !request.survives_pair_failover());
         let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
         failed.append(&mut self.deferred);
+        self.repeats_before = self.first_unsent;
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
+            let has_confirm = matches!(
+                pending.waiter,
+                Waiter::Publisher {
+                    confirm: ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_),
+                    ..
+                }
+            );
             // Keep `Hello`, so that the queue recognizes the new boot.
-            if (pending.is_publish() && number >= self.first_unsent)
+            if (pending.is_publish() && (has_confirm || number >= self.first_unsent))
                 || matches!(pending.command, QueueCommand::Count | QueueCommand::Hello)
             {
                 continue;

@@ -301,6 +301,9 @@ pub fn write_batch<'a>(
 pub struct CommandRequest {
     /// The term that the request is addressed to.
     pub term: u64,
+    /// Commands with lower numbers were sent before a failover or reconnect of a journal pair, which
+    /// may have applied them and forgotten their numbers.
+    pub repeats_before: u64,
     pub batches: Bytes,
 }
 
@@ -310,7 +313,8 @@ impl CommandRequest {
     /// # Errors
     /// Returns an error if it is truncated.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        Ok(Self { term: bytes.try_get_u64_le()?, batches: bytes })
+        let (term, repeats_before) = (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?);
+        Ok(Self { term, repeats_before, batches: bytes })
     }
 }
 

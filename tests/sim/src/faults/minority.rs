@@ -174,7 +174,7 @@ pub(super) async fn cut_one_link(operator: &Operator) -> bool {
 #[derive(Debug, Clone)]
 pub(super) struct Queue {
     pub(super) name: String,
-    pub(super) kind: QueueKind,
+    kind: QueueKind,
 }
 
 /// Declares a queue of each replicated kind through `node`, which makes it their leader.

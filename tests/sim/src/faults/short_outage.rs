@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::minority::{self, Failure};
 use crate::client::amqp::Client;
 use crate::entropy::{pick, sleep_up_to};
-use crate::operator::{Operator, QueueKind};
+use crate::operator::Operator;
 use crate::world::{self, host};
 
 const MAX_OUTAGE: Duration = Duration::from_secs(20);
@@ -50,9 +50,7 @@ pub(super) async fn inject(operator: &Operator) -> bool {
     let exchange = &format!("outage{}", world::now());
     let path = format!("exchanges/%2F/{exchange}");
     operator.apply("PUT", &path, json!({"type": "fanout", "durable": true})).await;
-    // A pair nacks the publishes that are in flight when it fails over.
-    let may_fail_over = operator.plan.pair.iter().flatten().any(|node| failed.contains(node));
-    for queue in queues.iter().filter(|queue| queue.kind != QueueKind::Paired || !may_fail_over) {
+    for queue in &queues {
         let path = format!("bindings/%2F/e/{exchange}/q/{}", queue.name);
         operator.apply("POST", &path, json!({})).await;
     }

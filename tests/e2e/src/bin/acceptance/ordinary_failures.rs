@@ -96,7 +96,7 @@ fn run(arguments: &[String]) -> Result<Measurement, String> {
     let started = Instant::now();
     let mut scenario = Scenario::start(!options.is_empty())?;
     println!("Delays are in seconds: on any node, and in brackets on the nodes without the fault.");
-    let titles = ["nacks", "closed", "cancelled", "refused logins", "lost", "pair"];
+    let titles = ["nacks", "closed", "cancelled", "refused logins", "lost"];
     let delay_titles = ["confirm", "delivery gap", "declaration"];
     print_row("fault", "node", titles.map(str::to_owned), delay_titles.map(str::to_owned), "");
     let (mut passed, mut details) = (0, Vec::new());
@@ -284,15 +284,9 @@ fn waits_for_disk(pid: u32) -> bool {
 }
 
 fn print_observations(name: &str, nodes: &[usize], seen: &Observations, passed: bool) {
-    let counts = [
-        Incident::Nack,
-        Incident::Closed,
-        Incident::Cancelled,
-        Incident::Refused,
-        Incident::Lost,
-        Incident::PairFailover,
-    ]
-    .map(|incident| seen.count(incident).to_string());
+    let counts =
+        [Incident::Nack, Incident::Closed, Incident::Cancelled, Incident::Refused, Incident::Lost]
+            .map(|incident| seen.count(incident).to_string());
     let delays = [Delay::Confirm, Delay::DeliveryGap, Delay::Declaration].map(|delay| {
         let longest = |node| seen.longest(delay, node);
         let others = NODES.into_iter().filter(|node| !nodes.contains(node)).map(longest).max();
@@ -304,11 +298,11 @@ fn print_observations(name: &str, nodes: &[usize], seen: &Observations, passed: 
     print_row(name, &node, counts, delays, if passed { "ok" } else { "FAILED" });
 }
 
-fn print_row(fault: &str, node: &str, counts: [String; 6], delays: [String; 3], result: &str) {
-    let [nacks, closed, cancelled, refused, lost, pair] = counts;
+fn print_row(fault: &str, node: &str, counts: [String; 5], delays: [String; 3], result: &str) {
+    let [nacks, closed, cancelled, refused, lost] = counts;
     let [confirm, gap, declaration] = delays;
     println!(
-        "{fault:<22}{node:>5}{nacks:>7}{closed:>8}{cancelled:>11}{refused:>16}{lost:>6}{pair:>6}\
+        "{fault:<22}{node:>5}{nacks:>7}{closed:>8}{cancelled:>11}{refused:>16}{lost:>6}\
          {confirm:>14}{gap:>14}{declaration:>14}  {result}"
     );
 }

@@ -67,10 +67,8 @@ pub(super) enum Incident {
     /// A connection or channel was closed, or a request got no reply.
     Closed,
     Cancelled,
-    /// A login failed, which is allowed.
+    /// A login failed. This is the only incident that is allowed.
     Refused,
-    /// The failover of a journal pair nacked a publish or cancelled a consumer, which is allowed.
-    PairFailover,
     /// A confirmed message was not delivered.
     Lost,
 }
@@ -102,8 +100,7 @@ impl Observations {
     }
 
     pub(super) fn violations(&self) -> Vec<String> {
-        let is_allowed = |kind| matches!(kind, Incident::Refused | Incident::PairFailover);
-        let forbidden = self.incidents.iter().filter(|((kind, _), _)| !is_allowed(*kind));
+        let forbidden = self.incidents.iter().filter(|((kind, _), _)| *kind != Incident::Refused);
         let describe = |((kind, reason), clients): (&(Incident, String), &Vec<ClientId>)| {
             let counts = clients.iter().collect::<BTreeSet<_>>().into_iter().map(|client| {
                 format!("{client} ({})", clients.iter().filter(|other| *other == client).count())
@@ -334,11 +331,6 @@ impl Worker {
     }
 
     fn record(&self, incident: Incident, reason: String) {
-        let incident = match (incident, self.id.role) {
-            (Incident::Nack, Role::ConfirmingPublisher(PAIRED))
-            | (Incident::Cancelled, Role::Consumer(PAIRED)) => Incident::PairFailover,
-            _ => incident,
-        };
         let mut state = self.clients.lock();
         if state.shutdowns[self.id.node] == self.shutdowns {
             state.seen.record(incident, reason, self.id);
