@@ -374,7 +374,7 @@ mod tests {
         commands: &[QueueCommand],
     ) {
         let term = queues.transport.local_boot().boot;
-        let mut batch = bytes::BytesMut::from(term.to_le_bytes().as_slice());
+        let mut batch = bytes::BytesMut::from([term.to_le_bytes(), [0; 8]].as_flattened());
         command::write_batch(
             &mut batch,
             NodeBoot { node: NodeId(2), boot: 1 },

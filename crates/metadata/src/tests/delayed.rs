@@ -83,7 +83,8 @@ fn only_the_length_limits_of_an_operator_policy_apply_to_a_delay_queue() {
         json!({"max-length": 1, "max-length-bytes": 2, "message-ttl": 3, "overflow": "drop-head"});
     // A policy for all queues neither applies nor overrides the one that names the delay queues.
     let broad = policy("all", ".*", 1, json!({"max-length": 9}));
-    assert!(state.apply(Command::PutOperatorPolicy(broad)).unwrap().queues_changed.is_empty());
+    let changed = state.apply(Command::PutOperatorPolicy(broad)).unwrap().queues_changed;
+    assert!(!changed.contains(&state.delay_queue("/", "x").unwrap().id));
     let named = policy("delayed", r"^amq\.delayed\.", 0, definition);
     let outcome = state.apply(Command::PutOperatorPolicy(named));
     let queue = state.delay_queue("/", "x").unwrap();

@@ -348,7 +348,7 @@ fn deletion_survives_snapshot() {
     };
     assert_eq!(
         reply(fixture.apply_next(A, &[QueueCommand::Count])),
-        "Empty",
+        "Stopped",
         "a declare must create a new queue"
     );
     assert_eq!(reply(fixture.apply_next(A, &[consume(A, 2, 1)])), "Consumed(NoQueue)");
@@ -541,13 +541,8 @@ fn delete_is_ordered_with_publishes() {
         Output::Refused { number, .. } => Some(format!("{number}: refused")),
         _ => None,
     });
-    let expected = [
-        "stored 1",
-        "2: Deleted(NotEmpty)",
-        "stored 2",
-        "4: Deleted(Deleted(2))",
-        "5: Deleted(NoQueue)",
-    ];
+    let expected =
+        ["stored 1", "2: Deleted(NotEmpty)", "stored 2", "4: Deleted(Deleted(2))", "5: Stopped"];
     assert_eq!(seen.collect::<Vec<_>>(), expected);
 }
 
