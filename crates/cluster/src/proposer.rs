@@ -81,6 +81,8 @@ struct State {
     connected: BTreeSet<NodeId>,
     /// `None` while a majority is reachable.
     no_majority_since: Option<Instant>,
+    /// `None` while no majority is reachable.
+    majority_since: Option<Instant>,
     /// `None` while a leader is reachable.
     leaderless_since: Option<Instant>,
     /// `None` unless a majority is reachable and no leader is.
@@ -99,6 +101,7 @@ impl State {
         let has_majority = reachable > self.voters.len() / 2;
         let has_leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
         track_since(&mut self.no_majority_since, !has_majority);
+        track_since(&mut self.majority_since, has_majority);
         track_since(&mut self.leaderless_since, !has_leader);
         track_since(&mut self.cut_off_since, has_majority && !has_leader);
     }
@@ -148,6 +151,7 @@ impl Proposer {
             no_majority_since: Some(now),
             leaderless_since: Some(now),
             cut_off_since: None,
+            majority_since: None,
             sent_at: now,
         };
         Self { local, state: Mutex::new(state), wake: Notify::new() }
@@ -259,6 +263,11 @@ impl Proposer {
 
     pub(crate) fn has_majority(&self) -> bool {
         self.state.lock().no_majority_since.is_none()
+    }
+
+    /// Returns whether this node reached a majority so recently that its other links may follow.
+    pub(crate) fn is_reconnecting(&self) -> bool {
+        self.state.lock().majority_since.is_some_and(|since| since.elapsed() < RECONNECT_TIMEOUT)
     }
 
     /// Returns whether a majority, but no leader, has been reachable for some time.

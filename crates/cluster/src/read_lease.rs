@@ -293,9 +293,13 @@ impl Cluster {
     }
 
     async fn renew_read_lease(&self) {
-        let lease = self.read_lease();
+        let (lease, mut has_served) = (self.read_lease(), false);
         loop {
             lease.wait_for(Table::needs_renewals).await;
+            // After a partition, the publishes that have waited would fail on the missing links.
+            while has_served && !lease.is_valid() && self.expects_more_links() {
+                sleep(RETRY_INTERVAL).await;
+            }
             let sent_at = lease_clock::now();
             let Some((renewal, read_index)) = self.request_grant().await else {
                 sleep(RETRY_INTERVAL).await;
@@ -304,12 +308,20 @@ impl Cluster {
             lease.wait_for(|table| table.applied >= read_index).await;
             let was_valid = lease.is_valid();
             if lease.update(|table, now| table.on_caught_up(renewal, sent_at, now)) {
+                has_served = true;
                 if !was_valid {
                     self.metadata_group.changed.notify_one();
                 }
                 drop(timeout(RENEWAL_INTERVAL, lease.renew_now.notified()).await);
             }
         }
+    }
+
+    fn expects_more_links(&self) -> bool {
+        let proposer = &self.metadata_group.proposer;
+        let (voters, learners) = proposer.members();
+        let mut others = voters.into_iter().chain(learners).filter(|it| *it != self.local.node);
+        proposer.is_reconnecting() && others.any(|node| self.is_silent(node))
     }
 
     /// Gives up the lease for good, so that changes need not wait for its end.

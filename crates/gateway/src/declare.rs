@@ -6,7 +6,7 @@ use std::time::Duration;
 use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
-use metadata::access::{Access, Right};
+use metadata::access::Right;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -199,11 +199,22 @@ impl Gateway {
             members: Vec::new(),
             offline_members: Vec::new(),
         };
-        self.release_name(&command.name).await?;
+        match self.create_or_touch(&command).await {
+            // These errors follow the check of the permissions.
+            Err(Error { code: code::NOT_FOUND..=code::PRECONDITION_FAILED, .. })
+                if self.release_name(&command.name).await? =>
+            {
+                self.create_or_touch(&command).await
+            }
+            result => result,
+        }
+    }
+
+    async fn create_or_touch(&mut self, command: &DeclareQueue) -> Result<Reply, Error> {
         loop {
             let session @ VhostSession { state, .. } = self.session()?;
             let existing =
-                session.authorize(|access| state.check_declare_queue(&command, access)).await?;
+                session.authorize(|access| state.check_declare_queue(command, access)).await?;
             let queue = if let Some(queue) = existing {
                 queue
             } else {
@@ -229,27 +240,29 @@ impl Gateway {
 
     /// Deletes the temporary queue `name` if a majority regards its node as down, so that a client of
     /// that node can declare it again here. Should the node return, it cancels the queue's consumers.
-    async fn release_name(&mut self, name: &str) -> Result<(), Error> {
+    /// Returns whether the queue is gone.
+    async fn release_name(&mut self, name: &str) -> Result<bool, Error> {
+        let VhostSession { state, vhost, .. } = self.session()?;
+        let queue = state.queue(vhost, name).filter(|queue| !queue.durable);
+        let Some(queue) = queue.cloned() else { return Ok(false) };
+        // The client may have noticed the failure before this node. Then the reply comes when it has.
+        if let QueueReply::Counted(_) = self.call_shard(queue.id, QueueCommand::Count).await? {
+            return Ok(false);
+        }
         let deadline = Instant::now() + TAKEOVER_TIMEOUT;
         loop {
-            let session @ VhostSession { state, vhost, .. } = self.session()?;
-            // A node that has restarted is about to delete its temporary queues itself.
-            let is_orphaned = |queue: &&Arc<Queue>| {
-                let boot = || self.cx.cluster.boot_of(queue.home).map(|home| home.boot);
-                !queue.durable && boot() != state.node(queue.home).map(|home| home.boot)
-            };
-            let queue = state.queue(vhost, name).filter(is_orphaned);
-            // A reserved name cannot be declared again.
-            let queue = queue.filter(|_| !name.starts_with("amq."));
-            let Some(queue) = queue.filter(|_| Instant::now() < deadline) else { return Ok(()) };
-            let may_delete = |access: &Access| access.check_queue(Right::Configure, name);
-            session.principal.authorize(&session.access, may_delete).await?;
+            // A node that has restarted deletes its temporary queues itself.
+            self.refresh_metadata();
+            let is_gone = self.session()?.state.queue_by_id(queue.id).is_none();
+            if is_gone || Instant::now() >= deadline {
+                return Ok(is_gone);
+            }
             if self.cx.cluster.is_down(queue.home).await {
-                self.change_metadata(delete_command(queue, None)).await?;
+                self.reauthorize(Right::Configure, name).await?;
+                self.change_metadata(delete_command(&queue, None)).await?;
             } else {
                 tokio::time::sleep(TAKEOVER_POLL_INTERVAL).await;
             }
-            self.refresh_metadata();
         }
     }
 
@@ -287,8 +300,9 @@ impl Gateway {
         let home = state
             .node(queue.home)
             .map_or_else(|| queue.home.to_string(), |node| node.name.to_string());
+        let durable = if queue.durable { "durable " } else { "" };
         Error::not_found(format!(
-            "home node '{home}' of durable queue '{}' in vhost '{}' is down or inaccessible",
+            "home node '{home}' of {durable}queue '{}' in vhost '{}' is down or inaccessible",
             queue.name, queue.vhost
         ))
     }

@@ -590,10 +590,11 @@ impl Gateway {
     }
 
     /// Completes when a request should stop waiting for a majority. A management request, whose
-    /// failure closes no connection, waits only for an election.
+    /// failure closes no connection, and the login of an MQTT client wait only for an election.
     fn time_out(&self) -> impl Future<Output = ()> {
         let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
-        let patience = if self.internal { Duration::ZERO } else { *outage_timeout };
+        let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
+        let patience = if self.internal || is_login { Duration::ZERO } else { *outage_timeout };
         self.record.until_closed(proposer.time_out(patience).map(Ok)).map(drop)
     }
 

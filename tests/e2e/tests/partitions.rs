@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use e2e::client::Client;
 use e2e::client::basic::MANDATORY;
 use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::{DURABLE, EXCLUSIVE};
@@ -279,6 +280,53 @@ fn temporary_queue_of_an_unreachable_node_is_skipped_and_can_be_declared_again()
     assert_eq!(confirms.acked(), [1, 2, 3]);
     assert_eq!(new.await_delivery(1).unwrap().text(), "received");
     cluster.await_depth(0, "q", 2);
+}
+
+#[test]
+fn a_declaration_waits_to_learn_that_the_owner_of_its_name_is_gone() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let mut old = cluster.channel(2);
+    let queues = [("exclusive", EXCLUSIVE), ("transient", 0)];
+    let declare = |client: &mut Client, (name, flags)| {
+        client.declare_queue(1, name, flags, &table! {}).map(drop)
+    };
+    queues.into_iter().try_for_each(|queue| declare(&mut old, queue)).unwrap();
+    let error = declare(&mut cluster.channel(1), queues[0]).unwrap_err();
+    assert_eq!(error.reply().unwrap().0, 405);
+    let clients = queues.map(|queue| (cluster.channel(1), queue));
+    cluster.isolate(2);
+    std::thread::scope(|scope| {
+        for (mut client, queue) in clients {
+            scope.spawn(move || declare(&mut client, queue).unwrap());
+        }
+    });
+}
+
+#[test]
+fn held_publishes_wait_for_all_links_after_a_partition() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let (near, far) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.channel(far).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let mut publisher = cluster.channel(near);
+    publisher.confirm_select(1).unwrap();
+    cluster.isolate(near);
+    until("the node is not ready", || !cluster.node(near).is_ready());
+    publisher.publish_to_queue(1, "q", "held").unwrap();
+    publisher.await_blocked().unwrap();
+
+    for peer in [leader, far] {
+        let links = cluster.node(near).log().matches("peer connected").count();
+        cluster.cut(near, peer, false);
+        cluster.cut(peer, near, false);
+        until("the link is up", || {
+            cluster.node(near).log().matches("peer connected").count() > links
+        });
+        // Long enough for a renewal of the lease.
+        std::thread::sleep(Duration::from_millis(300));
+    }
+
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
 }
 
 #[test]
