@@ -214,8 +214,8 @@ fn a_wrong_secret_is_refused() {
 }
 
 #[test]
-fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
-    let mut cluster = ClusterBuilder::new().start();
+fn minority_refuses_metadata_changes_after_one_timeout_and_keeps_routing() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     let mut client = cluster.channel(0);
     client.declare_queue(1, "local", DURABLE, &table! {}).unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();

@@ -232,7 +232,9 @@ async fn a_revocation_ends_a_read_of_retained_messages() {
 
     client.subscribe("secret", QoS::AtLeastOnce).await.unwrap();
     let _cluster = revocation.join().unwrap();
-    let packet = client.receive().await.unwrap();
+    // The broker keeps the connection alive during the slow request.
+    let select = |packet: &Packet| (*packet != Packet::PingResponse).then(|| packet.clone());
+    let packet = client.receive_if(select).await.unwrap();
     let is_refusal =
         matches!(&packet, Packet::Disconnect(it) if it.reason_code == Reason::NotAuthorized);
     assert!(is_refusal, "{packet:?}");
