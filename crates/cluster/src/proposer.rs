@@ -113,9 +113,9 @@ impl State {
     /// Returns whether the group has been unavailable for too long to keep commands waiting.
     /// Elections get the longer timeout because they end soon, whereas a majority may be gone
     /// indefinitely.
-    fn should_fail_fast(&self, patience: Duration) -> bool {
+    fn should_fail_fast(&self, max_wait: Duration) -> bool {
         let exceeds = |since: Option<Instant>, timeout| {
-            since.is_some_and(|since: Instant| since.elapsed() >= patience.max(timeout))
+            since.is_some_and(|since: Instant| since.elapsed() >= max_wait.max(timeout))
         };
         exceeds(self.no_majority_since, MAJORITY_TIMEOUT)
             || exceeds(self.leaderless_since, ELECTION_TIMEOUT)
@@ -194,11 +194,11 @@ impl Proposer {
         reply_rx.try_recv().unwrap_or_else(|_| Err(no_majority()))
     }
 
-    /// Completes once the caller has waited for `patience`, or the group has been unavailable for
-    /// that long. Even a `patience` of zero outlasts a reconnect or an election.
-    pub async fn time_out(&self, patience: Duration) {
-        let deadline = Instant::now() + patience.max(COMMAND_TIMEOUT);
-        while Instant::now() < deadline && !self.state.lock().should_fail_fast(patience) {
+    /// Completes once the caller has waited for `max_wait`, or the group has been unavailable for
+    /// that long. Even a `max_wait` of zero outlasts a reconnect or an election.
+    pub async fn time_out(&self, max_wait: Duration) {
+        let deadline = Instant::now() + max_wait.max(COMMAND_TIMEOUT);
+        while Instant::now() < deadline && !self.state.lock().should_fail_fast(max_wait) {
             tokio::time::sleep(MAJORITY_TIMEOUT).await;
         }
     }

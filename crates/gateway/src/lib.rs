@@ -594,8 +594,8 @@ impl Gateway {
     fn time_out(&self) -> impl Future<Output = ()> {
         let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
         let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
-        let patience = if self.internal || is_login { Duration::ZERO } else { *outage_timeout };
-        self.record.until_closed(proposer.time_out(patience).map(Ok)).map(drop)
+        let max_wait = if self.internal || is_login { Duration::ZERO } else { *outage_timeout };
+        self.record.until_closed(proposer.time_out(max_wait).map(Ok)).map(drop)
     }
 
     /// Switches to the current metadata snapshot and invalidates the caches derived from the old

@@ -50,11 +50,11 @@ impl Fixture {
     fn submit_within(
         &self,
         command: &'static [u8],
-        patience: Duration,
+        max_wait: Duration,
     ) -> tokio::task::JoinHandle<CommandResult> {
         let (proposer, command) = (Arc::clone(&self.proposer), Bytes::from_static(command));
         tokio::spawn(
-            async move { proposer.submit(command, false, proposer.time_out(patience)).await },
+            async move { proposer.submit(command, false, proposer.time_out(max_wait)).await },
         )
     }
 
@@ -90,9 +90,9 @@ async fn submit_without_majority_times_out_then_fails_fast() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn patient_command_waits_until_the_outage_has_lasted_that_long() {
-    let (mut fixture, patience) = (fixture(), Duration::from_secs(30));
-    let submitted = fixture.submit_within(b"a", patience);
+async fn command_waits_until_the_outage_has_lasted_for_its_timeout() {
+    let (mut fixture, max_wait) = (fixture(), Duration::from_secs(30));
+    let submitted = fixture.submit_within(b"a", max_wait);
     tokio::time::sleep(Duration::from_secs(25)).await;
     fixture.proposer.on_up(OTHER);
     fixture.proposer.on_leader_changed(1, Some(OTHER));
@@ -103,8 +103,8 @@ async fn patient_command_waits_until_the_outage_has_lasted_that_long() {
     fixture.proposer.on_down(OTHER);
     let lost_at = Instant::now();
     for command in [b"b", b"c"] {
-        assert_eq!(fixture.submit_within(command, patience).await.unwrap(), Err(no_majority()));
-        assert_eq!(lost_at.elapsed(), patience);
+        assert_eq!(fixture.submit_within(command, max_wait).await.unwrap(), Err(no_majority()));
+        assert_eq!(lost_at.elapsed(), max_wait);
     }
 }
 
