@@ -71,8 +71,13 @@ pub(super) async fn inject(operator: &Operator) -> bool {
             }
         };
         let result = timeout(CLIENT_TIMEOUT, work).await;
+        // Every seed has a short grace period, after which an absent node loses its temporary queues.
+        let has_lost_queue = role == Role::Subscriber
+            && failed == [node]
+            && matches!(failure, Failure::Pause | Failure::Isolation)
+            && matches!(&result, Ok(Err(error)) if error.to_string().starts_with("NOT_FOUND"));
         assert!(
-            matches!(result, Ok(Ok(()))) || (is_stopped && node == leader),
+            matches!(result, Ok(Ok(()))) || (is_stopped && node == leader) || has_lost_queue,
             "{failure:?} of {:?} for {duration:?} failed a {role:?} on node {}: {result:?}",
             failed.iter().map(|node| host(*node).name).collect::<Vec<_>>(),
             host(node).name,
