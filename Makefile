@@ -5,8 +5,8 @@ SHELL := /bin/bash
 .PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
 .PHONY: book deb deb-test chart-test e2e-full release-check
 
-scripts := crates/xtask/scripts
-console := crates/management/console
+scripts := crates/tools/xtask/scripts
+console := crates/admin/management/console
 console_packages := $(console)/node_modules/.package-lock.json
 console_tests := tests/console
 console_test_packages := $(console_tests)/node_modules/.package-lock.json
@@ -23,7 +23,7 @@ deps: ## install missing build and test tools
 build-deps:
 	@$(scripts)/deps.sh build
 
-console: $(console)/dist/index.html ## build the web console in crates/management/console/dist, if its sources changed
+console: $(console)/dist/index.html ## build the web console in crates/admin/management/console/dist, if its sources changed
 
 %/node_modules/.package-lock.json: %/package-lock.json | build-deps
 	cd $* && npm ci --include=dev --no-audit --no-fund

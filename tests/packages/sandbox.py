@@ -1,6 +1,6 @@
 """Runs programs in a minimal Debian root and their own namespaces, without a container engine.
 
-crates/xtask/scripts/package-test.sh starts each test in a private network namespace. Containers
+crates/tools/xtask/scripts/package-test.sh starts each test in a private network namespace. Containers
 are attached to a bridge there, so they use the standard ports and see the test as a remote client.
 """
 

@@ -13,8 +13,8 @@ runs:
     - uses: actions/cache@v4
       with:
         path: ~/.cache/leveret/rocksdb
-        key: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/xtask/scripts/rocksdb.sh') }}-${{ hashFiles('Cargo.lock') }}
-        restore-keys: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/xtask/scripts/rocksdb.sh') }}-
+        key: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-${{ hashFiles('Cargo.lock') }}
+        restore-keys: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-
     - uses: Swatinem/rust-cache@v2
       with:
         key: ${{ matrix.target }}

@@ -12,7 +12,10 @@ use e2e::node::{NodeBuilder, free_port};
 pub(crate) const GUEST: (&str, &str) = ("authorization", "Basic Z3Vlc3Q6Z3Vlc3Q=");
 
 pub(crate) fn testdata(name: &str) -> String {
-    format!("{}/../../crates/connection-driver/testdata/{name}", env!("CARGO_MANIFEST_DIR"))
+    format!(
+        "{}/../../crates/protocols/connection-driver/testdata/{name}",
+        env!("CARGO_MANIFEST_DIR")
+    )
 }
 
 pub(crate) fn free_address() -> SocketAddr {

@@ -197,7 +197,7 @@ fn rules_and_dashboard_match_a_running_cluster() {
     let mut names: BTreeSet<&str> =
         rules.iter().chain(&panels).flat_map(|query| metric_names(query)).collect();
     for (name, module) in CONDITIONAL_METRICS {
-        let source = read(&format!("crates/management/src/metrics/{module}.rs"));
+        let source = read(&format!("crates/admin/management/src/metrics/{module}.rs"));
         assert!(names.remove(name) && source.contains(&format!("\"{name}\"")), "{name}");
     }
     until_equal("all metrics exist", &Vec::new(), || {

@@ -1,0 +1,37 @@
+//! Tests of the management HTTP API against an in-memory node with the real metadata state machine.
+
+#![expect(clippy::unwrap_used, reason = "a failed test may panic")]
+
+mod access;
+mod activation;
+mod browse;
+mod browsers;
+mod cluster;
+mod deduplication;
+mod definitions;
+mod delayed;
+mod description;
+mod fake;
+mod history;
+mod input_limits;
+mod lists;
+mod messages;
+mod metrics;
+mod moves;
+mod mqtt;
+mod node;
+mod paths;
+mod problems;
+mod replicas;
+mod routes;
+mod routing;
+mod sessions;
+mod shovels;
+mod sockets;
+#[path = "../../../../../tests/strategies/definitions.rs"]
+mod strategies;
+mod streams;
+mod support;
+mod topology;
+mod typescript;
+mod users;

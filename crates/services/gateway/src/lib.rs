@@ -1,0 +1,861 @@
+//! The layer between protocol front ends and queues. Each connection has a [`Gateway`], which
+//! authorizes, routes and dispatches its `client-api` requests.
+//!
+//! ```text
+//!  Publish ─► exchange, permission, properties ─► routing snapshot ─► staged per shard ─┐
+//!  Settle, Sent, Grant ─────────────────────────────────────────────► staged per shard ─┤
+//!                                                           end of a socket read: flush ┴─► inboxes
+//!  declare, bind, delete … ─► metadata store      consume, get, purge … ─► shard, reply awaited
+//! ```
+//!
+//! The requests from one socket read are *staged* (buffered), then flushed as one batch per shard.
+//! Staged commands are also flushed before any request that needs a reply, so a client's
+//! requests are never reordered.
+//!
+//! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
+//! `queue_reaper` deletes unused queues, and [`revocation`] applies access changes to open
+//! connections.
+
+mod calls;
+pub mod connection_limits;
+pub mod connections;
+pub mod context;
+mod declare;
+pub mod deletion;
+pub mod exchange_counts;
+mod firehose;
+pub mod id_generator;
+pub mod in_process;
+pub mod interceptors;
+mod lifecycle;
+pub mod login;
+pub mod message_sizes;
+pub mod mqtt;
+mod pacing;
+mod publish;
+mod queue_reaper;
+pub mod reply_to;
+pub mod revocation;
+pub mod routing_time;
+mod stream;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use auth::Principal;
+use client_api::request::{
+    ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
+    Request, Unsettled, WrittenDeliveries,
+};
+use client_api::session::{BoxFuture, ClientSession, Hold};
+use client_api::status::{ClientProtocol, TlsPeer};
+use cluster::metadata_store::LocalNode;
+use futures_util::FutureExt as _;
+use journal::op::Lsn;
+use metadata::access::Access;
+use metadata::objects::Name;
+use metadata::objects::limit::VhostLimit;
+use metadata::objects::queue::{Location, Queue};
+use metadata::refusal::Refusal;
+use metadata::routes::VhostRoutes;
+use metadata::routes::targets::{RouteSet, Target};
+use metadata::state::State;
+use model::cancel::CancelReason;
+use model::counters::{ByteCounters, MessageCounters};
+use model::id::{ConnectionId, ConsumerId, QueueId};
+use model::refusal::code;
+use model::time::Millis;
+use queue_core::command::Detach;
+use queue_shard::command::{Batch, Command, QueueOp, Settlement};
+use queue_shard::connection_handle::ConnectionHandle;
+use queue_shard::rpc::command::{QueueCommand, to_ranges};
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply as QueueReply;
+use queue_shard::totals::Counters;
+use queue_shard::traffic::TrafficMeter;
+use runtime::task::AbortOnDrop;
+use tokio::time::Instant;
+
+use crate::connection_limits::Permit;
+use crate::connections::ConnectionRecord;
+use crate::context::GatewayContext;
+use crate::declare::changes_definitions;
+use crate::interceptors::Interceptors;
+use crate::pacing::PacedCommands;
+
+/// How the `connection_name` of a shovel starts, also that of RabbitMQ's.
+pub const SHOVEL_NAME_PREFIX: &str = "Shovel ";
+
+/// The addresses and TLS identity of a connection, as reported by its listener.
+#[derive(Debug, Clone)]
+pub struct ClientEndpoint {
+    pub protocol: ClientProtocol,
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+    /// See [`model::address::ClientAddress::is_proxied`].
+    pub is_proxied: bool,
+    /// The result of the TLS handshake; `None` for plain TCP.
+    pub tls: Option<TlsPeer>,
+    /// The user name from the verified client certificate.
+    pub certificate_user: Option<String>,
+}
+
+/// Commands for one shard that have not been flushed yet.
+#[derive(Debug, Default)]
+struct StagedCommands {
+    bytes: usize,
+    commands: Vec<Command>,
+}
+
+/// The virtual host that a connection has opened, with the user's permissions in it.
+#[derive(Debug)]
+struct VhostSession {
+    vhost: Name,
+    principal: Principal,
+    access: Access,
+    /// The metadata snapshot that `access` and `routes` were derived from.
+    state: Arc<State>,
+    routes: Arc<VhostRoutes>,
+    /// Whether firehose tracing is enabled for the virtual host.
+    is_traced: bool,
+}
+
+impl VhostSession {
+    /// Runs a check that needs the user's permissions.
+    async fn authorize<T>(
+        &self,
+        check: impl Fn(Option<&Access>) -> Result<T, Refusal>,
+    ) -> Result<T, Error> {
+        self.principal.authorize(&self.access, |access| check(Some(access))).await
+    }
+}
+
+/// The last cacheable routing result. Valid until the metadata snapshot changes.
+#[derive(Debug, Default)]
+struct CachedRoute {
+    route: Vec<u8>,
+    targets: Vec<Target>,
+}
+
+/// Routing work after which a connection yields its worker thread; about a millisecond.
+const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
+/// Up to this, routing costs no more than the rest of a publish, and never causes a pause.
+const FREE_ROUTING_STEPS: usize = 200;
+
+/// Implements [`ClientSession`] for one client connection or management request.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
+pub struct Gateway {
+    cx: Arc<GatewayContext>,
+    handle: Arc<ConnectionHandle>,
+    record: Arc<ConnectionRecord>,
+    /// Whether the node may check the login; `None` until that has been decided.
+    admission: Option<Result<(), Error>>,
+    user: Option<Name>,
+    /// Present if the user logged in with a token.
+    expiry_timer: Option<AbortOnDrop>,
+    /// Present if the HTTP backend authorises the user.
+    recheck_timer: Option<AbortOnDrop>,
+    session: Option<VhostSession>,
+    staged: Vec<StagedCommands>,
+    /// Total size of the staged publishes.
+    staged_bytes: usize,
+    /// The bytes that fan-outs have added to the messages since the last flush.
+    copied_bytes: usize,
+    /// Commands that wait for room in the publish window, and are posted after `staged`. No input
+    /// is read meanwhile.
+    paced: PacedCommands,
+    /// Routing work since the end of the last batch.
+    routing_steps: usize,
+    /// The end of the pause that the [`routing_time`] budget has demanded.
+    paused_until: Option<Instant>,
+    /// Consumers and fetched messages of closed channels. Collected before staging, so that all
+    /// channels of a closing connection reach each queue as one command.
+    detached: BTreeMap<QueueId, Detach>,
+    /// Queues that lost a consumer to a channel close that has not been answered yet.
+    unsubscribed: BTreeSet<QueueId>,
+    /// The queues in which this connection may have consumers or messages.
+    used_queues: BTreeSet<QueueId>,
+    /// Events generated without a shard: returns, and confirms of unroutable messages.
+    events: Vec<Event>,
+    /// Whether the node has held its read lease since the requests of this batch were received.
+    is_current: bool,
+    routes: RouteSet,
+    last_route: CachedRoute,
+    /// The consumer timeout looked up last, so that polling does not match policies every time.
+    last_timeout: Option<(QueueId, Option<Millis>)>,
+    /// The direct reply-to consumer of each channel, with its reply address.
+    reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
+    /// Present once an MQTT client has asked for its client ID.
+    mqtt: Option<Box<mqtt::OpenedSession>>,
+    /// This connection's share of the base credit of the node.
+    consumer_credit: runtime::memory::Pool,
+    /// One unit for each consumer that the connection may have.
+    consumer_slots: runtime::memory::Pool,
+    pending_counters: Counters,
+    meter: TrafficMeter,
+    sizes: message_sizes::SizeMeter,
+    exchange_meter: exchange_counts::ExchangeMeter,
+    /// Channels that have published, with the number of their messages dropped as unroutable.
+    publishers: BTreeMap<ChannelId, u64>,
+    /// The channel that published last.
+    last_publisher: Option<ChannelId>,
+    /// Replies are withheld until this LSN is durable.
+    unsynced_lsn: Option<Lsn>,
+    /// Whether the gateway serves a management request, which is not counted as a connection.
+    internal: bool,
+    /// Whether messages may carry the `user_id` of any user.
+    trusts_user_id: bool,
+    /// Off for moves and shovels, which pass messages on unchanged.
+    interceptors: Interceptors,
+    /// Whether an exclusive queue has been requested. Its declaration may still be pending.
+    may_own_queues: bool,
+    /// Whether the connection has shut down cleanly and released its resources.
+    disconnected: bool,
+    /// Number of requests that may have taken effect without this gateway handling their reply.
+    pending_requests: u32,
+    /// The `connection_name` client property, for the log.
+    client_name: Option<String>,
+    /// Counts this connection against the connection limits.
+    connection_permits: Vec<Permit>,
+    /// The permits of the node and of the user, and the memory, for each open channel.
+    channel_permits: Vec<(Permit, Option<Permit>, Option<runtime::memory::Reservation>)>,
+}
+
+impl Gateway {
+    pub fn new(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
+        let interceptors = cx.config.interceptors;
+        let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
+        Self {
+            consumer_credit: runtime::memory::Pool::new(cx.memory.consumer_credit.capacity() / 4),
+            consumer_slots: runtime::memory::Pool::new(calls::max_consumers(&cx.memory.consumers)),
+            cx,
+            handle: Arc::clone(&record.handle),
+            record,
+            admission: None,
+            user: None,
+            expiry_timer: None,
+            recheck_timer: None,
+            session: None,
+            staged,
+            staged_bytes: 0,
+            copied_bytes: 0,
+            paced: PacedCommands::default(),
+            routing_steps: 0,
+            paused_until: None,
+            detached: BTreeMap::new(),
+            unsubscribed: BTreeSet::new(),
+            used_queues: BTreeSet::new(),
+            events: Vec::new(),
+            is_current: false,
+            routes: RouteSet::new(),
+            last_route: CachedRoute::default(),
+            last_timeout: None,
+            reply_consumers: BTreeMap::new(),
+            mqtt: None,
+            pending_counters: Counters::default(),
+            meter: TrafficMeter::default(),
+            sizes: message_sizes::SizeMeter::default(),
+            exchange_meter: exchange_counts::ExchangeMeter::default(),
+            publishers: BTreeMap::new(),
+            last_publisher: None,
+            unsynced_lsn: None,
+            internal: false,
+            trusts_user_id: false,
+            interceptors,
+            may_own_queues: false,
+            disconnected: false,
+            pending_requests: 0,
+            client_name: None,
+            connection_permits: Vec::new(),
+            channel_permits: Vec::new(),
+        }
+    }
+
+    /// Creates a gateway for a management request by `user`, with the same checks as for a client.
+    ///
+    /// # Errors
+    /// Returns 530 if the user has no access to the virtual host.
+    pub async fn for_admin(
+        cx: Arc<GatewayContext>,
+        user: &Principal,
+        vhost: &str,
+    ) -> Result<Self, Refusal> {
+        let record = Arc::new(cx.connections.internal());
+        let state = cx.router.state();
+        user.check_not_expired()?;
+        let access = user.access(&state, vhost).await?;
+        let mut gateway = Self::new(cx, record);
+        gateway.meter.open(&gateway.cx.totals.traffic, vhost);
+        gateway.cx.in_flight.join(vhost, &gateway.handle.in_flight);
+        gateway.internal = true;
+        gateway.user = Some(Arc::clone(&access.user.name));
+        let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
+        let routes = state.routes().vhost(vhost).map(Arc::clone).unwrap_or_default();
+        let principal = user.clone();
+        gateway.session =
+            Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
+        Ok(gateway)
+    }
+
+    fn id(&self) -> ConnectionId {
+        self.handle.id
+    }
+
+    fn stage(&mut self, queue: QueueId, command: QueueCommand) {
+        self.stage_command(queue, 0, Command::cast(queue, command));
+    }
+
+    #[inline]
+    fn publish_window(&self) -> usize {
+        self.handle.in_flight.window(self.cx.config.publish_window)
+    }
+
+    /// Stages a command that counts `bytes` against the publish window.
+    #[inline]
+    fn stage_command(&mut self, queue: QueueId, bytes: usize, command: Command) {
+        // Consumers on this connection must not wait for its publishes.
+        let is_flow_control = matches!(
+            command,
+            Command::Queue(
+                _,
+                QueueOp::Request(QueueCommand::Sent { .. } | QueueCommand::Credit { .. }, _)
+            )
+        );
+        if !self.paced.is_empty() && !is_flow_control {
+            return self.paced.push(queue, command);
+        }
+        let staged = &mut self.staged[self.cx.shards.index_of(queue)];
+        staged.commands.push(command);
+        staged.bytes += bytes;
+        self.staged_bytes += bytes;
+    }
+
+    /// Posts the paced commands that are due, given a publish window of `window` bytes.
+    fn post_paced(&mut self, window: usize) {
+        while let Some((queue, command)) = self.paced.pop(self.handle.in_flight.bytes(), window) {
+            let bytes = match &command {
+                Command::Publish(enqueue) => enqueue.in_flight_bytes(),
+                _ => 0,
+            };
+            self.handle.in_flight.add(bytes);
+            let connection = Some(Arc::clone(&self.handle));
+            self.cx.shards.post(queue, Batch { connection, bytes, commands: vec![command] });
+        }
+    }
+
+    /// Like [`Self::flush`], and waits until the paced commands have been posted too.
+    async fn flush_all(&mut self) {
+        self.flush();
+        while !self.paced.is_empty() {
+            self.wait_for_window().await;
+            self.flush();
+        }
+    }
+
+    /// Waits until the publish window has room or a paced command is due.
+    async fn wait_for_window(&mut self) {
+        let limit = self.paced.limit(self.publish_window());
+        let has_room = self.handle.in_flight.wait_below(limit);
+        match self.paced.deadline() {
+            Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
+            None => has_room.await,
+        }
+    }
+
+    async fn wait_for_routing_budget(&mut self) {
+        if let Some(until) = self.paused_until {
+            tokio::time::sleep_until(until).await;
+            self.paused_until = None;
+        }
+    }
+
+    /// Charges the routing of one message, which has begun at `started`.
+    fn charge_routing(&mut self, steps: usize, started: Instant) {
+        self.routing_steps += steps;
+        if let Some(session) = self.session.as_ref().filter(|_| steps > FREE_ROUTING_STEPS) {
+            let pause = self.cx.routing_time.charge(&session.vhost, started.elapsed());
+            self.paused_until = pause.map(|pause| Instant::now() + pause);
+        }
+    }
+
+    fn vhost_pause(&self) -> Option<Duration> {
+        self.cx.routing_time.pause_of_all(&self.session.as_ref()?.vhost)
+    }
+
+    fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
+        self.meter.deliveries(queue, || Some(self.session.as_ref()?.state.queue_by_id(queue)?.kind))
+    }
+
+    /// Stages one settlement per queue, preserving the order within each queue.
+    fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
+        let outcome = Settlement::Client(outcome);
+        let Some(first) = unsettled.first() else { return };
+        let queue = first.queue;
+        if outcome == Settlement::Client(Outcome::Accept) {
+            for run in unsettled.chunk_by(|delivery, next| delivery.queue == next.queue) {
+                self.delivery_counters(run[0].queue).ack += run.len() as u64;
+            }
+        }
+        if unsettled.iter().all(|delivery| delivery.queue == queue) {
+            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
+            return;
+        }
+        let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
+        for delivery in unsettled {
+            match by_queue.iter_mut().find(|(queue, _)| *queue == delivery.queue) {
+                Some((_, list)) => list.push(delivery),
+                None => by_queue.push((delivery.queue, vec![delivery])),
+            }
+        }
+        for (queue, unsettled) in by_queue {
+            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
+        }
+    }
+
+    fn on_channel_closed(
+        &mut self,
+        channel: ChannelId,
+        consumers: Vec<(ConsumerId, QueueId)>,
+        unsettled: Vec<Unsettled>,
+    ) {
+        self.pending_counters.channels_closed += 1;
+        if self.publishers.remove(&channel).is_some() {
+            self.last_publisher = None;
+            self.cx.publishers.fetch_sub(1, Ordering::Relaxed);
+        }
+        if let Some((_, name)) = self.reply_consumers.remove(&channel) {
+            self.cx.reply_to.unregister(&name);
+        }
+        self.detach_holders(unsettled);
+        for (consumer, queue) in consumers {
+            self.record.remove_consumer(consumer);
+            if queue != reply_to::PSEUDO_QUEUE_ID {
+                self.unsubscribed.insert(queue);
+                self.detached.entry(queue).or_default().consumers.insert(consumer);
+            }
+        }
+        self.channel_permits.pop();
+    }
+
+    fn detach_consumer(&mut self, consumer: ConsumerId, queue: QueueId) {
+        self.record.remove_consumer(consumer);
+        let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
+        self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
+    }
+
+    /// Detaches the holders of these messages, whose channel is closing.
+    fn detach_holders(&mut self, unsettled: impl IntoIterator<Item = Unsettled>) {
+        for Unsettled { queue, seq, consumer } in unsettled {
+            let detach = self.detached.entry(queue).or_default();
+            match consumer {
+                Some(consumer) => detach.consumers.insert(consumer),
+                None => detach.gets.insert(seq),
+            };
+        }
+    }
+
+    /// Must precede any later request, which could otherwise cause a delivery to a closed channel.
+    #[inline]
+    fn stage_detached(&mut self) {
+        while let Some((queue, mut detach)) = self.detached.pop_first() {
+            detach.failed = !self.record.is_force_closed();
+            let (connection, detach) = (self.id(), Box::new(detach));
+            self.stage(queue, QueueCommand::Detach { connection, detach });
+        }
+    }
+
+    /// Posts the staged commands and local events, and flushes the counters.
+    fn flush(&mut self) {
+        self.stage_detached();
+        (self.staged_bytes, self.copied_bytes) = (0, 0);
+        for (index, staged) in self.staged.iter_mut().enumerate() {
+            if staged.commands.is_empty() {
+                continue;
+            }
+            let StagedCommands { bytes, commands } = std::mem::take(staged);
+            if bytes > 0 {
+                self.handle.in_flight.add(bytes);
+            }
+            let connection = Some(Arc::clone(&self.handle));
+            self.cx.shards.inbox(index).post(Batch { connection, bytes, commands });
+        }
+        if !self.paced.is_empty() {
+            self.post_paced(self.publish_window());
+        }
+        if !self.events.is_empty() {
+            self.handle.sink.post(&mut self.events);
+        }
+        self.cx.totals.add(&mut self.pending_counters);
+        self.meter.flush(&self.cx.totals.traffic);
+        self.cx.sizes.add(&mut self.sizes);
+        self.exchange_meter.flush();
+    }
+
+    /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
+    ///
+    /// # Errors
+    /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
+    /// time, and the reason if the node closes the connection. The request may still take effect.
+    async fn call_shard(
+        &mut self,
+        queue: QueueId,
+        command: QueueCommand,
+    ) -> Result<QueueReply, Error> {
+        let request = |reply_to| Command::request(queue, command, reply_to);
+        let record = Arc::clone(&self.record);
+        record.until_closed(self.try_call_shard(queue, request)).await
+    }
+
+    /// Like [`Self::call_shard`], but outlasts a forced close.
+    async fn try_call_shard(
+        &mut self,
+        queue: QueueId,
+        request: impl FnOnce(ReplyTo) -> Command,
+    ) -> Result<QueueReply, Error> {
+        self.flush_all().await;
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        let commands = vec![request(reply_to)];
+        let connection = Some(Arc::clone(&self.handle));
+        self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
+        // An abandoned request stays counted: its reply may carry a message, which must be requeued
+        // when the gateway is dropped.
+        self.pending_requests += 1;
+        let state = self.cx.router.state();
+        let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
+        let replicated = state.queue_by_id(queue).filter(may_wait);
+        let reply = if let Some(queue) = replicated {
+            let timeout = self.cx.config.request_timeout;
+            tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
+        } else {
+            reply_rx.await
+        };
+        self.pending_requests -= 1;
+        let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
+        reply.map_err(stopping)
+    }
+
+    /// Call before requesting a consumer or a message.
+    fn track_use(&mut self, queue: QueueId) {
+        if self.used_queues.insert(queue) && self.used_queues.len().is_power_of_two() {
+            let state = self.cx.router.state();
+            self.used_queues.retain(|queue| state.queue_by_id(*queue).is_some());
+        }
+    }
+
+    /// Cleans up after the connection task panicked or was aborted, or a shard request was
+    /// abandoned. The gateway does not know which messages the connection holds, so the queues
+    /// search for them.
+    fn clean_up_after_abort(&mut self) {
+        let connection = self.id();
+        for &queue in &self.used_queues {
+            // After an orderly end, only messages remain that the client has never seen.
+            let command = if self.internal || self.disconnected {
+                QueueCommand::Evict { connection }
+            } else {
+                QueueCommand::ConnectionLost { connection }
+            };
+            self.cx.shards.post(queue, Batch::single(Command::cast(queue, command)));
+        }
+        // During shutdown, exclusive queues are left for the next boot to delete.
+        if self.may_own_queues && !self.cx.stopping.load(Ordering::Acquire) {
+            self.schedule_cleanup();
+        }
+    }
+
+    fn session(&self) -> Result<&VhostSession, Error> {
+        self.session
+            .as_ref()
+            .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.open'"))
+    }
+
+    /// Returns whether the next snapshot has every change that preceded the requests of this batch.
+    #[inline]
+    fn check_lease(&mut self) -> bool {
+        self.is_current = self.is_current || self.cx.metadata_store.read_lease.is_valid();
+        self.is_current
+    }
+
+    /// Like [`Self::check_lease`], after waiting for the lease.
+    async fn wait_for_lease(&mut self) -> bool {
+        if !self.check_lease() {
+            self.flush();
+            let valid = self.cx.metadata_store.read_lease.wait_valid().map(Ok);
+            self.is_current = self.record.until_closed(valid).await == Ok(true);
+        }
+        self.is_current
+    }
+
+    /// Completes when a request should stop waiting for a majority. A management request, whose
+    /// failure closes no connection, and the login of an MQTT client wait only for an election.
+    fn time_out(&self) -> impl Future<Output = ()> {
+        let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
+        let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
+        let max_wait = if self.internal || is_login { Duration::ZERO } else { *outage_timeout };
+        self.record.until_closed(proposer.time_out(max_wait).map(Ok)).map(drop)
+    }
+
+    /// Switches to the current metadata snapshot and invalidates the caches derived from the old
+    /// snapshot.
+    fn refresh_metadata(&mut self) {
+        let Some(session) = &mut self.session else { return };
+        if self.cx.router.is_current(&session.state) {
+            return;
+        }
+        self.last_route.route.clear();
+        self.last_timeout = None;
+        self.exchange_meter.reset();
+        session.state = self.cx.router.state();
+        if let Some(routes) = session.state.routes().vhost(&session.vhost) {
+            session.routes = Arc::clone(routes);
+        }
+        session.is_traced = session.state.vhost(&session.vhost).is_some_and(|vhost| vhost.tracing);
+        session.access.refresh(&session.state);
+    }
+}
+
+/// The error for a queue that has not replied within the request timeout.
+fn timeout_error(queue: &Queue) -> Error {
+    let cause = match queue.location() {
+        Location::Node(_) => "its node did not respond in time",
+        Location::Pair(journal) => {
+            &format!("timed out waiting for a node to serve its journal '{journal}'")
+        }
+        Location::RaftGroup => "no majority of its members responded in time",
+    };
+    let (name, vhost) = (&queue.name, &queue.vhost);
+    Error::new(code::INTERNAL_ERROR, format!("queue '{name}' in vhost '{vhost}': {cause}"))
+}
+
+impl ClientSession for Gateway {
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.check_admission())
+    }
+
+    fn publish(&mut self, publish: Publish) -> Result<(), Error> {
+        self.stage_detached();
+        self.handle_publish(publish, None)
+    }
+
+    fn has_storage_limit(&self) -> bool {
+        let limit =
+            |it: &VhostSession| it.state.vhost_limit(&it.vhost, VhostLimit::MaxStorageBytes);
+        self.session.as_ref().and_then(limit).is_some()
+    }
+
+    fn has_remote_permissions(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.principal.has_remote_permissions())
+    }
+
+    fn can_publish_at_once(&mut self) -> bool {
+        self.check_lease() && !self.has_remote_permissions()
+    }
+
+    /// Without a lease, a publish could miss a new binding or use a revoked permission. One without a
+    /// confirm cannot be nacked, so it waits for as long as that takes.
+    fn hold(&mut self, publish: &Publish) -> Option<Hold> {
+        if self.check_lease() {
+            return None;
+        }
+        let store = Arc::clone(&self.cx.metadata_store);
+        let release: BoxFuture<'_, ()> = if publish.confirm.is_some() {
+            store.read_lease.time_left()?;
+            Box::pin(async move { _ = store.read_lease.wait_valid().await })
+        } else {
+            Box::pin(async move { store.read_lease.wait_renewed().await })
+        };
+        Some(Hold { reason: "waiting for a majority of the cluster", release })
+    }
+
+    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.stage_detached();
+            if !self.wait_for_lease().await {
+                return self.refuse_outdated(&publish);
+            }
+            let remote_access = self.authorize_remotely(&publish.message).await?;
+            self.prepare_retained(&publish).await?;
+            self.handle_publish(publish, remote_access.as_ref())
+        })
+    }
+
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Reply> {
+        Box::pin(async move {
+            self.flush_all().await;
+            self.auto_delete().await;
+            let reply = if changes_definitions(&request) {
+                self.dispatch_change(request).await
+            } else {
+                self.refresh_metadata();
+                self.dispatch_call(request).await
+            };
+            reply.unwrap_or_else(Reply::Refused)
+        })
+    }
+
+    fn cast(&mut self, request: Request) {
+        if !matches!(request, Request::ChannelClosed { .. }) {
+            self.stage_detached();
+        }
+        match request {
+            Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
+            Request::RequireGrants { consumer, queue } => {
+                self.stage(queue, QueueCommand::Limit { consumer });
+            }
+            Request::Grant { consumer, queue, count } => {
+                self.stage(queue, QueueCommand::Grant { consumer, count });
+            }
+            Request::ConsumerEnded { consumer, queue } => self.detach_consumer(consumer, queue),
+            Request::ChannelClosed { channel, consumers, unsettled } => {
+                self.on_channel_closed(channel, consumers, unsettled);
+            }
+            Request::CloseSession(close) => self.on_session_closed(close),
+            other => {
+                debug_assert!(false, "{other:?} requires a reply and must be sent with `call`");
+            }
+        }
+    }
+
+    fn end_of_batch(&mut self) {
+        (self.routing_steps, self.is_current) = (0, false);
+        self.paused_until.take_if(|at| *at <= Instant::now());
+        self.flush();
+    }
+
+    fn on_channel_failure(&mut self, failure: &MethodFailure) {
+        tracing::warn!(
+            peer = %self.record.peer.remote,
+            connection_name = self.client_name,
+            user = self.user.as_deref(),
+            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            channel = failure.channel,
+            method = failure.method_name(),
+            code = failure.error.code,
+            reason = failure.error.reply_text(),
+            "channel closed with an error"
+        );
+    }
+
+    fn on_consumer_cancelled(
+        &mut self,
+        id: ConsumerId,
+        queue: &str,
+        tag: &str,
+        reason: CancelReason,
+    ) {
+        self.record.remove_consumer(id);
+        self.cx.totals.discards.add_cancelled_consumer(reason);
+        tracing::warn!(
+            peer = %self.record.peer.remote,
+            connection_name = self.client_name,
+            user = self.user.as_deref(),
+            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            queue,
+            consumer = tag,
+            reason = reason.label(),
+            "consumer cancelled by the broker"
+        );
+    }
+
+    fn before_delivery(&mut self, delivery: &Delivery) {
+        self.trace_delivery(delivery);
+    }
+
+    fn on_delivery_sent(&mut self, delivery: &Delivery, no_ack: bool) {
+        let counters = self.delivery_counters(delivery.queue);
+        counters.deliver += u64::from(!no_ack);
+        counters.deliver_no_ack += u64::from(no_ack);
+        counters.redeliver += u64::from(delivery.redelivered);
+    }
+
+    fn on_confirm_sent(&mut self) {
+        self.meter.publishes().confirm += 1;
+    }
+
+    fn on_transferred(&mut self, received: u64, sent: u64) {
+        self.meter.set_transferred(ByteCounters { received, sent });
+    }
+
+    fn dropped_unroutable(&self, channel: ChannelId) -> u64 {
+        self.publishers.get(&channel).copied().unwrap_or(0)
+    }
+
+    fn on_written(&mut self, written: WrittenDeliveries) {
+        let WrittenDeliveries { consumer, queue, count, bytes } = written;
+        if queue != reply_to::PSEUDO_QUEUE_ID {
+            self.stage(queue, QueueCommand::Sent { consumer, messages: count, bytes });
+        }
+    }
+
+    fn grant_credit(&mut self, request: CreditRequest) {
+        let CreditRequest { queue, consumer, last, .. } = request;
+        self.stage(queue, QueueCommand::Credit { consumer, last });
+    }
+
+    /// Resource alarms are handled by the session, which notifies the client when it stops reading.
+    fn has_capacity(&self) -> bool {
+        self.handle.in_flight.bytes() + self.staged_bytes < self.publish_window()
+            && self.paced.is_empty()
+            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
+            && self.paused_until.is_none()
+            && self.vhost_pause().is_none()
+    }
+
+    fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
+        self.paused_until =
+            self.paused_until.or_else(|| self.vhost_pause().map(|it| Instant::now() + it));
+        if self.paused_until.is_some() && self.paced.is_empty() {
+            return Box::pin(self.wait_for_routing_budget());
+        }
+        Box::pin(self.wait_for_window())
+    }
+
+    fn on_disconnected(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.flush_all().await;
+            self.on_close().await;
+            self.end_session().await;
+            self.disconnected = true;
+        })
+    }
+
+    fn has_unsynced_changes(&self) -> bool {
+        self.unsynced_lsn.is_some()
+    }
+
+    fn wait_until_durable(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.auto_delete().await;
+            if let Some(lsn) = self.unsynced_lsn.take() {
+                self.cx.metadata_store.wait_durable(lsn).await;
+            }
+        })
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        for (_, name) in self.reply_consumers.values() {
+            self.cx.reply_to.unregister(name);
+        }
+        self.flush();
+        self.post_paced(usize::MAX);
+        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
+            self.clean_up_after_abort();
+        }
+        if self.internal {
+            return;
+        }
+        self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
+        self.pending_counters.connections_closed += u64::from(self.meter.is_open());
+        self.cx.totals.add(&mut self.pending_counters);
+        self.cx.connections.remove(self.record.id);
+    }
+}
+
+#[cfg(test)]
+#[path = "../../../../tests/golden/messages.rs"]
+mod golden;

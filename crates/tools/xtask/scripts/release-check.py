@@ -1,0 +1,192 @@
+#!/usr/bin/env python3
+"""Runs every check of a release and prints a table. Usage: release-check.py DIRECTORY [--table]
+
+DIRECTORY keeps a result and a log for each check. Parts of a check that have passed on this commit
+are not repeated. A check that lacks a prerequisite, such as internet access, is reported as not run.
+The exit status is 0 only if all other selected checks have passed on this commit.
+With --table, nothing is run.
+
+  ONLY            a regular expression that selects checks by name
+  REVISION        the commit, for a copy of the sources without Git
+  FROM, OLD_BIN   the tag or binary from which to test an upgrade
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+import zlib
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[4]
+# These variables would make a check test less, or test other binaries.
+OVERRIDES = re.compile(r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|SIM_.*|LEVERET_BIN.*|E2E_BROKER_.*")
+
+# A prerequisite is a command that must succeed, and the reason to report if it fails.
+AS_ROOT = ("[ $(id -u) = 0 ] && unshare --mount --net true", "needs root and namespaces")
+DOCKER = ("docker version", "needs a Docker engine")
+REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
+DENY = ("cargo deny --version", "needs cargo-deny")
+ADVISORIES = ("cargo deny --locked fetch db", "cannot fetch the advisory database")
+OLD_RELEASE = ('[ -n "$FROM$OLD_BIN" ]', "needs FROM or OLD_BIN")
+
+
+def checks(revision):
+    """Yields the name, the prerequisites and the parts of each check. A part is a shell command."""
+    yield "check", [], ["make check"]
+    yield "deny", [DENY], ["cargo deny --locked check licenses bans sources"]
+    yield "advisories", [DENY, ADVISORIES], ["cargo deny --locked check advisories"]
+    yield "book", [], ["make book"]
+    for target in ("test", "proptest", "console-test", "build", "e2e-full", "activation-check", "api-fuzz"):
+        yield target, [], [f"make {target}"]
+    yield "deb-test", [AS_ROOT], ["make deb-test"]
+    yield "chart-test", [AS_ROOT], ["make chart-test"]
+    binaries = "LEVERET_BIN_DIR=${CARGO_TARGET_DIR:-target}/release"
+    yield "docker-test", [DOCKER], [f"make build && make docker-test {binaries}"]
+    yield "image-from-source", [DOCKER, REGISTRY], ["make image"]
+
+    # Each commit gets its own seeds, and the same ones when it resumes.
+    first = zlib.crc32(revision.encode()) * 2000
+    yield "sim", [], [f"make sim FIRST={seed} SEEDS=100" for seed in range(first, first + 2000, 100)]
+    for target in names("tests/fuzz/Cargo.toml", r'^\[\[bin\]\]\nname = "(.*)"'):
+        yield f"fuzz/{target}", [], [f"make fuzz TARGET={target} SECONDS_EACH=300"]
+
+    special = {
+        "chaos": ([], ["make chaos"]),
+        "ordinary-failures": (
+            [AS_ROOT],
+            [f"make acceptance SCENARIO=ordinary-failures ARGS={args}" for args in ("", "--quarter-core")],
+        ),
+        "soak": ([], ["make acceptance SCENARIO=soak ARGS=60"]),
+        "upgrade": ([OLD_RELEASE], ["make upgrade-test"]),
+    }
+    for name in names("tests/e2e/src/bin/acceptance/main.rs", r'^ +"([a-z-]+)" =>'):
+        needs = [AS_ROOT] if name in ("resource-limits", "fill-disks", "pair-failover") else []
+        yield f"acceptance/{name}", *special.get(name, (needs, [f"make acceptance SCENARIO={name}"]))
+
+    # Mutations come last, because they touch the sources and so invalidate every build.
+    patches = sorted(path.stem for path in ROOT.glob("tests/mutations/*.patch"))
+    groups = (" ".join(patches[start : start + 8]) for start in range(0, len(patches), 8))
+    yield "mutations", [], [f"make mutations ONLY='{group}'" for group in groups]
+
+
+def names(path, pattern):
+    found = re.findall(pattern, (ROOT / path).read_text(), re.M)
+    return found or sys.exit(f"cannot find the checks in {path}; update {__file__}")
+
+
+def succeeds(command, log):
+    log.write(f"\n$ {command}\n")
+    log.flush()
+    env = {name: value for name, value in os.environ.items() if not OVERRIDES.fullmatch(name)}
+    streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+    return subprocess.call(["bash", "-c", command], cwd=ROOT, env=env, **streams) == 0
+
+
+class Check:
+    def __init__(self, directory, name, prerequisites, parts):
+        self.name, self.prerequisites, self.parts = name, prerequisites, parts
+        self.file = directory / f"{name.replace('/', '-')}.json"
+        self.log = self.file.with_suffix(".log")
+        self.state = json.loads(self.file.read_text()) if self.file.exists() else {}
+
+    def save(self, **changes):
+        self.state.update(changes)
+        temporary = self.file.with_suffix(".tmp")
+        temporary.write_text(json.dumps(self.state, indent=2))
+        temporary.replace(self.file)
+
+    def has_passed(self, revision):
+        return self.state.get("revision") == revision and set(self.parts) <= set(self.state["passed"])
+
+    def is_unavailable(self, revision):
+        """Whether a prerequisite was missing on this commit. That does not excuse an earlier failure."""
+        state = self.state
+        has_failed = state.get("revision") == revision and set(state["failed"]) - set(state["passed"])
+        return bool(state.get("missing")) and state.get("probed") == revision and not has_failed
+
+    def run(self, revision):
+        with self.log.open("a") as log:
+            log.write(f"\n=== {revision}, {time.ctime()}\n")
+            missing = next((reason for probe, reason in self.prerequisites if not succeeds(probe, log)), None)
+            self.save(missing=missing, probed=revision)
+            if missing:
+                return
+            if self.state.get("revision") != revision:
+                self.save(revision=revision, parts=self.parts, passed=[], failed=[], seconds=0)
+            self.save(parts=self.parts)
+            for part in (part for part in self.parts if part not in self.state["passed"]):
+                print(f"{time.strftime('%T')} {self.name}: {part}", flush=True)
+                started = time.monotonic()
+                self.state["passed" if succeeds(part, log) else "failed"].append(part)
+                self.save(seconds=self.state["seconds"] + round(time.monotonic() - started))
+
+    def row(self, revision):
+        state = self.state
+        not_run = [f"not run: {state['missing']}"] if state.get("missing") else []
+        if "revision" not in state:
+            return self.name, "".join(not_run) or "not run: not started", "", ""
+        is_current = state["revision"] == revision
+        parts = set(self.parts if is_current else state["parts"])
+        pending = parts - set(state["passed"])
+        progress = f"{len(parts - pending)} of {len(parts)} parts passed"
+        if pending & set(state["failed"]):
+            result = "FAILED" + (f", {progress}" if len(parts) > 1 else "")
+        elif pending:
+            result = f"not run: unfinished, {progress}"
+        else:
+            # A retry must not hide a flaky check.
+            result = "passed" + (f" on a retry (failures: {len(state['failed'])})" if state["failed"] else "")
+        result = "; ".join([*not_run, result if is_current else f"earlier commit: {result}"])
+        return self.name, result, "{} min {:02} s".format(*divmod(state["seconds"], 60)), state["revision"]
+
+
+def current_revision():
+    def git(*arguments):
+        result = subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True)
+        if result.returncode != 0:
+            sys.exit(f"cannot find the commit of {ROOT}: set REVISION")
+        return result.stdout.strip()
+
+    if revision := os.environ.get("REVISION"):
+        return revision[:8] if re.fullmatch("[0-9a-f]+", revision) else revision
+    if git("status", "--porcelain"):
+        sys.exit("the work tree differs from its commit: commit the changes, or name them with REVISION")
+    return git("rev-parse", "HEAD")[:8]
+
+
+def print_table(rows):
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    for row in (rows[0], ["-" * width for width in widths], *rows[1:]):
+        print("|", " | ".join(map(str.ljust, row, widths)), "|")
+
+
+def main(directory, table_only):
+    directory.mkdir(parents=True, exist_ok=True)
+    revision = current_revision()
+    every = [Check(directory, *check) for check in checks(revision)]
+    selected = [check for check in every if re.search(os.environ.get("ONLY", ""), check.name)]
+    if not selected:
+        sys.exit(f"ONLY matches none of these checks: {' '.join(check.name for check in every)}")
+    try:
+        for check in selected:
+            if not table_only and not check.has_passed(revision):
+                check.run(revision)
+                print(f"{time.strftime('%T')} {check.name}: {check.row(revision)[1]}", flush=True)
+    except KeyboardInterrupt:
+        print("\ninterrupted; run the same command to resume")
+    print_table([("Check", "Result", "Duration", "Commit"), *(check.row(revision) for check in every)])
+    passed = sum(check.has_passed(revision) for check in every)
+    print(f"\n{passed} of {len(every)} checks have passed on {revision}. The logs are in {directory}.")
+    unavailable = [check for check in selected if check.is_unavailable(revision)]
+    if unavailable:
+        print(f"Not run, which does not block a release: {', '.join(check.name for check in unavailable)}.")
+    return all(check.has_passed(revision) or check in unavailable for check in selected)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) < 2 or sys.argv[2:] not in ([], ["--table"]):
+        sys.exit(__doc__)
+    sys.exit(0 if main(Path(sys.argv[1]), table_only=len(sys.argv) > 2) else 1)
