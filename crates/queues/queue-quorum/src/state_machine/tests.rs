@@ -49,7 +49,18 @@ impl Fixture {
         command::write_batch(&mut entry, sender, first, commands.iter());
         let mut outputs = Vec::new();
         self.machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
+        self.check_live_ranges();
         outputs
+    }
+
+    /// A member that installs a snapshot keeps only the bodies in the live ranges.
+    fn check_live_ranges(&self) {
+        let ranges = self.machine.store().live_ranges();
+        let mut listed: Vec<u64> = ranges.flat_map(|seqs| seqs.start().0..=seqs.end().0).collect();
+        listed.sort_unstable();
+        let published = 1..=self.machine.last_seq().0;
+        let live: Vec<u64> = published.filter(|seq| self.machine.is_live(Seq(*seq))).collect();
+        assert_eq!(listed, live, "the live ranges differ from the live messages");
     }
 
     fn apply_internal(&mut self, command: QueueCommand) -> Vec<Output> {
