@@ -14,8 +14,14 @@ console_test_packages := $(console_tests)/node_modules/.package-lock.json
 console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs') $(wildcard docs/*.md docs/runbooks/*.md) config/leveret.toml
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-18s %s\n", $$1, $$2 }' Makefile
+everyday := run test check fix cluster demo build
+describe := awk -F ':.*\#\# ' '/^[a-z0-9-]+:.*\#\# / { printf "  %-18s %s\n", $$1, $$2 }'
+
+help:
+	@echo 'Everyday targets:'
+	@for name in $(everyday); do grep "^$$name:" Makefile; done | $(describe)
+	@printf '\nOther targets:\n'
+	@grep -v $(everyday:%=-e ^%:) Makefile | $(describe)
 
 deps: ## install missing build and test tools
 	@$(scripts)/deps.sh test
