@@ -55,15 +55,6 @@ impl Lease {
     pub fn is_usable(&self, now: Millis) -> bool {
         now < self.expires_at()
     }
-
-    /// When to send the next renewal. Three attempts fit into one lease.
-    pub fn renew_at(&self) -> Millis {
-        Millis(self.sent_at.0.saturating_add(self.duration.0 / 4))
-    }
-
-    pub fn remaining(&self, now: Millis) -> Millis {
-        Millis(self.expires_at().0.saturating_sub(now.0))
-    }
 }
 
 #[cfg(test)]
@@ -76,13 +67,10 @@ mod tests {
     fn holder_expires_lease_early() {
         let mut lease = Lease::new(Millis(2000), Millis(100));
         assert!(lease.is_usable(Millis(1899)) && !lease.is_usable(Millis(1900)));
-        assert_eq!(lease.remaining(Millis(900)), Millis(1000));
         lease.on_renewed(Millis(600));
         assert_eq!(lease.expires_at(), Millis(2400));
         lease.on_renewed(Millis(500));
         assert_eq!(lease.expires_at(), Millis(2400), "responses may arrive out of order");
-        assert_eq!(lease.renew_at(), Millis(1100));
-        assert_eq!(lease.remaining(Millis(3000)), Millis(0));
     }
 
     #[test]
