@@ -207,13 +207,9 @@ impl ActiveJournal {
     }
 
     /// Starts replication to an accepted backup.
-    pub(crate) fn attach(
-        &self,
-        cx: &PairContext,
-        name: &Name,
-        session: PairSession,
-        limits: Limits,
-    ) {
+    pub(crate) fn attach(&self, cx: &PairContext, name: &Name, session: PairSession) {
+        let backup_timeout = Millis::from(cx.settings.backup_timeout);
+        let limits = Limits { backup_timeout, ..Limits::DEFAULT };
         // Every queue that can already submit operations is in this metadata state.
         self.replicated.attach(session, limits, &cx.memory.pair_backlogs, || {
             cx.metadata.with_locked_state(|state| {

@@ -4,10 +4,55 @@
 //! All inputs arrive on one channel and are handled in order. Anything that can block or wait runs
 //! in a separate task and reports back as an input. Responses to superseded lock and register
 //! requests are ignored, except that a lock granted too late is released.
+//!
+//! # Roles
+//!
+//! The state machine makes the decisions. The driver's `Role` says what the local copy is open for,
+//! and owns the tasks, sessions and deadlines that end with that use. Capitalised labels are
+//! outputs of the state machine.
+//!
+//! ```text
+//!           DiscoverActive                Load                  loaded
+//!  Backup ◄───────────────── Closed ───────────────► Loading ───────────► Active
+//!    │                        ▲  ▲                      │                   │
+//!    │ Disconnect,            │  │  Close, load failed  │       Close       │
+//!    │ not accepted           │  └──────────────────────┴───────────────────┘
+//!    └────────────────────────┘
+//! ```
+//!
+//! - `Closed`: the copy is not in use. The state machine may be reading the register, acquiring the
+//!   lock, waiting or blocked. Amendments and merges change the files in this role (`amend`,
+//!   `merge`).
+//! - `Loading`: a task recovers the journal and its queues (`active`).
+//! - `Active`: the journal is open. The state machine increments the sequence, then has the queues
+//!   served and accepts a backup (`active`). Its gate and the lease decide what is confirmed.
+//! - `Backup`: a session with the active node, from the registration through the initial sync to
+//!   replication (`backup`).
+//!
+//! Every change of role passes through `Closed`, except from `Loading` to `Active`. A backup that
+//! takes over therefore closes its copy and loads it again. After a failed write, the role stays as
+//! it is until the node has stopped.
+//!
+//! # Closing overlaps with the next role
+//!
+//! A role ends at once, but its journal is closed in the background, possibly after an open that
+//! cannot be cancelled. Two rules keep the next role apart from it:
+//!
+//! - Closes, amendments and opens run one after the other: each waits for `Driver::close_task`.
+//! - Task results carry `Driver::generation`, and those of an earlier role are ignored.
+//!
+//! # State that outlives a role
+//!
+//! - The lock is acquired before `Loading` and released after the close (`lease`, `watchdog`).
+//! - A switchover completes after the close (`switchover`).
+//! - An initial sync that failed delays the next session (`disk_space`, `Driver::read_failure`).
 
+mod active;
 pub mod amend;
 mod backup;
 mod declarations;
+mod disk_space;
+mod lease;
 mod merge;
 mod outputs;
 pub mod report;
@@ -23,27 +68,23 @@ use std::time::Duration;
 pub use amend::{AmendError, AmendResult};
 use bytes::Bytes;
 use journal::op::Lsn;
-use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{LocalState, StateRecord};
-use journal_activation::diagnostic::Diagnostic;
 use journal_activation::event::{Event, Timer};
 use journal_activation::file::{JournalUid, StateFileError};
-use journal_activation::lease::Lease;
 use journal_activation::machine::{
     ActivationMachine, ActiveMode, AfterClose, PassivePhase, Phase, Settings,
 };
 use journal_activation::register::FencingToken;
-use journal_activation::replication::message::{ActiveMessage, BackupMessage};
-use journal_activation::replication::sender::Limits;
+use journal_activation::replication::message::BackupMessage;
 use journal_activation::replication::wire;
-use journal_activation::status::{CopyAmendment, CopyCounters, SavedCopy};
+use journal_activation::status::{CopyAmendment, SavedCopy};
 use metadata::objects::Name;
 use metadata::objects::journal::Journal as JournalEntry;
-use model::id::{NodeId, QueueId, Seq};
+use model::id::NodeId;
 use model::time::Millis;
 use queue_shard::command;
 pub use report::CopyReport;
-use runtime::lease_clock;
+use runtime::{lease_clock, task};
 pub use switchover::SwitchoverResult;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
@@ -55,13 +96,7 @@ use crate::active::{ActiveJournal, PairContext};
 use crate::backup_session::BackupSession;
 use crate::config::JournalConfig;
 use crate::dir::DirContents;
-use crate::driver::backup::ResetResult;
-use crate::driver::declarations::DeclarationsState;
-use crate::driver::merge::MergeState;
-use crate::driver::watchdog::DiskWatchdog;
 use crate::io_progress::IoProgress;
-use crate::lease_deadline::LeaseDeadline;
-use crate::listener::JournalListener;
 use crate::lock_client::LockClient;
 use crate::replicated_journal::{ReplicatedJournal, ReplicationEvent};
 use crate::storage::{JournalDir, OpenFailure};
@@ -69,14 +104,6 @@ use crate::transport::{Kind, PairSession};
 
 /// How often deadlines are checked.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long to wait for the active node to accept this node as its backup.
-const REGISTRATION_TIMEOUT: Millis = Millis(2000);
-
-/// How long the active node must be silent before a free lock makes the backup take over.
-const TAKEOVER_SILENCE_TIMEOUT: Millis = Millis(500);
-
-/// How long registrations are refused after a read error during initial sync.
-const READ_RETRY_DELAY: Millis = Millis(10_000);
 
 /// Delay before retrying a write that failed because the disk was full.
 const WRITE_RETRY_DELAY: Millis = Millis(1000);
@@ -89,19 +116,15 @@ const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Input {
     /// An event for the activation state machine.
     Event(Event),
-    /// The response to the register request with this ID.
-    LockResponse(u64, Event),
-    /// The response to the lock request with this ID, and the time the request was sent.
-    AcquireResponse(u64, Event, Millis),
+    /// The response to the lock or register request with this ID, and the time it was sent.
+    LockResponse(u64, Event, Millis),
     /// The outcome of a lease renewal sent at this time, or `None` if there was no response.
     RenewResponse(FencingToken, Millis, Option<bool>),
     /// The outcome of recording this node as active: `Driver::generation`, and the term or an
     /// error.
     ServeResponse(u64, Result<u64, String>),
-    /// `Driver::load_task` of this generation has finished.
-    Loaded(u64),
-    /// `Driver::reset_task` of this generation has finished.
-    CopyReset(u64),
+    /// The task of this generation that loads or resets the copy has finished.
+    Opened(u64),
     /// The backup copy of this generation is durable up to the LSN.
     Durable(u64, Lsn),
     /// A message from the other node. An empty message ends the session.
@@ -136,16 +159,23 @@ pub enum Input {
     Stop(oneshot::Sender<()>),
 }
 
-/// Arguments of [`Driver::new`].
-pub(crate) struct DriverParams {
-    pub(crate) cx: PairContext,
-    pub(crate) dir: Arc<dyn JournalDir>,
-    pub(crate) entry: Arc<JournalEntry>,
-    pub(crate) uid: JournalUid,
-    pub(crate) local_state: LocalState,
-    /// The decoding error, if the state file is corrupt.
-    pub(crate) state_file_error: Option<StateFileError>,
-    pub(crate) saved: Vec<SavedCopy>,
+/// A task that opens the local copy; see [`Driver::spawn_open`].
+type OpenTask<T> = JoinHandle<Result<T, OpenFailure>>;
+
+/// What the local copy is open for. The module documentation describes the transitions.
+enum Role {
+    Closed,
+    Loading(OpenTask<ActiveJournal>),
+    Active(active::ActiveRole),
+    Backup(backup::BackupRole),
+}
+
+/// A state file write that failed because the disk was full.
+#[derive(Clone, Copy)]
+struct DeferredWrite {
+    record: StateRecord,
+    /// `None` once the retry has started.
+    retry_at: Option<Millis>,
 }
 
 /// Runs the activation state machine of one journal and owns the local copy.
@@ -153,157 +183,94 @@ pub(crate) struct Driver {
     cx: PairContext,
     name: Name,
     uid: JournalUid,
-    local_id: NodeId,
     dir: Arc<dyn JournalDir>,
-    state_file_error: Option<StateFileError>,
     lock_client: Arc<LockClient>,
-    machine: ActivationMachine,
-    limits: Limits,
-    lease_duration: Millis,
-    /// The fencing token and lease of the lock, if held.
-    lease: Option<(FencingToken, Lease)>,
-    /// Whether the expiry time of `lease` has been copied to `deadline`.
-    is_lease_published: bool,
-    renewal_sent_at: Millis,
-    deadline: Arc<LeaseDeadline>,
-    sender: UnboundedSender<Input>,
-    /// ID of the latest lock or register request. Responses to earlier requests are stale.
-    request_id: u64,
-    /// Incremented whenever the journal is opened or closed, to detect stale task results.
-    generation: u64,
-    load_task: Option<JoinHandle<Result<ActiveJournal, OpenFailure>>>,
-    /// Saves the old copy and opens an empty journal.
-    reset_task: Option<JoinHandle<ResetResult>>,
-    active: Option<ActiveJournal>,
-    serve_task: Option<JoinHandle<()>>,
-    backup: Option<BackupSession>,
-    /// When the last message of the `backup` session arrived.
-    last_received_at: Millis,
-    registration_deadline: Option<Millis>,
-    /// Forwards the durable watermark of the backup copy.
-    durable_watcher: Option<JoinHandle<()>>,
-    /// Closes the journal. The next open waits for this task.
-    close_task: Option<JoinHandle<()>>,
-    /// The content of the state file before the copy was marked as syncing.
-    previous_record: StateRecord,
-    /// A backup's registration that the state machine has yet to accept or decline.
-    pending_registration: Option<PairSession>,
-    /// The backup that takes over in a switchover.
-    successor: Option<PairSession>,
-    /// The successor, once only the lock release remains.
-    successor_to_notify: Option<PairSession>,
-    timers: BTreeMap<Timer, u64>,
-    last_timer_id: u64,
-    release_task: Option<JoinHandle<()>>,
-    /// Whether the lease was lapsed at the last tick.
-    is_lease_lapsed: bool,
-    /// The retry time and description of the last read error during initial sync.
-    read_failure: Option<(Millis, String)>,
-    /// No initial sync is requested before this time, because the disk was full.
-    disk_full_until: Option<Millis>,
-    /// How often an initial sync has run out of space since the last one that succeeded.
-    failed_syncs: u32,
-    verification: verify::VerifyState,
-    /// Since when both copies have been in sync.
-    in_sync_since: Option<Millis>,
-    next_prune_at: Millis,
-    /// The listener of the copy being received.
-    backup_listener: Option<Arc<JournalListener>>,
-    /// A state file record that could not be written to a full disk, and the retry time.
-    deferred_state_write: Option<(StateRecord, Millis)>,
-    watchdog: DiskWatchdog,
+    pub(crate) sender: UnboundedSender<Input>,
     /// Counts completed disk operations while the journal is being opened.
     io_progress: IoProgress,
-    /// The reason for stopping the node, if other than a failed state file write.
-    failure: Option<String>,
-    stop_waiters: Vec<oneshot::Sender<()>>,
-    last_report: Option<CopyReport>,
-    last_diagnostic: Option<Diagnostic>,
-    /// The classification of the copy when it became a candidate.
-    candidate: Option<CopyClass>,
-    counts: CopyCounters,
+
+    machine: ActivationMachine,
+    /// ID of the latest lock or register request. Responses to earlier requests are stale.
+    request_id: u64,
+    /// The ID with which each running timer was last armed.
+    timers: BTreeMap<Timer, u64>,
+    last_timer_id: u64,
+    /// The decoding error, if the state file is corrupt.
+    state_file_error: Option<StateFileError>,
+    /// The latest write that was deferred.
+    deferred_write: Option<DeferredWrite>,
+
+    role: Role,
+    /// Incremented whenever the copy is opened or a role ends, to detect stale task results.
+    generation: u64,
+    /// The latest task that closes or amends the copy. The next open and shutdown wait for it.
+    close_task: Option<JoinHandle<()>>,
+
+    lease: lease::LeaseState,
+    /// Releases the lock. Shutdown waits for it.
+    release_task: Option<JoinHandle<()>>,
+    watchdog: watchdog::DiskWatchdog,
+    switchover: switchover::Switchover,
+
+    /// The retry time and description of the last read error while sending an initial sync.
+    read_failure: Option<(Millis, String)>,
+    /// Answers the backup's request to verify the copy.
+    verify_task: Option<JoinHandle<()>>,
+    sync_retry: disk_space::SyncRetry,
     saved: Vec<SavedCopy>,
-    switchover_waiters: Vec<oneshot::Sender<SwitchoverResult>>,
-    /// Since when the primary has been eligible for failback.
-    failback_since: Option<Millis>,
-    declarations: DeclarationsState,
-    merge: MergeState,
+    pruning: disk_space::Pruning,
+    merge: merge::MergeState,
+    declarations: declarations::DeclarationsState,
+    reporter: report::Reporter,
+    /// Not empty once the driver has been asked to stop.
+    stop_waiters: Vec<oneshot::Sender<()>>,
 }
 
 impl Driver {
     /// Creates a driver and the receiver to pass to [`Self::run`].
-    pub(crate) fn new(params: DriverParams) -> (Self, UnboundedReceiver<Input>) {
-        let DriverParams { cx, dir, entry, uid, local_state, state_file_error, saved } = params;
+    pub(crate) fn new(
+        cx: PairContext,
+        dir: Arc<dyn JournalDir>,
+        entry: &JournalEntry,
+        uid: JournalUid,
+        local_state: LocalState,
+        contents: DirContents,
+    ) -> (Self, UnboundedReceiver<Input>) {
         let (sender, inputs) = mpsc::unbounded_channel();
-        let local = cx.local;
-        let lease_duration = Millis::from(cx.settings.lease);
-        let backup_timeout = Millis::from(cx.settings.backup_timeout);
-        let id = Name::clone(&entry.uid);
-        let lock_client =
-            Arc::new(LockClient::new(Arc::clone(&cx.metadata), id, local, lease_duration));
-        let settings = settings(&cx, &entry);
+        let lock_client = Arc::new(LockClient::new(&cx, Name::clone(&entry.uid)));
+        let machine = ActivationMachine::new(settings(&cx, entry), local_state);
         let driver = Self {
             cx,
             name: Name::clone(&entry.name),
             uid,
-            local_id: local.node,
             dir,
-            state_file_error,
             lock_client,
-            machine: ActivationMachine::new(settings, local_state),
-            limits: Limits { backup_timeout, ..Limits::DEFAULT },
-            lease_duration,
-            lease: None,
-            is_lease_published: false,
-            renewal_sent_at: Millis(0),
-            deadline: Arc::default(),
             sender,
+            io_progress: IoProgress::default(),
+            machine,
             request_id: 0,
-            generation: 0,
-            load_task: None,
-            reset_task: None,
-            active: None,
-            serve_task: None,
-            backup: None,
-            last_received_at: Millis(0),
-            registration_deadline: None,
-            durable_watcher: None,
-            close_task: None,
-            previous_record: local_state.record,
-            pending_registration: None,
-            successor: None,
-            successor_to_notify: None,
             timers: BTreeMap::new(),
             last_timer_id: 0,
+            state_file_error: contents.state_file_error,
+            deferred_write: None,
+            role: Role::Closed,
+            generation: 0,
+            close_task: None,
+            lease: lease::LeaseState::default(),
             release_task: None,
-            is_lease_lapsed: false,
+            watchdog: watchdog::DiskWatchdog::default(),
+            switchover: switchover::Switchover::default(),
             read_failure: None,
-            disk_full_until: None,
-            failed_syncs: 0,
-            verification: verify::VerifyState::default(),
-            in_sync_since: None,
-            next_prune_at: Millis(0),
-            backup_listener: None,
-            deferred_state_write: None,
-            watchdog: DiskWatchdog::default(),
-            io_progress: IoProgress::default(),
-            failure: None,
+            verify_task: None,
+            sync_retry: disk_space::SyncRetry::default(),
+            saved: contents.saved,
+            pruning: disk_space::Pruning::default(),
+            merge: merge::MergeState::default(),
+            declarations: declarations::DeclarationsState::default(),
+            reporter: report::Reporter::default(),
             stop_waiters: Vec::new(),
-            last_report: None,
-            last_diagnostic: None,
-            candidate: None,
-            counts: CopyCounters::default(),
-            saved,
-            switchover_waiters: Vec::new(),
-            failback_since: None,
-            declarations: DeclarationsState::default(),
-            merge: MergeState::default(),
         };
         (driver, inputs)
-    }
-
-    pub(crate) fn sender(&self) -> UnboundedSender<Input> {
-        self.sender.clone()
     }
 
     /// Handles inputs until [`Input::Stop`] has closed the journal.
@@ -326,10 +293,8 @@ impl Driver {
             }
         }
         join(self.close_task.take()).await;
-        if let Some(release_task) = self.release_task.take() {
-            // If the release times out, the lease expires anyway.
-            drop(tokio::time::timeout(LOCK_RELEASE_TIMEOUT, release_task).await);
-        }
+        // If the release times out, the lease expires anyway.
+        drop(tokio::time::timeout(LOCK_RELEASE_TIMEOUT, join(self.release_task.take())).await);
         self.flush_declarations().await;
         self.cx.pairs.unregister(self.uid);
         for reply_tx in self.stop_waiters {
@@ -367,15 +332,14 @@ impl Driver {
     }
 
     fn is_stopped(&self) -> bool {
-        let is_done = match self.machine.phase() {
+        match self.machine.phase() {
             Phase::Stopped | Phase::Failed => true,
             // The disk may stay full. Giving up the write between two attempts is as safe as a crash.
             Phase::Closing { after_close: AfterClose::AwaitWrite { .. }, .. } => {
-                self.deferred_state_write.is_some_and(|(_, retry_at)| retry_at < Millis(u64::MAX))
+                self.deferred_write.is_some_and(|write| write.retry_at.is_some())
             }
             _ => false,
-        };
-        is_done && self.load_task.is_none()
+        }
     }
 
     async fn handle_input(&mut self, input: Input) {
@@ -386,23 +350,32 @@ impl Driver {
                 }
                 self.step(event);
             }
-            Input::LockResponse(request_id, event) if request_id == self.request_id => {
+            Input::LockResponse(request_id, event, sent_at) if request_id == self.request_id => {
+                if let Event::Acquired(token) = event {
+                    self.lease.on_acquired(token, self.lock_client.lease_duration, sent_at);
+                }
                 self.step(event);
             }
-            Input::AcquireResponse(request_id, event, sent_at) => {
-                self.on_acquire_response(request_id, event, sent_at);
-            }
+            // The lock was granted to a superseded request.
+            Input::LockResponse(_, Event::Acquired(token), _) => self.lock_client.release(token),
             Input::RenewResponse(token, sent_at, result) => {
                 self.on_renew_response(token, sent_at, result);
             }
-            Input::ServeResponse(generation, result) => self.on_serve_response(generation, result),
-            Input::Loaded(generation) => self.on_loaded(generation).await,
-            Input::CopyReset(generation) => self.on_copy_reset(generation).await,
+            Input::ServeResponse(generation, result) if generation == self.generation => {
+                self.on_serve_response(result);
+            }
+            Input::Opened(generation) if generation == self.generation => match self.role {
+                Role::Loading(_) => self.on_loaded().await,
+                _ => self.on_copy_reset().await,
+            },
             Input::Durable(generation, lsn) if generation == self.generation => {
                 self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
             }
-            // Superseded by a later request or generation.
-            Input::LockResponse(..) | Input::Durable(..) => {}
+            // Superseded by a later request or generation. `close_task` closes what was opened.
+            Input::LockResponse(..)
+            | Input::ServeResponse(..)
+            | Input::Opened(_)
+            | Input::Durable(..) => {}
             Input::PeerMessage(session, message) => self.on_peer_message(session, message),
             Input::Replication(session, event) => self.on_replication_event(session, event),
             Input::NodeUp => self.retry_discovery(),
@@ -448,11 +421,37 @@ impl Driver {
         }
     }
 
+    /// Starts a new generation, and runs `open` on a blocking thread once the copy is closed.
+    /// [`Input::Opened`] follows.
+    fn spawn_open<T: Send + 'static>(
+        &mut self,
+        open: impl FnOnce() -> Result<T, OpenFailure> + Send + 'static,
+    ) -> OpenTask<T> {
+        self.generation += 1;
+        let (generation, sender) = (self.generation, self.sender.clone());
+        let close_task = self.close_task.take();
+        task::spawn(async move {
+            join(close_task).await;
+            let result = task::spawn_blocking(open).await;
+            drop(sender.send(Input::Opened(generation)));
+            result.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+        })
+    }
+
+    /// Runs `work`, which closes or amends the copy, after all earlier such work and before the
+    /// next open.
+    fn spawn_close(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        let previous = self.close_task.take();
+        self.close_task = Some(task::spawn(async move {
+            join(previous).await;
+            work.await;
+        }));
+    }
+
     fn on_config_reloaded(&mut self, settings: JournalConfig) {
         self.cx.settings = self.cx.settings.with_reloadable_from(settings);
-        self.limits.backup_timeout = Millis::from(self.cx.settings.backup_timeout);
         self.machine.set_allow_failback(self.cx.settings.allow_failback);
-        let timeout = self.limits.backup_timeout;
+        let timeout = Millis::from(self.cx.settings.backup_timeout);
         self.with_replicated(|replicated| replicated.set_backup_timeout(timeout));
     }
 
@@ -461,9 +460,9 @@ impl Driver {
         self.cx.router.state().journal(&self.name).map(Arc::clone)
     }
 
-    /// Returns the session of the backup that is attached to this node.
-    fn attached_session(&self) -> Option<PairSession> {
-        self.active.as_ref()?.replicated.session()
+    /// Whether this node is active and has a backup that is in sync.
+    fn is_replicated(&self) -> bool {
+        matches!(self.machine.phase(), Phase::Active { mode: ActiveMode::Replicated { .. }, .. })
     }
 
     fn is_discovering(&self) -> bool {
@@ -472,61 +471,25 @@ impl Driver {
 
     /// Returns the other node of the pair.
     fn peer(&self) -> Option<NodeId> {
-        self.entry()?.peer_of(self.local_id)
-    }
-
-    fn on_acquire_response(&mut self, request_id: u64, event: Event, sent_at: Millis) {
-        if let Event::Acquired(token) = event {
-            if request_id != self.request_id {
-                // The request was superseded.
-                return self.lock_client.release(token);
-            }
-            self.lease = Some((token, Lease::new(self.lease_duration, sent_at)));
-            self.is_lease_published = false;
-            self.renewal_sent_at = sent_at;
-        }
-        if request_id == self.request_id {
-            self.step(event);
-        }
-    }
-
-    fn on_renew_response(&mut self, token: FencingToken, sent_at: Millis, result: Option<bool>) {
-        let Some((_, lease)) = self.lease.as_mut().filter(|(current, _)| *current == token) else {
-            return;
-        };
-        match result {
-            Some(true) => {
-                lease.on_renewed(sent_at);
-                self.deadline.extend(lease.expires_at());
-                self.with_replicated(ReplicatedJournal::recheck_lease);
-            }
-            Some(false) => {
-                self.deadline.expire();
-                self.step(Event::LeaseExpired);
-            }
-            None => {}
-        }
+        self.entry()?.peer_of(self.cx.local.node)
     }
 
     fn tick(&mut self) {
         let now = lease_clock::now();
         self.check_watchdog(now);
-        if let Some((record, retry_at)) = &mut self.deferred_state_write
-            && *retry_at <= now
+        if let Some(write) = &mut self.deferred_write
+            && write.retry_at.take_if(|retry_at| *retry_at <= now).is_some()
         {
-            *retry_at = Millis(u64::MAX);
-            let record = *record;
+            let record = write.record;
             self.spawn_state_write(record);
         }
         self.check_lease(now);
         self.with_replicated(ReplicatedJournal::tick);
         self.check_disk_stall(now);
-        if self.registration_deadline.is_some_and(|until| until <= now) && self.is_discovering() {
-            self.end_backup_session();
-            self.step(Event::NotAccepted);
-        }
+        self.check_registration(now);
         self.check_active_holds_lock(now);
-        self.check_damage();
+        self.repair_active_copy();
+        self.check_backup_damage();
         self.check_saved_copies(now);
         self.offer_merge();
         self.check_failback(now);
@@ -534,100 +497,26 @@ impl Driver {
         self.publish_report();
     }
 
-    /// Gives up the lease if the local disk lags behind the backup for longer than
-    /// `backup_timeout` plus `sync_delay`. Does nothing if both disks are slow.
-    fn check_disk_stall(&mut self, now: Millis) {
-        let is_replicated = matches!(
-            self.machine.phase(),
-            Phase::Active { mode: ActiveMode::Replicated { .. }, .. }
-        );
-        let since = self.active.as_ref().and_then(|active| active.replicated.stalled_since());
-        let Some(since) = since.filter(|_| is_replicated) else { return };
-        let max_stall_ms =
-            self.limits.backup_timeout.0 + Millis::from(self.cx.settings.sync_delay).0;
-        if since.0 + max_stall_ms <= now.0 {
-            // Stop renewing and let the lease expire.
-            self.lease = None;
-            self.deadline.expire();
-            self.step(Event::DiskStalled);
-        }
-    }
-
-    /// Renews the lease, or gives it up if it has lapsed and no renewal is expected.
-    fn check_lease(&mut self, now: Millis) {
-        let was_lapsed = std::mem::take(&mut self.is_lease_lapsed);
-        let Some((token, lease)) = self.lease else { return };
-        if !lease.is_usable(now) {
-            // Closing waits for the shard, which is paused until the lease ends.
-            let is_closing = matches!(self.machine.phase(), Phase::Closing { .. });
-            if is_closing || self.watchdog.is_hung || !lease.is_renewable(now) {
-                self.lease = None;
-                self.deadline.expire();
-                return self.step(Event::LeaseExpired);
-            }
-            self.is_lease_lapsed = true;
-        }
-        let journal = &self.name;
-        if self.is_lease_lapsed && !was_lapsed {
-            tracing::warn!(%journal, "the lease was not renewed in time; pausing the queues");
-        } else if was_lapsed && !self.is_lease_lapsed {
-            tracing::info!(%journal, "the lease was renewed; resuming the queues");
-        }
-        if self.renewal_sent_at.0 + self.lease_duration.0 / 4 <= now.0 && !self.watchdog.is_hung {
-            self.renewal_sent_at = now;
-            self.renew_lease(token);
-        }
-    }
-
-    /// Makes an in-sync backup take over once the lock has expired. An active node that cannot
-    /// reach the metadata leader does not learn of the expiry, and keeps the session open.
-    fn check_active_holds_lock(&mut self, now: Millis) {
-        // In a switchover, the active node ends the session after its last batch. The lock release
-        // travels in the priority lane and can overtake both the batches and `Stopping`.
-        if *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
-            && !self.timers.contains_key(&Timer::Takeover)
-            && self.last_received_at.0 + TAKEOVER_SILENCE_TIMEOUT.0 <= now.0
-            && self.lock_client.is_released()
-        {
-            self.step(Event::ActiveLost);
-        }
-    }
-
-    /// Repairs the damage that the open copy has reported.
-    fn check_damage(&mut self) {
-        if let Some(active) = &mut self.active {
-            active.repair_damage();
-        }
-        if let Some(records) =
-            self.backup_listener.as_ref().and_then(|listener| listener.take_damage())
-        {
-            tracing::warn!(
-                journal = %self.name, records = records.len(),
-                "the backup copy is damaged; ending replication to rebuild it; check the disk for \
-                 errors"
-            );
-            self.with_backup(BackupSession::on_closed);
-        }
-    }
-
     fn on_peer_message(&mut self, session: PairSession, message: Bytes) {
-        if let Some(active) = &self.active
-            && active.replicated.session() == Some(session)
+        if let Some(replicated) = self.replicated()
+            && replicated.session() == Some(session)
         {
             if message.is_empty() {
-                return active.replicated.on_closed();
+                return replicated.on_closed();
             }
             match wire::decode_backup_message(message) {
-                Ok(message) => active.replicated.on_message(&message),
+                Ok(message) => replicated.on_message(&message),
                 Err(error) => {
                     tracing::error!(journal = %self.name, %error, "failed to decode a message from the backup; closing the session");
-                    active.replicated.on_closed();
+                    replicated.on_closed();
                 }
             }
             return;
         }
-        if self.backup.as_ref().is_some_and(|backup| backup.session() == session) {
-            self.last_received_at = lease_clock::now();
+        if let Role::Backup(backup) = &mut self.role
+            && backup.session.session() == session
+        {
+            backup.last_received_at = lease_clock::now();
             return self.with_backup(|backup, effects| backup.on_message(message, effects));
         }
         if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message.clone()) {
@@ -636,80 +525,15 @@ impl Driver {
         let is_peer = self.peer() == Some(session.peer);
         match Kind::decode(message) {
             Some((Kind::Verify, _)) if is_peer => self.verify_for_backup(session),
-            Some((Kind::Verified, _)) if is_peer => self.on_peer_verified(),
+            Some((Kind::Verified, _)) if is_peer => self.sync_retry.on_peer_verified(),
             message => self.on_merge_message(session, message),
         }
     }
 
-    /// Handles a node's request to become the backup.
-    fn on_registration(&mut self, session: PairSession) {
-        let is_backing_off =
-            self.read_failure.as_ref().is_some_and(|(until, _)| lease_clock::now() < *until);
-        if self.peer() != Some(session.peer) || self.active.is_none() || is_backing_off {
-            let refused = ActiveMessage::Refused;
-            self.cx.transport.send(session.peer, session.encode_to_backup(&refused));
-            return;
-        }
-        if self.attached_session().is_some_and(|current| current.peer == session.peer) {
-            // The backup opened a new session before this node noticed the end of the old session.
-            self.with_replicated(ReplicatedJournal::on_closed);
-        }
-        self.pending_registration = Some(session);
-        let is_primary = self.entry().is_some_and(|entry| entry.node == session.peer);
-        self.step(Event::Registration { is_primary });
-    }
-
-    fn on_replication_event(&mut self, session: PairSession, event: ReplicationEvent) {
-        if self.attached_session() != Some(session) {
-            return;
-        }
-        match event {
-            ReplicationEvent::Unreadable(queue, seq) => self.on_unreadable_message(queue, seq),
-            ReplicationEvent::Fetched(queue, seq) => {
-                let (vhost, queue) = self.cx.router.state().queue_label(queue);
-                tracing::warn!(
-                    journal = %self.name, %vhost, %queue, %seq,
-                    "repaired an unreadable message from the backup; check the disk for errors"
-                );
-            }
-            ReplicationEvent::Lost(queue, seq) => {
-                let (vhost, queue) = self.cx.router.state().queue_label(queue);
-                tracing::error!(
-                    journal = %self.name, %vhost, %queue, %seq,
-                    "a message is damaged and the backup has no intact copy, so the initial sync \
-                     skips it; check the disk for errors"
-                );
-            }
-            ReplicationEvent::SyncSent => self.step(Event::CopySent),
-            ReplicationEvent::InSync => {
-                self.read_failure = None;
-                self.step(Event::BackupInSync);
-            }
-            ReplicationEvent::BackupLost(loss) => {
-                tracing::warn!(journal = %self.name, reason = %loss, "lost the backup");
-                self.step(Event::BackupLost);
-            }
-        }
-    }
-
-    /// Postpones initial sync, which cannot complete without the message. The read error may be
-    /// transient, or an operator may remove the message.
-    fn on_unreadable_message(&mut self, queue: QueueId, seq: Seq) {
-        let (vhost, name) = self.cx.router.state().queue_label(queue);
-        let reason = format!(
-            "message {seq} of queue '{name}' in vhost '{vhost}' cannot be read; the backup cannot \
-             sync until the message is readable or removed"
-        );
-        tracing::error!(journal = %self.name, %reason, "initial sync failed");
-        self.read_failure = Some((deadline_after(READ_RETRY_DELAY), reason));
-    }
-
     fn on_node_down(&mut self, node: NodeId) {
         drop(self.merge.link.take_if(|(session, _)| session.peer == node));
-        if self.attached_session().is_some_and(|session| session.peer == node) {
-            self.with_replicated(ReplicatedJournal::on_closed);
-        }
-        if self.backup.as_ref().is_some_and(|backup| backup.session().peer == node) {
+        self.close_attached_session_if(|peer| peer == node);
+        if matches!(&self.role, Role::Backup(backup) if backup.session.session().peer == node) {
             self.with_backup(BackupSession::on_closed);
         }
     }
@@ -722,16 +546,14 @@ impl Driver {
         if is_unpaired && !entry.paired && entry.backup.0 != 0 {
             self.step(Event::Pair);
         }
-        if self.attached_session().is_some_and(|current| Some(current.peer) != self.peer()) {
-            // An operator removed the backup from the pair.
-            self.with_replicated(ReplicatedJournal::on_closed);
-        }
+        // An operator may have removed the backup from the pair.
+        self.close_attached_session_if(|peer| Some(peer) != self.peer());
         self.retry_discovery();
     }
 
     /// Fires the discovery timer early, because an active node may have become available.
     fn retry_discovery(&mut self) {
-        if self.backup.is_none()
+        if matches!(self.role, Role::Closed)
             && self.is_discovering()
             && self.timers.remove(&Timer::Discovery).is_some()
         {

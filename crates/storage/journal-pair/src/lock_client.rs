@@ -19,7 +19,8 @@ use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use runtime::lease_clock;
+
+use crate::active::PairContext;
 
 /// Client for the lock and register of one journal. Does not retry requests.
 #[derive(Debug)]
@@ -27,7 +28,7 @@ pub(crate) struct LockClient {
     metadata: Arc<MetadataStore>,
     id: Name,
     local: NodeBoot,
-    lease_duration: Millis,
+    pub(crate) lease_duration: Millis,
     attempts: AtomicU64,
     /// The incarnation of the register, if this client creates it.
     incarnation: u64,
@@ -35,12 +36,9 @@ pub(crate) struct LockClient {
 
 impl LockClient {
     /// Creates a client for the journal with UID `id`.
-    pub(crate) fn new(
-        metadata: Arc<MetadataStore>,
-        id: Name,
-        local: NodeBoot,
-        lease_duration: Millis,
-    ) -> Self {
+    pub(crate) fn new(cx: &PairContext, id: Name) -> Self {
+        let (metadata, local) = (Arc::clone(&cx.metadata), cx.local);
+        let lease_duration = Millis::from(cx.settings.lease);
         let (attempts, incarnation) = (AtomicU64::new(1), rand::random::<u64>());
         Self { metadata, id, local, lease_duration, attempts, incarnation }
     }
@@ -61,10 +59,8 @@ impl LockClient {
         self.metadata.state().lock(&self.id).is_some_and(|lock| lock.holder.is_none())
     }
 
-    /// Tries once to acquire the lock. Also returns the time from which a granted lease is
-    /// measured.
-    pub(crate) async fn acquire(&self) -> (Event, Millis) {
-        let sent_at = lease_clock::now();
+    /// Tries once to acquire the lock.
+    pub(crate) async fn acquire(&self) -> Event {
         let acquire = CoordinationCommand::Acquire {
             id: Name::clone(&self.id),
             node: self.local.node.0,
@@ -72,12 +68,11 @@ impl LockClient {
             attempt: self.attempts.fetch_add(1, Ordering::Relaxed),
             lease_ms: self.lease_duration.0,
         };
-        let event = match self.coordinate(acquire).await {
+        match self.coordinate(acquire).await {
             Some(CoordinationResult::Granted { token }) => Event::Acquired(FencingToken(token)),
             Some(CoordinationResult::Busy { .. }) => Event::LockBusy,
             _ => Event::Unavailable,
-        };
-        (event, sent_at)
+        }
     }
 
     /// Renews a lease. Returns `Some(false)` if the lease has ended, or `None` if the metadata

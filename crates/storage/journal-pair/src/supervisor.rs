@@ -19,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::active::PairContext;
 use crate::dir::{DirContents, FsJournalDir};
-use crate::driver::{Driver, DriverParams, Input};
+use crate::driver::{Driver, Input};
 use crate::lock_client::LockClient;
 use crate::storage::JournalDir;
 use crate::transport::PairTransport;
@@ -116,8 +116,7 @@ async fn start_driver(
 ) -> Result<DriverHandle, String> {
     // The local metadata may be stale after a restart. Catch up first, because a journal may be
     // served without the lock only if it has no register.
-    let (id, lease) = (cached.uid.clone(), model::time::Millis(0));
-    let lock_client = LockClient::new(Arc::clone(&cx.metadata), id, cx.local, lease);
+    let lock_client = LockClient::new(cx, cached.uid.clone());
     if lock_client.read(true).await == journal_activation::event::Event::Unavailable {
         return Err("no majority of the cluster is reachable".into());
     }
@@ -136,16 +135,9 @@ async fn start_driver(
         .map_err(|error| error.to_string())?
         .map_err(|error| format!("failed to open the journal directory: {error}"))?;
     let local_state = local_state(&state, &entry, local_id, &contents);
-    let (driver, inputs) = Driver::new(DriverParams {
-        cx: cx.clone(),
-        dir: Arc::new(dir),
-        entry,
-        uid,
-        local_state,
-        state_file_error: contents.state_file_error,
-        saved: contents.saved,
-    });
-    let sender = driver.sender();
+    let (driver, inputs) =
+        Driver::new(cx.clone(), Arc::new(dir), &entry, uid, local_state, contents);
+    let sender = driver.sender.clone();
     cx.pairs.register(uid, sender.clone());
     let task = critical_task::spawn_critical("journal driver", &cx.failed, driver.run(inputs));
     Ok(DriverHandle { sender, task })

@@ -16,11 +16,10 @@ use journal_activation::status::{CopyAmendment, JournalState};
 use queue_shard::command;
 use runtime::task;
 use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
 
 use crate::dir::DirContents;
 use crate::driver::report::describe_phase;
-use crate::driver::{Driver, Input, join, settings};
+use crate::driver::{Driver, Input, settings};
 use crate::storage::JournalDir;
 use crate::supervisor;
 
@@ -80,7 +79,7 @@ impl Driver {
         request: Option<(CopyAmendment, oneshot::Sender<AmendResult>)>,
     ) {
         let (amendment, reply_tx) = request.unzip();
-        let close_task = self.stop_machine();
+        self.stop_machine();
         let target = match amendment {
             Some(CopyAmendment::Adopt { may_skip_merge, .. }) => {
                 self.open_merge_for_adoption(may_skip_merge)
@@ -89,9 +88,7 @@ impl Driver {
         };
         let (cx, name) = (self.cx.clone(), Arc::clone(&self.name));
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
-        // Stored as the close task so that shutdown waits for the amendment.
-        self.close_task = Some(task::spawn(async move {
-            join(close_task).await;
+        self.spawn_close(async move {
             let merged = match target {
                 Some(target) => target.receive_copy(cx, name, Bytes::new()).await,
                 None => Ok(()),
@@ -110,17 +107,16 @@ impl Driver {
                 command::send_reply(reply_tx, amended);
             }
             drop(sender.send(Input::Amended(contents)));
-        }));
+        });
     }
 
-    /// Stops the idle state machine. The returned task must finish before the files are changed.
-    pub(super) fn stop_machine(&mut self) -> Option<JoinHandle<()>> {
+    /// Stops the idle state machine. Change the files only through [`Self::spawn_close`].
+    pub(super) fn stop_machine(&mut self) {
         // Outstanding lock and register requests refer to the old copy.
         self.request_id += 1;
         self.timers.clear();
         self.merge.link = None;
         self.step(Event::Stop);
-        self.close_task.take()
     }
 
     /// Starts a new state machine from the directory contents.
@@ -138,10 +134,9 @@ impl Driver {
             }
         };
         let local_state =
-            supervisor::local_state(&self.cx.router.state(), &entry, self.local_id, &contents);
+            supervisor::local_state(&self.cx.router.state(), &entry, self.cx.local.node, &contents);
         self.machine = ActivationMachine::new(settings(&self.cx, &entry), local_state);
         self.state_file_error = contents.state_file_error;
-        self.previous_record = local_state.record;
         self.saved = contents.saved;
         self.start();
     }

@@ -15,7 +15,7 @@ use model::time::Millis;
 use runtime::{lease_clock, task};
 use tokio::sync::mpsc::{self, UnboundedSender};
 
-use crate::driver::{Driver, Input, deadline_after, join};
+use crate::driver::{Driver, Input, deadline_after};
 use crate::merge::{MergeSession, blocking};
 use crate::transport::{Kind, PairSession};
 
@@ -50,7 +50,7 @@ impl Driver {
     /// Offers a damaged copy to the primary.
     pub(super) fn offer_merge(&mut self) {
         if self.state_before_damage().is_some()
-            && let Some(entry) = self.entry().filter(|entry| entry.node != self.local_id)
+            && let Some(entry) = self.entry().filter(|entry| entry.node != self.cx.local.node)
         {
             self.merge.next_offer_at = deadline_after(OFFER_INTERVAL);
             let session = self.new_session(entry.node);
@@ -64,7 +64,7 @@ impl Driver {
         session: PairSession,
         message: Option<(Kind, Bytes)>,
     ) {
-        let is_copy_idle = self.active.is_none() && self.stop_waiters.is_empty();
+        let is_copy_idle = self.replicated().is_none() && self.stop_waiters.is_empty();
         if let Some((_, sender)) = self.merge.link.as_ref().filter(|link| link.0 == session) {
             match message {
                 Some(message) if is_copy_idle => drop(sender.send(message)),
@@ -98,13 +98,12 @@ impl Driver {
     fn merge_and_restart(&mut self, session: PairSession, expected: Bytes) {
         let Some(valid) = self.state_before_damage() else { return };
         self.merge.next_offer_at = deadline_after(RETRY_INTERVAL);
-        let close_task = self.stop_machine();
+        self.stop_machine();
         let (target, cx, name) =
             (self.open_merge(session), self.cx.clone(), Arc::clone(&self.name));
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
         tracing::warn!(journal = %name, "both copies are damaged; merging their intact records");
-        self.close_task = Some(task::spawn(async move {
-            join(close_task).await;
+        self.spawn_close(async move {
             let result = target.receive_copy(cx, Arc::clone(&name), expected).await;
             let contents = blocking(move || {
                 if let Err(error) = result.and_then(|()| dir.write_state(&valid)) {
@@ -114,7 +113,7 @@ impl Driver {
             })
             .await;
             drop(sender.send(Input::Amended(contents)));
-        }));
+        });
     }
 
     /// Opens a merge if the local copy is damaged. Without a link to the other node, the merge

@@ -37,20 +37,51 @@ impl CopyReport {
     }
 }
 
+/// What has been reported about the local copy.
+#[derive(Debug, Default)]
+pub(super) struct Reporter {
+    last_report: Option<CopyReport>,
+    last_diagnostic: Option<Diagnostic>,
+    /// The classification of the copy when it became a candidate.
+    candidate: Option<CopyClass>,
+    pub(super) counts: CopyCounters,
+}
+
+impl Reporter {
+    fn count(&mut self, diagnostic: Diagnostic) {
+        let counts = &mut self.counts;
+        match diagnostic {
+            Diagnostic::Candidate(class, _) => self.candidate = Some(class),
+            Diagnostic::Incremented(_, IncrementCause::Activation) => {
+                counts.activations += 1;
+                match self.candidate.take() {
+                    Some(CopyClass::InSyncOwnClaim) => counts.own_claim_repairs += 1,
+                    Some(CopyClass::InSyncPeerClaim) => counts.peer_claim_repairs += 1,
+                    _ => {}
+                }
+            }
+            Diagnostic::Incremented(_, IncrementCause::BackupLost) => counts.backups_lost += 1,
+            Diagnostic::TakingOver(_) => counts.takeovers += 1,
+            Diagnostic::LeaseExpired => counts.leases_lost += 1,
+            Diagnostic::InSync(_) => counts.initial_syncs += 1,
+            _ => {}
+        }
+    }
+}
+
 impl Driver {
     pub(super) fn publish_report(&mut self) {
         let local_state = *self.machine.local();
-        let backlog =
-            self.active.as_ref().map(|active| active.replicated.backlog()).unwrap_or_default();
+        let backlog = self.replicated().map(|replicated| replicated.backlog()).unwrap_or_default();
         let (state, mut reason) = describe_phase(self.machine.phase());
         if let (Phase::Active { .. }, Some((_, error))) = (self.machine.phase(), &self.read_failure)
         {
             reason = Some(error.clone());
         }
-        if self.is_discovering() && self.disk_full_until.is_some() {
+        if self.is_discovering() && self.sync_retry.is_disk_full() {
             reason = Some("not enough disk space for a copy".to_owned());
         }
-        if self.is_lease_lapsed {
+        if self.lease.is_lapsed {
             reason = Some("paused until the cluster renews the lease".to_owned());
         }
         let record = local_state.record;
@@ -75,22 +106,22 @@ impl Driver {
                 incarnation: record.incarnation.map(|id| format!("{:016x}", id.0)),
                 empty: local_state.is_empty,
                 initial_member: local_state.is_initial_member,
-                counts: self.counts,
+                counts: self.reporter.counts,
                 saved: self.saved.clone(),
                 ..JournalCopy::default()
             },
             unacked_since: backlog.unacked_since,
-            leased_until: self.lease.as_ref().map(|(_, lease)| lease.expires_at()),
+            leased_until: self.lease.expires_at(),
         };
-        if self.last_report.as_ref() != Some(&report) {
+        if self.reporter.last_report.as_ref() != Some(&report) {
             self.cx.pairs.report(self.uid, report.clone());
-            self.last_report = Some(report);
+            self.reporter.last_report = Some(report);
         }
     }
 
     pub(super) fn log_diagnostic(&mut self, diagnostic: Diagnostic) {
-        update_counts(&mut self.counts, &mut self.candidate, diagnostic);
-        let is_repeat = self.last_diagnostic.replace(diagnostic) == Some(diagnostic);
+        self.reporter.count(diagnostic);
+        let is_repeat = self.reporter.last_diagnostic.replace(diagnostic) == Some(diagnostic);
         let journal = &self.name;
         match diagnostic {
             // The request is retried five times per second, so log only once.
@@ -114,29 +145,6 @@ impl Driver {
             | Diagnostic::InSync(_)
             | Diagnostic::FailbackNotAllowed => tracing::info!(%journal, "{diagnostic}"),
         }
-    }
-}
-
-fn update_counts(
-    counts: &mut CopyCounters,
-    candidate: &mut Option<CopyClass>,
-    diagnostic: Diagnostic,
-) {
-    match diagnostic {
-        Diagnostic::Candidate(class, _) => *candidate = Some(class),
-        Diagnostic::Incremented(_, IncrementCause::Activation) => {
-            counts.activations += 1;
-            match candidate.take() {
-                Some(CopyClass::InSyncOwnClaim) => counts.own_claim_repairs += 1,
-                Some(CopyClass::InSyncPeerClaim) => counts.peer_claim_repairs += 1,
-                _ => {}
-            }
-        }
-        Diagnostic::Incremented(_, IncrementCause::BackupLost) => counts.backups_lost += 1,
-        Diagnostic::TakingOver(_) => counts.takeovers += 1,
-        Diagnostic::LeaseExpired => counts.leases_lost += 1,
-        Diagnostic::InSync(_) => counts.initial_syncs += 1,
-        _ => {}
     }
 }
 
@@ -197,7 +205,7 @@ mod tests {
 
     #[test]
     fn self_repair_is_counted_on_activation() {
-        let (mut counts, mut candidate) = (CopyCounters::default(), None);
+        let mut reporter = Reporter::default();
         let sequence = ActivationSequence::ZERO.next();
         let activated = Diagnostic::Incremented(sequence, IncrementCause::Activation);
         for diagnostic in [
@@ -205,8 +213,8 @@ mod tests {
             activated,
             activated,
         ] {
-            update_counts(&mut counts, &mut candidate, diagnostic);
+            reporter.count(diagnostic);
         }
-        assert_eq!((counts.own_claim_repairs, counts.activations), (1, 2));
+        assert_eq!((reporter.counts.own_claim_repairs, reporter.counts.activations), (1, 2));
     }
 }

@@ -7,6 +7,7 @@ use queue_shard::command;
 use tokio::sync::oneshot;
 
 use crate::driver::Driver;
+use crate::transport::PairSession;
 
 /// `Ok(true)` after a switchover, or `Ok(false)` if the journal was not active on this node.
 pub type SwitchoverResult = Result<bool, SwitchoverError>;
@@ -25,39 +26,45 @@ pub enum SwitchoverError {
 /// How long the primary must be in sync before failback.
 const FAILBACK_DELAY: Millis = Millis(1000);
 
+/// The switchover that is running or due.
+#[derive(Debug, Default)]
+pub(super) struct Switchover {
+    /// The backup that takes over, from the start of the close until the lock is released or the
+    /// close hangs.
+    pub(super) successor: Option<PairSession>,
+    /// The requests that wait for the outcome. A shutdown or failback has none.
+    waiters: Vec<oneshot::Sender<SwitchoverResult>>,
+    /// Since when the primary has been eligible for failback.
+    failback_since: Option<Millis>,
+}
+
 impl Driver {
     /// Switches the journal over to its backup, if it is active on this node.
     pub(super) fn switch_over(&mut self, reply_tx: oneshot::Sender<SwitchoverResult>) {
-        match self.machine.phase() {
+        let result = match self.machine.phase() {
             Phase::Active { mode: ActiveMode::Replicated { .. }, .. } => {
-                self.switchover_waiters.push(reply_tx);
-                self.step(Event::StepDown { rejoin: true });
+                self.switchover.waiters.push(reply_tx);
+                return self.step(Event::StepDown { rejoin: true });
             }
-            Phase::Active { .. } | Phase::Incrementing { .. } if self.peer().is_some() => {
-                command::send_reply(reply_tx, Err(SwitchoverError::NotInSync));
-            }
-            Phase::Active { .. }
-            | Phase::Incrementing { .. }
-            | Phase::Unpaired { .. }
-            | Phase::Pairing(_) => {
-                command::send_reply(reply_tx, Err(SwitchoverError::NoBackup));
-            }
+            Phase::Active { .. } | Phase::Incrementing { .. } => match self.peer() {
+                Some(_) => Err(SwitchoverError::NotInSync),
+                None => Err(SwitchoverError::NoBackup),
+            },
+            Phase::Unpaired { .. } | Phase::Pairing(_) => Err(SwitchoverError::NoBackup),
             // The journal is not active on this node.
-            _ => command::send_reply(reply_tx, Ok(false)),
-        }
+            _ => Ok(false),
+        };
+        command::send_reply(reply_tx, result);
     }
 
     /// Replies to the switchover waiters once the outcome is known.
     pub(super) fn check_switchover(&mut self) {
-        if self.switchover_waiters.is_empty() {
-            return;
-        }
         let result = match self.machine.phase() {
             Phase::Closing { .. } => return,
             Phase::AwaitingSuccessor { .. } => Ok(true),
             _ => Err(SwitchoverError::BackupLost),
         };
-        for reply_tx in self.switchover_waiters.drain(..) {
+        for reply_tx in self.switchover.waiters.drain(..) {
             command::send_reply(reply_tx, result);
         }
     }
@@ -65,22 +72,20 @@ impl Driver {
     /// Starts failback once the primary has been in sync for [`FAILBACK_DELAY`] and accepts
     /// queues.
     pub(super) fn check_failback(&mut self, now: Millis) {
-        let is_pending = matches!(
-            self.machine.phase(),
-            Phase::Active { mode: ActiveMode::Replicated { failback: true }, .. }
-        );
-        if !is_pending {
-            self.failback_since = None;
+        let Phase::Active { mode: ActiveMode::Replicated { failback: true }, .. } =
+            self.machine.phase()
+        else {
+            self.switchover.failback_since = None;
             return;
-        }
-        let since = *self.failback_since.get_or_insert(now);
+        };
+        let since = *self.switchover.failback_since.get_or_insert(now);
         let peer = self.peer().filter(|node| self.cx.transport.is_up(*node));
         let state = self.cx.router.state();
         let accepts_queues =
             peer.and_then(|node| state.node(node)).is_some_and(|node| node.accepts_new_queues());
         if accepts_queues && since.0 + FAILBACK_DELAY.0 <= now.0 {
-            self.failback_since = None;
-            self.counts.failbacks += 1;
+            self.switchover.failback_since = None;
+            self.reporter.counts.failbacks += 1;
             self.step(Event::BackupAnnounced);
         }
     }

@@ -8,13 +8,15 @@ use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::{Lsn, Op};
 use journal_activation::copy_state::{CopyState, StateRecord};
+use journal_activation::lease::Lease;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
-use model::id::{KeyspaceId, Seq};
+use model::id::{KeyspaceId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
 
 use super::*;
+use crate::driver::backup::{BackupRole, Stage};
 use crate::fixture::{NullTransport, isolated_pair_context, state_with_pair};
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
@@ -208,24 +210,20 @@ impl Fixture {
         };
         let local = NodeBoot { node: LOCAL, boot: 1 };
         let uid = JournalUid(7);
-        let (driver, inputs) = Driver::new(DriverParams {
-            cx: isolated_pair_context(local, Arc::new(Stub)),
-            dir: Arc::new(dir),
-            entry: Arc::new(JournalEntry {
-                name: "orders".into(),
-                uid: uid.to_string().into(),
-                node: PEER,
-                backup: LOCAL,
-                paired: true,
-                active: None,
-                term: 0,
-                last_adopted_queue: None,
-            }),
-            uid,
-            local_state,
-            state_file_error: None,
-            saved: Vec::new(),
-        });
+        let cx = isolated_pair_context(local, Arc::new(Stub));
+        let entry = JournalEntry {
+            name: "orders".into(),
+            uid: uid.to_string().into(),
+            node: PEER,
+            backup: LOCAL,
+            paired: true,
+            active: None,
+            term: 0,
+            last_adopted_queue: None,
+        };
+        let LocalState { record, is_empty, .. } = local_state;
+        let contents = DirContents { record, state_file_error: None, is_empty, saved: Vec::new() };
+        let (driver, inputs) = Driver::new(cx, Arc::new(dir), &entry, uid, local_state, contents);
         Self { driver, inputs, steps, resume, open_error, write_error, saved }
     }
 
@@ -233,7 +231,9 @@ impl Fixture {
     fn register(&mut self, id: u64) {
         let session = PairSession { journal: JournalUid(7), peer: PEER, id };
         let transport = Arc::new(Stub);
-        self.driver.backup = Some(BackupSession::register(session, transport, &mut Vec::new()));
+        let session = BackupSession::register(session, transport, &mut Vec::new());
+        let record = self.driver.machine.local().record;
+        self.driver.role = Role::Backup(BackupRole::new(session, record));
     }
 
     /// Adds the pair to the metadata, which makes the other node known.
@@ -271,9 +271,9 @@ impl Fixture {
 
     /// Returns how many saved copies remain after a check at `now`.
     async fn prune(&mut self, now: Millis) -> usize {
-        self.driver.next_prune_at = Millis(0);
+        self.driver.pruning.not_before = Millis(0);
         self.driver.check_saved_copies(now);
-        while self.driver.next_prune_at > now {
+        while self.driver.pruning.not_before > now {
             let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
             if let Input::SavedCopies(saved) = input {
                 self.driver.saved = saved;
@@ -294,10 +294,10 @@ impl Fixture {
 
     /// Waits for the reset task and passes its result to the driver.
     async fn wait_for_reset(&mut self) {
-        while self.driver.reset_task.is_some() {
+        while matches!(self.driver.backup_stage(), Some(Stage::Resetting(_))) {
             let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
-            if let Input::CopyReset(generation) = input {
-                self.driver.on_copy_reset(generation).await;
+            if matches!(input, Input::Opened(_)) {
+                self.driver.handle_input(input).await;
             }
         }
     }
@@ -416,13 +416,14 @@ async fn full_disk_postpones_initial_sync() {
     *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
     fixture.finish_reset().await;
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
-    assert!(fixture.driver.backup.is_none(), "the session has ended");
+    assert!(matches!(fixture.driver.role, Role::Closed), "the session has ended");
     fixture.driver.step(Event::Read(view()));
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
     assert!(
-        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+        matches!(fixture.driver.role, Role::Closed)
+            && fixture.driver.timers.contains_key(&Timer::Discovery)
     );
-    let report = fixture.driver.last_report.as_ref().unwrap();
+    let report = &fixture.driver.cx.pairs.reports()[&JournalUid(7)];
     assert_eq!(report.copy.reason.as_deref(), Some("not enough disk space for a copy"));
 }
 
@@ -439,8 +440,10 @@ async fn failed_copy_reset_stops_node() {
 async fn disk_filling_during_sync_delays_retry() {
     let mut fixture = syncing_fixture();
     fixture.finish_reset().await;
-    let listener = fixture.driver.backup_listener.clone().unwrap();
-    journal::listener::Listener::on_full(&*listener, true);
+    let Some(Stage::Receiving { listener, .. }) = fixture.driver.backup_stage() else {
+        panic!("the copy is not open")
+    };
+    journal::listener::Listener::on_full(&**listener, true);
     assert!(!fixture.driver.cx.alarms.blocks_all(), "a full backup does not block publishers");
     // The active node times out the backup.
     fixture.driver.step(Event::ActiveLost);
@@ -449,9 +452,10 @@ async fn disk_filling_during_sync_delays_retry() {
     fixture.driver.step(Event::Read(view()));
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Discovering));
     assert!(
-        fixture.driver.backup.is_none() && fixture.driver.timers.contains_key(&Timer::Discovery)
+        matches!(fixture.driver.role, Role::Closed)
+            && fixture.driver.timers.contains_key(&Timer::Discovery)
     );
-    let report = fixture.driver.last_report.as_ref().unwrap();
+    let report = &fixture.driver.cx.pairs.reports()[&JournalUid(7)];
     assert_eq!(report.copy.reason.as_deref(), Some("not enough disk space for a copy"));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
 }
@@ -488,7 +492,7 @@ async fn saved_copies_expire_after_a_day_in_sync_unless_unlimited() {
     let (mut fixture, start) = (syncing_fixture(), lease_clock::now());
     fixture.finish_reset().await;
     fixture.set_saved_copies(2);
-    let day = |number: u64| start + Millis(number * backup::SAVED_COPY_LIFETIME.0);
+    let day = |number: u64| start + Millis(number * disk_space::SAVED_COPY_LIFETIME.0);
     assert_eq!([fixture.prune(day(0)).await, fixture.prune(day(1)).await], [2, 2]);
     complete_sync(&mut fixture);
     assert_eq!(fixture.prune(day(1)).await, 2);
@@ -508,7 +512,7 @@ async fn sync_that_runs_out_of_space_removes_the_newest_saved_copy_last() {
     fixture.add_peer();
     for remaining in [1, 1, 0] {
         if remaining == 0 {
-            fixture.driver.on_peer_verified();
+            fixture.driver.sync_retry.on_peer_verified();
         }
         fixture.finish_reset().await;
         fixture.driver.step(Event::Read(view()));
@@ -519,7 +523,8 @@ async fn sync_that_runs_out_of_space_removes_the_newest_saved_copy_last() {
     }
     *fixture.open_error.lock() = None;
     fixture.finish_reset().await;
-    assert!(fixture.driver.backup_listener.is_some() && fixture.driver.disk_full_until.is_none());
+    assert!(matches!(fixture.driver.backup_stage(), Some(Stage::Receiving { .. })));
+    assert!(!fixture.driver.sync_retry.is_disk_full());
     complete_sync(&mut fixture);
 }
 
@@ -547,16 +552,14 @@ async fn state_write_is_retried_on_full_disk() {
         fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
         assert_eq!(*fixture.driver.machine.phase(), phase, "the state machine waits");
         fixture.driver.tick();
-        let (_, retry_at) = fixture.driver.deferred_state_write.unwrap();
-        assert!(retry_at > lease_clock::now() && retry_at.0 < u64::MAX, "the retry is delayed");
-        fixture.driver.deferred_state_write =
-            fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+        let retry_at = fixture.driver.deferred_write.unwrap().retry_at;
+        assert!(retry_at.is_some_and(|at| at > lease_clock::now()), "the retry is delayed");
+        fixture.driver.deferred_write.as_mut().unwrap().retry_at = Some(Millis(0));
         fixture.driver.tick();
     }
     fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
     *fixture.write_error.lock() = None;
-    fixture.driver.deferred_state_write =
-        fixture.driver.deferred_state_write.map(|(record, _)| (record, Millis(0)));
+    fixture.driver.deferred_write.as_mut().unwrap().retry_at = Some(Millis(0));
     fixture.driver.tick();
     fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Syncing));
@@ -578,7 +581,7 @@ async fn saved_copies_make_room_for_the_state_file() {
 async fn stale_copy_makes_room_for_the_state_file_while_the_other_node_is_active() {
     let mut fixture = accepted_fixture();
     let is_deferred = |input: &Input| matches!(input, Input::StateWriteDeferred(_));
-    let retry = |driver: &Driver| driver.spawn_state_write(driver.deferred_state_write.unwrap().0);
+    let retry = |driver: &Driver| driver.spawn_state_write(driver.deferred_write.unwrap().record);
     *fixture.write_error.lock() = Some(io::ErrorKind::StorageFull);
     fixture.driver.step(Event::Read(view()));
     fixture.handle_next_input(is_deferred).await;
@@ -588,8 +591,10 @@ async fn stale_copy_makes_room_for_the_state_file_while_the_other_node_is_active
     }
     fixture.add_peer();
     assert_eq!(fixture.driver.room_to_make(), None, "the active copy may need a repair");
-    fixture.driver.on_peer_verified();
-    fixture.driver.failed_syncs = 1;
+    // Start again from the first failure.
+    fixture.driver.sync_retry = disk_space::SyncRetry::default();
+    fixture.driver.postpone_sync();
+    fixture.driver.sync_retry.on_peer_verified();
     retry(&fixture.driver);
     fixture.handle_next_input(is_deferred).await;
     retry(&fixture.driver);
@@ -632,13 +637,12 @@ async fn lapsed_lease_pauses_shard_until_renewed_or_given_up() {
     use std::task::{Context, Poll, Waker};
 
     let mut driver = Fixture::new(stale_state()).driver;
-    let (token, duration) = (FencingToken(1), driver.lease_duration);
-    let lease = Lease::new(duration, Millis(0));
-    driver.lease = Some((token, lease));
-    driver.deadline.grant(lease.expires_at());
+    let (token, duration) = (FencingToken(1), driver.lock_client.lease_duration);
+    driver.lease.on_acquired(token, duration, Millis(0));
+    driver.lease.deadline.grant(driver.lease.expires_at().unwrap());
     let check = |driver: &mut Driver, now| {
         driver.check_lease(Millis(now));
-        driver.deadline.poll_valid(&Context::from_waker(Waker::noop()), Millis(now))
+        driver.lease.deadline.poll_valid(&Context::from_waker(Waker::noop()), Millis(now))
     };
     assert_eq!(check(&mut driver, 2000), Poll::Pending);
     driver.on_renew_response(token, Millis(2000), Some(true));
@@ -655,7 +659,8 @@ async fn inbox_is_bounded_while_the_shard_is_not_started_or_paused() {
 
     for is_started in [false, true] {
         let fixture = Fixture::new(stale_state());
-        let Driver { cx, uid, name, dir, io_progress, deadline, sender, .. } = &fixture.driver;
+        let Driver { cx, uid, name, dir, io_progress, sender, .. } = &fixture.driver;
+        let deadline = &fixture.driver.lease.deadline;
         fixture.resume();
         let (lease, sender) = (Arc::clone(deadline), sender.clone());
         let opened = ActiveJournal::open(cx, *uid, name, &**dir, io_progress, lease, sender);

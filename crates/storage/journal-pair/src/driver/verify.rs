@@ -6,17 +6,14 @@ use std::time::Duration;
 
 use metadata::objects::Name;
 use model::id::{QueueId, Seq};
-use model::time::Millis;
-use runtime::{lease_clock, task};
+use runtime::task;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::driver::{Driver, deadline_after};
+use crate::driver::Driver;
 use crate::replicated_journal::reader::Reader;
 use crate::transport::{Kind, PairSession};
 
-/// How long the backup relies on a verification.
-const VALIDITY: Millis = Millis(5 * 60 * 1000);
 /// How long the backup's requests are ignored after a verification has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -31,19 +28,10 @@ pub enum VerifyError {
     Files(String),
 }
 
-/// The verification that a backup requests when it lacks the space for a second copy.
-#[derive(Debug, Default)]
-pub(super) struct VerifyState {
-    /// On the active node, the task that answers the request.
-    task: Option<JoinHandle<()>>,
-    /// On the backup, until when the old copy may be deleted.
-    valid_until: Millis,
-}
-
 impl Driver {
     /// Reads every message, and repairs those that an attached backup can supply.
     fn verify(&self) -> impl Future<Output = Result<(), VerifyError>> + use<> {
-        let reader = self.active.as_ref().map(|active| Reader::new(&active.replicated));
+        let reader = self.replicated().map(Reader::new);
         let (router, name) = (Arc::clone(&self.cx.router), Arc::clone(&self.name));
         async move {
             let mut reader = reader.ok_or(VerifyError::NotServed)?;
@@ -72,14 +60,15 @@ impl Driver {
         });
     }
 
-    /// Answers [`Kind::Verify`] if the copy is intact.
+    /// Answers [`Kind::Verify`] if the copy is intact. A backup sends it when it lacks the space
+    /// for a second copy.
     pub(super) fn verify_for_backup(&mut self, session: PairSession) {
-        if !self.verification.task.as_ref().is_none_or(JoinHandle::is_finished) {
+        if !self.verify_task.as_ref().is_none_or(JoinHandle::is_finished) {
             return;
         }
         let verification = self.verify();
         let (transport, name) = (Arc::clone(&self.cx.transport), Arc::clone(&self.name));
-        self.verification.task = Some(task::spawn(async move {
+        self.verify_task = Some(task::spawn(async move {
             match verification.await {
                 Ok(()) => {
                     transport.send(session.peer, Kind::Verified.encode(session, &[]));
@@ -95,27 +84,5 @@ impl Driver {
                 }
             }
         }));
-    }
-
-    /// Asks the active node to verify its copy, unless it has recently done so.
-    pub(super) fn request_verification(&self) {
-        if let Some(peer) = self.peer().filter(|_| !self.is_peer_verified()) {
-            self.cx.transport.send(peer, Kind::Verify.encode(self.new_session(peer), &[]));
-        }
-    }
-
-    pub(super) fn on_peer_verified(&mut self) {
-        if self.failed_syncs > 0 {
-            self.verification.valid_until = deadline_after(VALIDITY);
-        }
-    }
-
-    /// A verification applies only to the initial sync for which it was requested.
-    pub(super) fn reset_failed_syncs(&mut self) {
-        (self.failed_syncs, self.verification.valid_until) = (0, Millis(0));
-    }
-
-    pub(super) fn is_peer_verified(&self) -> bool {
-        lease_clock::now() < self.verification.valid_until
     }
 }

@@ -27,41 +27,38 @@ impl Driver {
     /// missed.
     pub(super) fn check_watchdog(&mut self, now: Millis) {
         let phase = *self.machine.phase();
-        let progress = match phase {
+        let backup_timeout = Millis::from(self.cx.settings.backup_timeout);
+        let (operation, io_count, timeout) = match phase {
             // Recovery progress is measured by completed I/O.
-            Phase::Loading(_) => Some((phase, self.io_progress.count())),
+            Phase::Loading(_) => {
+                let timeout = LOAD_STALL_TIMEOUT.max(backup_timeout);
+                ("loading the queues", self.io_progress.count(), timeout)
+            }
             Phase::Incrementing {
                 step: IncrementStep::WriteFile | IncrementStep::RepairFile,
                 ..
+            } => ("writing the state file", 0, backup_timeout),
+            Phase::Closing { token: Some(_), .. } => ("closing the queues", 0, backup_timeout),
+            _ => {
+                self.watchdog = DiskWatchdog::default();
+                return;
             }
-            | Phase::Closing { token: Some(_), .. } => Some((phase, 0)),
-            _ => None,
         };
+        let progress = Some((phase, io_count));
         if self.watchdog.progress != progress {
             self.watchdog = DiskWatchdog { progress, since: now, is_hung: false };
             return;
         }
-        let backup_timeout = self.limits.backup_timeout;
-        let timeout = match phase {
-            Phase::Loading(_) => LOAD_STALL_TIMEOUT.max(backup_timeout),
-            _ => backup_timeout,
-        };
-        if progress.is_none() || self.watchdog.is_hung || now.0 < self.watchdog.since.0 + timeout.0
-        {
+        if self.watchdog.is_hung || now < self.watchdog.since + timeout {
             return;
         }
         self.watchdog.is_hung = true;
-        let operation = match phase {
-            Phase::Loading(_) => "loading the queues",
-            Phase::Closing { .. } => "closing the queues",
-            _ => "writing the state file",
-        };
         tracing::warn!(
             journal = %self.name, operation,
             "disk is making no progress; letting the lease expire so that the other copy can \
              take over"
         );
-        if let Some(successor) = self.successor.take() {
+        if let Some(successor) = self.switchover.successor.take() {
             // The in-sync successor is waiting for a switchover that cannot complete. End the
             // session so that it takes over.
             self.cx.transport.send(successor.peer, successor.encode_end());
