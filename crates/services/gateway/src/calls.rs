@@ -28,6 +28,7 @@ use runtime::memory::{Pool, Reservation};
 use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
+use crate::phase::Phase;
 use crate::{Gateway, VhostSession, reply_to, revocation, stream, timeout_error};
 
 /// RabbitMQ's limit for a consumer of a quorum queue that acknowledges and has no prefetch count.
@@ -53,7 +54,7 @@ pub(crate) fn max_consumers(pool: &Pool) -> u64 {
 impl Gateway {
     /// Reserves memory for a consumer or channel. Returns `None` if the virtual host has no more.
     pub(super) fn reserve_consumer_memory(&self, bytes: u64) -> Result<Option<Reservation>, Error> {
-        let VhostSession { state, vhost, .. } = self.session()?;
+        let VhostSession { state, vhost, .. } = self.phase.session()?;
         let pool = &self.cx.memory.consumers;
         let share = pool.share(vhost);
         let limit = (state.vhost_limit(vhost, VhostLimit::MaxStorageBytes))
@@ -161,28 +162,28 @@ impl Gateway {
     /// The 404 error for a queue that its shard cannot find: either the queue was deleted after
     /// this connection's metadata snapshot was taken, or its home node is down.
     pub(super) fn queue_not_found_error(&self, queue: &str) -> Error {
-        if let Some(session) = &self.session
+        if let Some(session) = self.phase.as_open()
             && let Some(record) = session.state.queue(&session.vhost, queue)
             && self.cx.router.state().queue_by_id(record.id).is_some()
             && (record.is_paired() || self.is_home_down(record))
         {
             return self.home_down_error(record);
         }
-        let vhost = self.session.as_ref().map_or("", |session| &session.vhost);
+        let vhost = self.phase.as_open().map_or("", |session| &session.vhost);
         Error::not_found(format!("no queue '{queue}' in vhost '{vhost}'"))
     }
 
     /// Checks read permission and exclusive ownership, and returns the queue.
     async fn check_readable(&mut self, queue: &str) -> Result<Arc<Queue>, Error> {
         let id = self.id();
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         session.authorize(|access| state.check_use_queue(vhost, queue, Some(id), access)).await
     }
 
     /// Checks that a request may continue after it has waited for its queue.
     pub(super) async fn reauthorize(&mut self, right: Right, queue: &str) -> Result<(), Error> {
         self.refresh_metadata();
-        let VhostSession { principal, access, .. } = self.session()?;
+        let VhostSession { principal, access, .. } = self.phase.session()?;
         principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await?;
         self.check_not_abandoned(queue)
     }
@@ -219,15 +220,9 @@ impl Gateway {
         Ok(queue)
     }
 
-    /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
     fn consumer_timeout(&mut self, queue: QueueId) -> Option<Millis> {
-        if self.last_timeout.is_none_or(|(cached, _)| cached != queue) {
-            let state = &self.session.as_ref()?.state;
-            let queue_timeout = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
-            let default_timeout = self.cx.metadata_store.local_node.consumer_timeout;
-            self.last_timeout = Some((queue, queue_timeout.or(default_timeout)));
-        }
-        self.last_timeout?.1
+        let Phase::Open(session) = &mut self.phase else { return None };
+        session.consumer_timeout(queue, self.cx.metadata_store.local_node.consumer_timeout)
     }
 
     async fn get(
@@ -261,7 +256,7 @@ impl Gateway {
                 Ok(Reply::Get(None))
             }
             QueueReply::SingleActive => {
-                let vhost = &self.session()?.vhost;
+                let vhost = &self.phase.session()?.vhost;
                 let text = format!(
                     "cannot obtain access to queue '{queue}' in vhost '{vhost}'. basic.get \
                      operations are not supported by queues with single active consumer"
@@ -310,7 +305,7 @@ impl Gateway {
             }
             stream::convert_start_time(&mut consume.arguments);
         }
-        let session = self.session()?;
+        let session = self.phase.session()?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
             Some(value) => arguments::as_integer(value).ok_or_else(|| {
@@ -432,7 +427,7 @@ impl Gateway {
 
     /// Registers a direct reply-to consumer. Each channel can have at most one.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
-        let access = &self.session()?.access;
+        let access = &self.phase.session()?.access;
         access.check_not_revoked()?;
         let vhost = access.vhost_incarnation;
         if !consume.no_ack {

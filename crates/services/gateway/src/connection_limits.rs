@@ -130,7 +130,7 @@ impl LocalCounts {
     }
 }
 
-/// Admits local connections and channels, and reports their counts to peers.
+/// Limits local connections and channels, and reports their counts to peers.
 #[derive(Debug)]
 pub struct ConnectionLimits {
     cluster: Arc<Cluster>,

@@ -81,7 +81,7 @@ impl Gateway {
     }
 
     pub(super) async fn exchange_declare(&mut self, declare: ExchangeDeclare) -> Result<(), Error> {
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         if declare.passive {
             session
                 .authorize(|access| state.check_passive_exchange(vhost, &declare.exchange, access))
@@ -115,7 +115,7 @@ impl Gateway {
         exchange: String,
         if_unused: bool,
     ) -> Result<(), Error> {
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         let existing = session
             .authorize(|access| state.check_delete_exchange(vhost, &exchange, if_unused, access))
             .await?;
@@ -133,7 +133,7 @@ impl Gateway {
             return Err(Error::new(code::ACCESS_REFUSED, text));
         }
         let id = self.id();
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         let name = Name::from(request.destination);
         let binding = Binding {
             vhost: Arc::clone(vhost),
@@ -170,7 +170,7 @@ impl Gateway {
         self.pending_counters.queues_declared += u64::from(!declare.passive);
         self.may_own_queues |= declare.exclusive;
         let id = self.id();
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         if declare.passive {
             let queue = session
                 .authorize(|access| {
@@ -212,7 +212,7 @@ impl Gateway {
 
     async fn create_or_touch(&mut self, command: &DeclareQueue) -> Result<Reply, Error> {
         loop {
-            let session @ VhostSession { state, .. } = self.session()?;
+            let session @ VhostSession { state, .. } = self.phase.session()?;
             let existing =
                 session.authorize(|access| state.check_declare_queue(command, access)).await?;
             let queue = if let Some(queue) = existing {
@@ -242,7 +242,7 @@ impl Gateway {
     /// that node can declare it again here. Should the node return, it cancels the queue's consumers.
     /// Returns whether the queue is gone.
     async fn release_name(&mut self, name: &str) -> Result<bool, Error> {
-        let VhostSession { state, vhost, .. } = self.session()?;
+        let VhostSession { state, vhost, .. } = self.phase.session()?;
         let queue = state.queue(vhost, name).filter(|queue| !queue.durable);
         let Some(queue) = queue.cloned() else { return Ok(false) };
         // The client may have noticed the failure before this node. Then the reply comes when it has.
@@ -253,7 +253,7 @@ impl Gateway {
         loop {
             // A node that has restarted deletes its temporary queues itself.
             self.refresh_metadata();
-            let is_gone = self.session()?.state.queue_by_id(queue.id).is_none();
+            let is_gone = self.phase.session()?.state.queue_by_id(queue.id).is_none();
             if is_gone || Instant::now() >= deadline {
                 return Ok(is_gone);
             }
@@ -277,7 +277,7 @@ impl Gateway {
                 _ => {}
             }
             self.refresh_metadata();
-            if self.session()?.state.queue_by_id(queue.id).is_none() {
+            if self.phase.session()?.state.queue_by_id(queue.id).is_none() {
                 return Ok(None);
             }
             if delay > MAX_RETRY_DELAY || self.is_home_down(queue) {
@@ -316,14 +316,14 @@ impl Gateway {
     /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.
     async fn declare_reply_to(&mut self, declare: &QueueDeclare) -> Result<Reply, Error> {
         let name = &declare.queue;
-        self.session()?.access.check_not_revoked()?;
+        self.phase.session()?.access.check_not_revoked()?;
         let exists = name == reply_to::PSEUDO_QUEUE_NAME
             || (self.may_reply_to(name) && self.cx.reply_to.has_consumer(name).await);
         if exists {
             let queue = declare.queue.clone();
             return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 1 });
         }
-        let vhost = &self.session()?.vhost;
+        let vhost = &self.phase.session()?.vhost;
         Err(Error::not_found(format!("no queue '{}' in vhost '{vhost}'", declare.queue)))
     }
 }

@@ -43,7 +43,7 @@ impl Gateway {
         if_empty: bool,
     ) -> Result<Reply, Error> {
         let id = self.id();
-        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
         let existing = session
             .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
             .await?;
@@ -108,7 +108,7 @@ impl Gateway {
 
     /// Waits until a queue that has stopped is no longer in the metadata, or runs again.
     pub(super) async fn wait_removed(&mut self, queue: &Queue) -> Result<(), Error> {
-        let term = self.session()?.state.term_of(queue);
+        let term = self.phase.session()?.state.term_of(queue);
         let lsn = tokio::select! {
             biased;
             lsn = self.cx.metadata_store.wait_removed(queue, term) => lsn,
@@ -140,7 +140,7 @@ impl Gateway {
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
         let reply = self.call_shard(queue, QueueCommand::Delete(DeleteConditions::UNUSED)).await?;
         if matches!(reply, QueueReply::Deleted(DeleteResult::Deleted(_)))
-            && let Some(queue) = self.session()?.state.queue_by_id(queue).cloned()
+            && let Some(queue) = self.phase.session()?.state.queue_by_id(queue).cloned()
         {
             // The cancellation has succeeded even if the removal takes longer.
             drop(self.wait_removed(&queue).await);

@@ -30,7 +30,7 @@ const TABLE_PREFIX_LEN: usize = 4;
 impl Gateway {
     /// Traces a publish if tracing is enabled for the virtual host.
     pub(super) fn trace_publish(&mut self, publish: &Publish, targets: &[Target]) {
-        let Some(session) = self.session.as_ref().filter(|session| session.is_traced) else {
+        let Some(session) = self.phase.as_open().filter(|session| session.is_traced) else {
             return;
         };
         let queues = targets.iter().filter_map(|target| session.state.queue_by_id(target.id));
@@ -44,7 +44,7 @@ impl Gateway {
     pub(super) fn trace_delivery(&mut self, delivery: &Delivery) {
         // A connection that only consumes would otherwise never see the tracing flag change.
         self.refresh_metadata();
-        let Some(session) = self.session.as_ref().filter(|session| session.is_traced) else {
+        let Some(session) = self.phase.as_open().filter(|session| session.is_traced) else {
             return;
         };
         let Some(queue) = session.state.queue_by_id(delivery.queue) else { return };
@@ -60,7 +60,7 @@ impl Gateway {
         channel: ChannelId,
         (name, value): (&str, AMQPValue),
     ) {
-        let Some(session) = self.session.as_ref().filter(|_| message.exchange() != TRACE_EXCHANGE)
+        let Some(session) = self.phase.as_open().filter(|_| message.exchange() != TRACE_EXCHANGE)
         else {
             return;
         };

@@ -22,8 +22,7 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
 use crate::context::GatewayContext;
-use crate::interceptors::Interceptors;
-use crate::{ClientEndpoint, Gateway};
+use crate::{ClientEndpoint, Gateway, Kind};
 
 /// The only channel of a [`LocalConnection`].
 pub const CHANNEL: ChannelId = 1;
@@ -86,7 +85,7 @@ impl LocalConnection {
             channel: ChannelStatus { number: CHANNEL, ..ChannelStatus::default() },
             mechanism: "",
         };
-        this.gateway.interceptors = Interceptors::default();
+        this.gateway.kind = Kind::InProcess { trusts_user_id: false };
         this.log_in(login).await?;
         this.gateway.open_vhost(vhost).await?;
         this.gateway.channel_open().await?;
@@ -103,7 +102,7 @@ impl LocalConnection {
                 self.gateway.authenticate(credentials, properties).await?;
             }
             LocalLogin::Trusted(user) => {
-                self.gateway.check_admission().await?;
+                self.gateway.wait_until_ready().await?;
                 self.gateway.client_name = Some(self.gateway.record.name.clone());
                 self.gateway.set_user(&user);
             }
@@ -121,7 +120,7 @@ impl LocalConnection {
     /// Accepts any `user_id` in published messages. Only for messages whose `user_id` this cluster
     /// has already checked.
     pub fn trust_user_id(&mut self) {
-        self.gateway.trusts_user_id = true;
+        self.gateway.kind = Kind::InProcess { trusts_user_id: true };
     }
 
     /// Performs a request and waits until its changes are durable.
@@ -195,12 +194,12 @@ impl LocalConnection {
     }
 
     fn status(&self) -> ConnectionStatus {
-        let Gateway { user, session, .. } = &*self.gateway;
+        let phase = &self.gateway.phase;
         let session = SessionStatus {
             protocol: AMQP_PROTOCOL.to_owned(),
             state: "running",
-            user: user.as_deref().unwrap_or_default().to_owned(),
-            vhost: session.as_ref().map(|session| session.vhost.to_string()).unwrap_or_default(),
+            user: phase.user().map(|user| user.name.to_string()).unwrap_or_default(),
+            vhost: phase.as_open().map(|session| session.vhost.to_string()).unwrap_or_default(),
             mechanism: self.mechanism,
             client_properties: self.client_properties(),
             frame_max: 0,

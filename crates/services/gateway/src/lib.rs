@@ -32,6 +32,7 @@ pub mod login;
 pub mod message_sizes;
 pub mod mqtt;
 mod pacing;
+mod phase;
 mod publish;
 mod queue_reaper;
 pub mod reply_to;
@@ -55,19 +56,13 @@ use client_api::status::{ClientProtocol, TlsPeer};
 use cluster::metadata_store::LocalNode;
 use futures_util::FutureExt as _;
 use journal::op::Lsn;
-use metadata::access::Access;
-use metadata::objects::Name;
 use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::{Location, Queue};
-use metadata::refusal::Refusal;
-use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
-use metadata::state::State;
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
-use model::time::Millis;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command, QueueOp, Settlement};
 use queue_shard::connection_handle::ConnectionHandle;
@@ -76,15 +71,14 @@ use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
-use runtime::task::AbortOnDrop;
 use tokio::time::Instant;
 
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
 use crate::context::GatewayContext;
 use crate::declare::changes_definitions;
-use crate::interceptors::Interceptors;
 use crate::pacing::PacedCommands;
+use crate::phase::{Phase, VhostSession};
 
 /// How the `connection_name` of a shovel starts, also that of RabbitMQ's.
 pub const SHOVEL_NAME_PREFIX: &str = "Shovel ";
@@ -110,27 +104,16 @@ struct StagedCommands {
     commands: Vec<Command>,
 }
 
-/// The virtual host that a connection has opened, with the user's permissions in it.
-#[derive(Debug)]
-struct VhostSession {
-    vhost: Name,
-    principal: Principal,
-    access: Access,
-    /// The metadata snapshot that `access` and `routes` were derived from.
-    state: Arc<State>,
-    routes: Arc<VhostRoutes>,
-    /// Whether firehose tracing is enabled for the virtual host.
-    is_traced: bool,
-}
-
-impl VhostSession {
-    /// Runs a check that needs the user's permissions.
-    async fn authorize<T>(
-        &self,
-        check: impl Fn(Option<&Access>) -> Result<T, Refusal>,
-    ) -> Result<T, Error> {
-        self.principal.authorize(&self.access, |access| check(Some(access))).await
-    }
+/// Whom a gateway serves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// A client with a socket.
+    Client,
+    /// A client [inside the node](in_process). It passes messages on unchanged, so interceptors do not
+    /// apply. With `trusts_user_id`, its messages may carry the `user_id` of any user.
+    InProcess { trusts_user_id: bool },
+    /// A management request or an MQTT will, which is not counted as a connection.
+    Admin,
 }
 
 /// The last cacheable routing result. Valid until the metadata snapshot changes.
@@ -147,19 +130,12 @@ const FREE_ROUTING_STEPS: usize = 200;
 
 /// Implements [`ClientSession`] for one client connection or management request.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Gateway {
     cx: Arc<GatewayContext>,
     handle: Arc<ConnectionHandle>,
     record: Arc<ConnectionRecord>,
-    /// Whether the node may check the login; `None` until that has been decided.
-    admission: Option<Result<(), Error>>,
-    user: Option<Name>,
-    /// Present if the user logged in with a token.
-    expiry_timer: Option<AbortOnDrop>,
-    /// Present if the HTTP backend authorises the user.
-    recheck_timer: Option<AbortOnDrop>,
-    session: Option<VhostSession>,
+    kind: Kind,
+    phase: Phase,
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
     staged_bytes: usize,
@@ -185,8 +161,6 @@ pub struct Gateway {
     is_current: bool,
     routes: RouteSet,
     last_route: CachedRoute,
-    /// The consumer timeout looked up last, so that polling does not match policies every time.
-    last_timeout: Option<(QueueId, Option<Millis>)>,
     /// The direct reply-to consumer of each channel, with its reply address.
     reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
     /// Present once an MQTT client has asked for its client ID.
@@ -205,29 +179,18 @@ pub struct Gateway {
     last_publisher: Option<ChannelId>,
     /// Replies are withheld until this LSN is durable.
     unsynced_lsn: Option<Lsn>,
-    /// Whether the gateway serves a management request, which is not counted as a connection.
-    internal: bool,
-    /// Whether messages may carry the `user_id` of any user.
-    trusts_user_id: bool,
-    /// Off for moves and shovels, which pass messages on unchanged.
-    interceptors: Interceptors,
     /// Whether an exclusive queue has been requested. Its declaration may still be pending.
     may_own_queues: bool,
-    /// Whether the connection has shut down cleanly and released its resources.
-    disconnected: bool,
     /// Number of requests that may have taken effect without this gateway handling their reply.
     pending_requests: u32,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
-    /// Counts this connection against the connection limits.
-    connection_permits: Vec<Permit>,
     /// The permits of the node and of the user, and the memory, for each open channel.
     channel_permits: Vec<(Permit, Option<Permit>, Option<runtime::memory::Reservation>)>,
 }
 
 impl Gateway {
     pub fn new(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
-        let interceptors = cx.config.interceptors;
         let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
             consumer_credit: runtime::memory::Pool::new(cx.memory.consumer_credit.capacity() / 4),
@@ -235,11 +198,8 @@ impl Gateway {
             cx,
             handle: Arc::clone(&record.handle),
             record,
-            admission: None,
-            user: None,
-            expiry_timer: None,
-            recheck_timer: None,
-            session: None,
+            kind: Kind::Client,
+            phase: Phase::Accepted,
             staged,
             staged_bytes: 0,
             copied_bytes: 0,
@@ -253,7 +213,6 @@ impl Gateway {
             is_current: false,
             routes: RouteSet::new(),
             last_route: CachedRoute::default(),
-            last_timeout: None,
             reply_consumers: BTreeMap::new(),
             mqtt: None,
             pending_counters: Counters::default(),
@@ -263,14 +222,9 @@ impl Gateway {
             publishers: BTreeMap::new(),
             last_publisher: None,
             unsynced_lsn: None,
-            internal: false,
-            trusts_user_id: false,
-            interceptors,
             may_own_queues: false,
-            disconnected: false,
             pending_requests: 0,
             client_name: None,
-            connection_permits: Vec::new(),
             channel_permits: Vec::new(),
         }
     }
@@ -283,7 +237,7 @@ impl Gateway {
         cx: Arc<GatewayContext>,
         user: &Principal,
         vhost: &str,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, Error> {
         let record = Arc::new(cx.connections.internal());
         let state = cx.router.state();
         user.check_not_expired()?;
@@ -291,13 +245,8 @@ impl Gateway {
         let mut gateway = Self::new(cx, record);
         gateway.meter.open(&gateway.cx.totals.traffic, vhost);
         gateway.cx.in_flight.join(vhost, &gateway.handle.in_flight);
-        gateway.internal = true;
-        gateway.user = Some(Arc::clone(&access.user.name));
-        let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
-        let routes = state.routes().vhost(vhost).map(Arc::clone).unwrap_or_default();
-        let principal = user.clone();
-        gateway.session =
-            Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
+        gateway.kind = Kind::Admin;
+        gateway.phase.open(user.clone(), access, state, Vec::new());
         Ok(gateway)
     }
 
@@ -376,18 +325,18 @@ impl Gateway {
     /// Charges the routing of one message, which has begun at `started`.
     fn charge_routing(&mut self, steps: usize, started: Instant) {
         self.routing_steps += steps;
-        if let Some(session) = self.session.as_ref().filter(|_| steps > FREE_ROUTING_STEPS) {
+        if let Some(session) = self.phase.as_open().filter(|_| steps > FREE_ROUTING_STEPS) {
             let pause = self.cx.routing_time.charge(&session.vhost, started.elapsed());
             self.paused_until = pause.map(|pause| Instant::now() + pause);
         }
     }
 
     fn vhost_pause(&self) -> Option<Duration> {
-        self.cx.routing_time.pause_of_all(&self.session.as_ref()?.vhost)
+        self.cx.routing_time.pause_of_all(&self.phase.as_open()?.vhost)
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
-        self.meter.deliveries(queue, || Some(self.session.as_ref()?.state.queue_by_id(queue)?.kind))
+        self.meter.deliveries(queue, || Some(self.phase.as_open()?.state.queue_by_id(queue)?.kind))
     }
 
     /// Stages one settlement per queue, preserving the order within each queue.
@@ -546,6 +495,11 @@ impl Gateway {
         }
     }
 
+    /// Whether the gateway, if dropped now, has released everything that its client has seen.
+    fn has_ended_cleanly(&self) -> bool {
+        self.kind == Kind::Admin || matches!(self.phase, Phase::Closed)
+    }
+
     /// Cleans up after the connection task panicked or was aborted, or a shard request was
     /// abandoned. The gateway does not know which messages the connection holds, so the queues
     /// search for them.
@@ -553,7 +507,7 @@ impl Gateway {
         let connection = self.id();
         for &queue in &self.used_queues {
             // After an orderly end, only messages remain that the client has never seen.
-            let command = if self.internal || self.disconnected {
+            let command = if self.has_ended_cleanly() {
                 QueueCommand::Evict { connection }
             } else {
                 QueueCommand::ConnectionLost { connection }
@@ -564,12 +518,6 @@ impl Gateway {
         if self.may_own_queues && !self.cx.stopping.load(Ordering::Acquire) {
             self.schedule_cleanup();
         }
-    }
-
-    fn session(&self) -> Result<&VhostSession, Error> {
-        self.session
-            .as_ref()
-            .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.open'"))
     }
 
     /// Returns whether the next snapshot has every change that preceded the requests of this batch.
@@ -594,26 +542,21 @@ impl Gateway {
     fn time_out(&self) -> impl Future<Output = ()> {
         let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
         let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
-        let max_wait = if self.internal || is_login { Duration::ZERO } else { *outage_timeout };
+        let is_brief = self.kind == Kind::Admin || is_login;
+        let max_wait = if is_brief { Duration::ZERO } else { *outage_timeout };
         self.record.until_closed(proposer.time_out(max_wait).map(Ok)).map(drop)
     }
 
     /// Switches to the current metadata snapshot and invalidates the caches derived from the old
     /// snapshot.
     fn refresh_metadata(&mut self) {
-        let Some(session) = &mut self.session else { return };
-        if self.cx.router.is_current(&session.state) {
-            return;
+        if let Phase::Open(session) = &mut self.phase
+            && !self.cx.router.is_current(&session.state)
+        {
+            self.last_route.route.clear();
+            self.exchange_meter.reset();
+            session.refresh(self.cx.router.state());
         }
-        self.last_route.route.clear();
-        self.last_timeout = None;
-        self.exchange_meter.reset();
-        session.state = self.cx.router.state();
-        if let Some(routes) = session.state.routes().vhost(&session.vhost) {
-            session.routes = Arc::clone(routes);
-        }
-        session.is_traced = session.state.vhost(&session.vhost).is_some_and(|vhost| vhost.tracing);
-        session.access.refresh(&session.state);
     }
 }
 
@@ -632,7 +575,7 @@ fn timeout_error(queue: &Queue) -> Error {
 
 impl ClientSession for Gateway {
     fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(self.check_admission())
+        Box::pin(self.wait_until_ready())
     }
 
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
@@ -643,11 +586,11 @@ impl ClientSession for Gateway {
     fn has_storage_limit(&self) -> bool {
         let limit =
             |it: &VhostSession| it.state.vhost_limit(&it.vhost, VhostLimit::MaxStorageBytes);
-        self.session.as_ref().and_then(limit).is_some()
+        self.phase.as_open().and_then(limit).is_some()
     }
 
     fn has_remote_permissions(&self) -> bool {
-        self.session.as_ref().is_some_and(|session| session.principal.has_remote_permissions())
+        self.phase.as_open().is_some_and(|session| session.principal.has_remote_permissions())
     }
 
     fn can_publish_at_once(&mut self) -> bool {
@@ -729,8 +672,8 @@ impl ClientSession for Gateway {
         tracing::warn!(
             peer = %self.record.peer.remote,
             connection_name = self.client_name,
-            user = self.user.as_deref(),
-            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            user = self.phase.user().ok().map(|user| &*user.name),
+            vhost = self.phase.as_open().map(|session| &*session.vhost),
             channel = failure.channel,
             method = failure.method_name(),
             code = failure.error.code,
@@ -751,8 +694,8 @@ impl ClientSession for Gateway {
         tracing::warn!(
             peer = %self.record.peer.remote,
             connection_name = self.client_name,
-            user = self.user.as_deref(),
-            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            user = self.phase.user().ok().map(|user| &*user.name),
+            vhost = self.phase.as_open().map(|session| &*session.vhost),
             queue,
             consumer = tag,
             reason = reason.label(),
@@ -818,7 +761,7 @@ impl ClientSession for Gateway {
             self.flush_all().await;
             self.on_close().await;
             self.end_session().await;
-            self.disconnected = true;
+            self.phase = Phase::Closed;
         })
     }
 
@@ -843,10 +786,10 @@ impl Drop for Gateway {
         }
         self.flush();
         self.post_paced(usize::MAX);
-        if self.pending_requests > 0 || !(self.internal || self.disconnected) {
+        if self.pending_requests > 0 || !self.has_ended_cleanly() {
             self.clean_up_after_abort();
         }
-        if self.internal {
+        if self.kind == Kind::Admin {
             return;
         }
         self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);

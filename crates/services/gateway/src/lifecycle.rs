@@ -17,18 +17,19 @@ use model::refusal::{RefusalKind, code};
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
+use crate::phase::Phase;
 use crate::revocation::{self, start_expiry_timer, start_recheck_timer};
 use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession};
 
 impl Gateway {
     /// Waits until the node may check the login of this connection. A later loss of the lease does not
     /// matter, because it would not close a connection that had been quicker either.
-    pub(super) async fn check_admission(&mut self) -> Result<(), Error> {
-        if let Some(admission) = &self.admission {
-            return admission.clone();
+    pub(super) async fn wait_until_ready(&mut self) -> Result<(), Error> {
+        if matches!(self.phase, Phase::Accepted) {
+            let result = self.record.until_closed(self.cx.cluster.admit_client()).await;
+            self.phase = result.map_or_else(Phase::Unavailable, |()| Phase::Ready);
         }
-        let admission = self.record.until_closed(self.cx.cluster.admit_client()).await;
-        self.admission.insert(admission).clone()
+        if let Phase::Unavailable(error) = &self.phase { Err(error.clone()) } else { Ok(()) }
     }
 
     pub(super) async fn authenticate(
@@ -50,7 +51,7 @@ impl Gateway {
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
-        self.check_admission().await?;
+        self.wait_until_ready().await?;
         let name = mechanism.mechanism();
         let (user, secret) = match &mechanism {
             SaslCredentials::Password { user, password, .. } => {
@@ -89,25 +90,18 @@ impl Gateway {
     }
 
     pub(super) fn set_user(&mut self, user: &Principal) {
-        self.user = Some(Arc::clone(&user.name));
-        self.record.set_user(user.clone());
-        self.expiry_timer = user
-            .expires_at_ms()
-            .map(|_| start_expiry_timer(Arc::clone(&self.record), user.clone()));
-        self.recheck_timer = user.recheck_interval().map(|interval| {
-            start_recheck_timer(Arc::clone(&self.cx), Arc::clone(&self.record), interval)
-        });
-    }
-
-    fn principal(&self) -> Result<Principal, Error> {
-        self.record
-            .login()
-            .user
-            .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.start-ok'"))
+        let (cx, record) = (&self.cx, &self.record);
+        record.set_user(user.clone());
+        let expiry =
+            user.expires_at_ms().map(|_| start_expiry_timer(Arc::clone(record), user.clone()));
+        let recheck = user
+            .recheck_interval()
+            .map(|interval| start_recheck_timer(Arc::clone(cx), Arc::clone(record), interval));
+        self.phase.set_user(user.clone(), [expiry, recheck]);
     }
 
     pub(super) async fn open_vhost(&mut self, vhost: &str) -> Result<(), Error> {
-        let principal = self.principal()?;
+        let principal = self.phase.user()?.clone();
         let user = Arc::clone(&principal.name);
         let state = self.cx.router.state();
         // Decided first, so that no slot is reserved while a backend is slow. Limits are still
@@ -130,23 +124,17 @@ impl Gateway {
         let user_permit = user_permit
             .map_err(|limit| limit_reached(access::user_connection_limit_error(&user, limit)))?;
         let access = access?;
-        let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
+        if state.routes().vhost(vhost).is_none() {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
-        };
+        }
         // `crate::revocation` handles user and vhost deletions from here on; earlier ones are
         // caught below.
         self.cx.connections.set_access(&self.record, access.clone());
         if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
-        self.connection_permits = [node_permit, vhost_permit]
-            .into_iter()
-            .chain(user_permit)
-            .map(Permit::commit)
-            .collect();
-        let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
-        self.session =
-            Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
+        let permits = [node_permit, vhost_permit].into_iter().chain(user_permit);
+        self.phase.open(principal, access, state, permits.map(Permit::commit).collect());
         self.cx.in_flight.join(vhost, &self.handle.in_flight);
         self.pending_counters.connections_opened += 1;
         self.meter.open(&self.cx.totals.traffic, vhost);
@@ -162,7 +150,7 @@ impl Gateway {
         const CHANNEL_BYTES: u64 = 1024;
         /// The channels of a connection that are never refused for lack of memory.
         const UNRESERVED_CHANNELS: usize = 16;
-        let principal = self.principal()?;
+        let principal = self.phase.user()?;
         let mut memory = None;
         if self.channel_permits.len() >= UNRESERVED_CHANNELS {
             memory = Some(self.reserve_consumer_memory(CHANNEL_BYTES)?.ok_or_else(|| {
@@ -180,7 +168,7 @@ impl Gateway {
                 "number of channels opened on the node has reached its limit ({limit})"
             )))
         })?;
-        let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxChannels).await;
+        let user_permit = reserve_user_slot(&self.cx, principal, UserLimit::MaxChannels).await;
         let user_permit = user_permit.map_err(|limit| {
             limit_reached(access::user_channel_limit_error(&principal.name, limit))
         })?;
@@ -193,7 +181,7 @@ impl Gateway {
     /// Other logins do not expire, so any secret is accepted for them, as in RabbitMQ. The user
     /// must still have access to the vhost.
     pub(super) async fn update_secret(&mut self, secret: &[u8]) -> Result<(), Error> {
-        let VhostSession { principal, access, state, vhost, .. } = self.session()?;
+        let VhostSession { principal, access, state, vhost, .. } = self.phase.session()?;
         access.check_not_revoked().map_err(|refusal| Error::not_allowed(refusal.text))?;
         if principal.expires_at_ms().is_none() {
             return Ok(());
@@ -208,8 +196,8 @@ impl Gateway {
         let access = renewed.access(state, vhost).await?;
         self.set_user(&renewed);
         self.cx.connections.set_access(&self.record, access.clone());
-        if let Some(session) = &mut self.session {
-            (session.principal, session.access) = (renewed, access);
+        if let Phase::Open(session) = &mut self.phase {
+            session.access = access;
         }
         // Publishes on the cached route skip the permission checks.
         self.last_route.route.clear();
@@ -221,7 +209,9 @@ impl Gateway {
     /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
     pub(super) async fn on_close(&mut self) {
         // Released before close-ok, so that a client at its limit can reconnect at once.
-        self.connection_permits.clear();
+        if let Phase::Open(session) = &mut self.phase {
+            session.permits.clear();
+        }
         let owner = self.id();
         if self.cx.router.state().exclusive_queues(owner).next().is_some() {
             // Without a majority, the command stays queued until there is one.

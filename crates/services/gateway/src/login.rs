@@ -97,7 +97,7 @@ async fn check_throttled(
         }
         None => Subject::Source,
     };
-    let ticket = cx.login_throttle.admit(login.address, subject).await;
+    let ticket = cx.login_throttle.acquire(login.address, subject).await;
     let state = cx.router.state();
     let Some(ticket) = ticket else {
         // A token cannot be guessed, so a valid one is accepted regardless of the throttle.

@@ -131,13 +131,14 @@ impl Gateway {
     pub(super) async fn open_session(&mut self, open: OpenSession) -> Result<Reply, Error> {
         let OpenSession { client_id, clean_start, expiry, will } = open;
         if let Some(will) = &will {
-            self.session()?.authorize_publish(&will.publish).await?;
+            self.phase.session()?.authorize_publish(&will.publish).await?;
         }
         // A client that may not have the session must not disconnect its owner.
-        self.session()?
+        self.phase
+            .session()?
             .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
             .await?;
-        let VhostSession { vhost, principal, .. } = self.session()?;
+        let VhostSession { vhost, principal, .. } = self.phase.session()?;
         let claim = ClientClaim {
             vhost: Arc::clone(vhost),
             client_id: client_id.as_str().into(),
@@ -164,7 +165,8 @@ impl Gateway {
         if let Some(connection) = unresponsive {
             self.evict(&client_id, connection)?;
         }
-        self.session()?
+        self.phase
+            .session()?
             .authorize_session(&self.cx.config.mqtt_exchange, &client_id, clean_start)
             .await?;
         // A client that has given up may have stored another session through another node since.
@@ -175,7 +177,7 @@ impl Gateway {
         self.resume_or_delete_queues(&client_id, clean_start, expiry).await?;
         self.refresh_metadata();
         let queues = self.session_queues(&client_id)?;
-        let VhostSession { state: metadata, vhost, .. } = self.session()?;
+        let VhostSession { state: metadata, vhost, .. } = self.phase.session()?;
         let bindings = subscriptions(metadata, vhost, &self.cx.config.mqtt_exchange, &client_id);
         let stored = |binding: Arc<Binding>| StoredSubscription {
             queue: binding.destination.name().to_string(),
@@ -197,7 +199,7 @@ impl Gateway {
     /// Removes the consumers of a previous owner of the session, whose node does not respond.
     fn evict(&mut self, client_id: &str, connection: ConnectionId) -> Result<(), Error> {
         let queues = self.session_queues(client_id)?;
-        let VhostSession { state, vhost, .. } = self.session()?;
+        let VhostSession { state, vhost, .. } = self.phase.session()?;
         let bindings = subscriptions(state, vhost, &self.cx.config.mqtt_exchange, client_id);
         let bound = bindings.iter().filter_map(|it| state.queue(vhost, it.destination.name()));
         // Other queues drop the consumers of a disconnected node at once.
@@ -234,7 +236,7 @@ impl Gateway {
     }
 
     fn session_queues(&self, client_id: &str) -> Result<[Option<Arc<Queue>>; 2], Error> {
-        let VhostSession { state, vhost, .. } = self.session()?;
+        let VhostSession { state, vhost, .. } = self.phase.session()?;
         Ok(session_queues(client_id).map(|name| state.queue(vhost, &name).cloned()))
     }
 
@@ -272,7 +274,7 @@ impl Gateway {
         let has_ended = is_replaced && expiry == SessionExpiry::AT_CLOSE;
         let OpenedSession { mut client_id, will, state, .. } = *session;
         client_id.state = state;
-        if let Ok(VhostSession { principal, .. }) = self.session()
+        if let Ok(VhostSession { principal, .. }) = self.phase.session()
             && (will.is_some() || !client_id.state.is_empty() || has_ended)
         {
             let user = principal.clone();

@@ -30,7 +30,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 use crate::pacing::PacedCommands;
-use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
+use crate::{Gateway, Kind, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
 
 const PARTIAL_COMMIT: &str = "partial tx completion";
 
@@ -96,7 +96,7 @@ impl Gateway {
             return self.refuse_outdated(&publish);
         }
         self.refresh_metadata();
-        let session = self.session()?;
+        let session = self.phase.session()?;
         let check = |access: &Access| access.check_exchange(Right::Write, "");
         session.principal.authorize(&session.access, check).await?;
         let properties = parse_properties(&publish.message)?;
@@ -137,7 +137,7 @@ impl Gateway {
         message: &Message,
     ) -> Result<Option<Access>, Error> {
         self.refresh_metadata();
-        let session = self.session()?;
+        let session = self.phase.session()?;
         if !session.principal.has_remote_permissions() {
             return Ok(None);
         }
@@ -163,7 +163,7 @@ impl Gateway {
             return Err(self.outdated_error());
         }
         self.refresh_metadata();
-        if self.last_publisher != Some(publish.channel) && !self.internal {
+        if self.last_publisher != Some(publish.channel) && self.kind != Kind::Admin {
             self.last_publisher = Some(publish.channel);
             if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
                 entry.insert(0);
@@ -173,7 +173,8 @@ impl Gateway {
         if !matches!(mode, ConfirmMode::DryRun) {
             self.count_received(&publish);
         }
-        if self.interceptors.are_enabled() {
+        if self.cx.config.interceptors.are_enabled() && !matches!(self.kind, Kind::InProcess { .. })
+        {
             publish.message = self.intercept(&publish.message)?;
         }
         // Fast path: the route is cached and no property affects routing or authorization.
@@ -202,7 +203,7 @@ impl Gateway {
     fn intercept(&self, message: &Message) -> Result<Message, Error> {
         let (config, now_ms) = (&self.cx.config, clock::to_wall_time(clock::now().0));
         let properties =
-            self.interceptors.apply(parse_properties(message)?, &config.node_name, now_ms);
+            config.interceptors.apply(parse_properties(message)?, &config.node_name, now_ms);
         if !Properties::fit_in_frame(&properties, config.frame_size) {
             return Err(Error::precondition(format!(
                 "with the headers of the interceptors, the properties of the message exceed the \
@@ -221,7 +222,7 @@ impl Gateway {
     ) -> Result<(), Error> {
         let message = publish.message.clone();
         let properties = parse_properties(&message)?;
-        let session = self.session()?;
+        let session = self.phase.session()?;
         let vhost = Arc::clone(&session.vhost);
         let name = message.exchange();
         remote_access.unwrap_or(&session.access).check_exchange(Right::Write, name)?;
@@ -240,7 +241,7 @@ impl Gateway {
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
         let extra_keys = Self::extra_routing_keys(&properties)?;
-        let access = remote_access.unwrap_or(&self.session()?.access);
+        let access = remote_access.unwrap_or(&self.phase.session()?.access);
         check_topic_permissions(access, &exchange, &message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
@@ -252,7 +253,7 @@ impl Gateway {
             return Ok(());
         }
         self.routes.clear();
-        let session = self.session()?;
+        let session = self.phase.session()?;
         let (routes, state) = (Arc::clone(&session.routes), Arc::clone(&session.state));
         let content =
             MessageContent::new(&properties).published_on(self.cx.cluster.local.node, &state);
@@ -310,7 +311,7 @@ impl Gateway {
         let slack = 2 * self.cx.config.publish_window;
         let total = self.copied_bytes.saturating_add(bytes);
         if total > slack {
-            let VhostSession { state, vhost, .. } = self.session()?;
+            let VhostSession { state, vhost, .. } = self.phase.session()?;
             let connections = state.vhost_limit(vhost, VhostLimit::MaxConnections).unwrap_or(1);
             if let Some(limit) = state.vhost_limit(vhost, VhostLimit::MaxStorageBytes)
                 && let share = limit / connections.max(1) + slack as u64
@@ -345,10 +346,10 @@ impl Gateway {
 
     fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), Error> {
         let Some(claimed) = properties.user_id else { return Ok(()) };
-        let session = self.session()?;
+        let session = self.phase.session()?;
         let user = &*session.principal.name;
         let is_same_name = claimed == user.as_bytes();
-        if self.trusts_user_id
+        if matches!(self.kind, Kind::InProcess { trusts_user_id: true })
             || (is_same_name && session.principal.is_own_name(&session.state, user))
             || session.access.user.tags.iter().any(|tag| tag == "impersonator")
         {
@@ -399,7 +400,7 @@ impl Gateway {
     /// Whether a reply address belongs to the vhost of this connection.
     pub(super) fn may_reply_to(&self, address: &str) -> bool {
         let vhost = reply_to::parse_vhost_incarnation(address);
-        self.session.as_ref().is_some_and(|session| vhost == Some(session.access.vhost_incarnation))
+        self.phase.as_open().is_some_and(|session| vhost == Some(session.access.vhost_incarnation))
     }
 
     fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
@@ -510,13 +511,13 @@ impl Gateway {
 
     /// Whether `target` is a temporary queue on a node that is not connected.
     fn is_skipped(&self, target: Target) -> bool {
-        let queue = || self.session.as_ref()?.state.queue_by_id(target.id);
+        let queue = || self.phase.as_open()?.state.queue_by_id(target.id);
         !target.durable && queue().is_some_and(|queue| self.is_home_down(queue))
     }
 
     /// Whether `queue` is stored directly in this node's journal, which writes a body only once.
     fn shares_bodies(&self, queue: QueueId) -> bool {
-        let queue = self.session.as_ref().and_then(|session| session.state.queue_by_id(queue));
+        let queue = self.phase.as_open().and_then(|session| session.state.queue_by_id(queue));
         queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
     }
 
@@ -582,7 +583,7 @@ impl Gateway {
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
         let publish =
             Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
-        self.cx.routing_time.wait(&self.session()?.vhost).await;
+        self.cx.routing_time.wait(&self.phase.session()?.vhost).await;
         self.complete_publish(publish).await
     }
 

@@ -107,7 +107,7 @@ pub struct Throttle(Mutex<Table>);
 impl Throttle {
     /// Waits until a password may be checked.
     /// Returns `None` if the attempt is refused without a check.
-    pub(super) async fn admit(&self, source: IpAddr, user: Subject) -> Option<Ticket<'_>> {
+    pub(super) async fn acquire(&self, source: IpAddr, user: Subject) -> Option<Ticket<'_>> {
         let source = network(source);
         let read = |user| self.0.lock().get((source, user));
         let user_bucket = read(user);
@@ -228,7 +228,7 @@ mod tests {
         correct: bool,
     ) -> (bool, Duration) {
         let start = Instant::now();
-        let ticket = throttle.admit(source.parse().unwrap(), Subject::Internal(user)).await;
+        let ticket = throttle.acquire(source.parse().unwrap(), Subject::Internal(user)).await;
         let Some(ticket) = ticket else { return (false, start.elapsed()) };
         ticket.finish(if correct { Outcome::Success } else { Outcome::Failure });
         (true, start.elapsed())
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_that_share_the_address_of_a_guesser_are_admitted() {
+    async fn clients_that_share_the_address_of_a_guesser_can_log_in() {
         let throttle = Throttle::default();
         let (victim, established, newcomer) = (1, 2, 3);
         login(&throttle, SOURCE, victim, true).await;
@@ -277,14 +277,15 @@ mod tests {
         let throttle = Throttle::default();
         let source: IpAddr = SOURCE.parse().unwrap();
         let _pending =
-            join_all((0..MAX_PENDING).map(|_| throttle.admit(source, Subject::Internal(1)))).await;
+            join_all((0..MAX_PENDING).map(|_| throttle.acquire(source, Subject::Internal(1))))
+                .await;
         assert_eq!(login(&throttle, SOURCE, 2, true).await, IMMEDIATE);
         assert!(!login(&throttle, SOURCE, 1, true).await.0);
     }
 
     /// Logs in through a backend that takes 100 ms. Returns whether the password was checked.
     async fn external_login(throttle: &Throttle, name: u64, outcome: Outcome) -> bool {
-        let ticket = throttle.admit(SOURCE.parse().unwrap(), Subject::External(name)).await;
+        let ticket = throttle.acquire(SOURCE.parse().unwrap(), Subject::External(name)).await;
         let Some(ticket) = ticket else { return false };
         tokio::time::sleep(Duration::from_millis(100)).await;
         ticket.finish(outcome);

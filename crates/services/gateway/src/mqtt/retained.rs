@@ -36,11 +36,11 @@ impl Gateway {
         // A node that was suspended must not overwrite what the client has published elsewhere.
         self.wait_current().await?;
         self.claim().map_or(Ok(()), |claim| self.cx.router.state().check_claim(claim))?;
-        let VhostSession { state, vhost, principal, .. } = self.session()?;
+        let VhostSession { state, vhost, principal, .. } = self.phase.session()?;
         if state.queue(vhost, RETAINED_QUEUE).is_some() || publish.message.body().is_empty() {
             return Ok(());
         }
-        self.session()?.authorize_publish(publish).await?;
+        self.phase.session()?.authorize_publish(publish).await?;
         self.cx.check_queue_limit(state)?;
         let declare = DeclareQueue::retained_store(Arc::clone(vhost), Arc::clone(&principal.name));
         let result = self.change_metadata(Command::DeclareQueue(declare)).await;
@@ -49,7 +49,7 @@ impl Gateway {
             self.cx.metadata_store.wait_durable(lsn).await;
         }
         self.refresh_metadata();
-        let VhostSession { state, vhost, .. } = self.session()?;
+        let VhostSession { state, vhost, .. } = self.phase.session()?;
         // The declaration is refused if another connection has been faster.
         if state.queue(vhost, RETAINED_QUEUE).is_some() { Ok(()) } else { result.map(drop) }
     }
@@ -59,7 +59,7 @@ impl Gateway {
         cursor: TopicCursor,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let VhostSession { state, vhost, principal, access, .. } = self.session()?;
+        let VhostSession { state, vhost, principal, access, .. } = self.phase.session()?;
         let Some(store) = state.queue(vhost, RETAINED_QUEUE) else {
             return Ok(Reply::Retained { messages: Vec::new(), next: None });
         };
