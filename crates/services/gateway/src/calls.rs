@@ -14,17 +14,14 @@ use client_api::request::{
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::arguments;
-use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
 use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Settlement};
-use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
-use runtime::memory::{Pool, Reservation};
 use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
@@ -38,30 +35,7 @@ const DEFAULT_QUORUM_FLOW: Flow = Flow::Prefetch(2000);
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Estimated memory of a consumer without arguments in its connection and its queue.
-const CONSUMER_BYTES: u64 = 1024;
-/// A virtual host with `max-storage-bytes` gets this fraction of the pool for consumers and channels.
-/// Each listing copies those of all nodes several times, so a whole share could raise the alarm.
-const LIMITED_SHARE_DIVISOR: u64 = 64;
-const MIN_LIMITED_BYTES: u64 = 4 << 20;
-
-/// How many consumers one connection may have. The absolute limit bounds the time for which removing
-/// them occupies a shard.
-pub(crate) fn max_consumers(pool: &Pool) -> u64 {
-    (pool.capacity() / 8 / CONSUMER_BYTES).min(32_768)
-}
-
 impl Gateway {
-    /// Reserves memory for a consumer or channel. Returns `None` if the virtual host has no more.
-    pub(super) fn reserve_consumer_memory(&self, bytes: u64) -> Result<Option<Reservation>, Error> {
-        let VhostSession { state, vhost, .. } = self.phase.session()?;
-        let pool = &self.cx.memory.consumers;
-        let share = pool.share(vhost);
-        let limit = (state.vhost_limit(vhost, VhostLimit::MaxStorageBytes))
-            .map(|_| (pool.capacity() / LIMITED_SHARE_DIVISOR).max(MIN_LIMITED_BYTES));
-        Ok(share.try_reserve(bytes).filter(|_| limit.is_none_or(|limit| share.used() <= limit)))
-    }
-
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate { mechanism, client_properties } => {
@@ -190,7 +164,7 @@ impl Gateway {
 
     /// Fails if the client or the node has closed the connection while a request for `queue` waited.
     pub(super) fn check_not_abandoned(&self, queue: &str) -> Result<(), Error> {
-        if self.handle.sink.mailbox().is_some_and(Mailbox::is_client_gone) {
+        if self.record.handle.sink.mailbox().is_some_and(Mailbox::is_client_gone) {
             let text = format!(
                 "a request for queue '{queue}' was abandoned, because its client disconnected \
                  while it waited"
@@ -234,7 +208,7 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let record = self.check_removable(queue, "basic.get").await?;
         let id = record.id;
-        self.track_use(id);
+        self.consumers.track_use(id);
         let acks = if no_ack { AckMode::Node } else { AckMode::Client };
         match self.call_shard(id, QueueCommand::get(self.id(), acks, max_bytes)).await? {
             QueueReply::GetOk { seq, redelivered, message, remaining } => {
@@ -280,20 +254,18 @@ impl Gateway {
             Err(_) => Settlement::Client(Outcome::Return),
         };
         let ranges = vec![SeqRange::single(None, seq)];
-        self.stage(queue.id, QueueCommand::Settle { ranges, outcome });
+        self.outbox.stage(queue.id, QueueCommand::Settle { ranges, outcome });
         result
     }
 
     async fn consume(&mut self, mut consume: Consume) -> Result<Reply, Error> {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
-            return self.consume_replies(&consume);
+            return self.consumers.consume_replies(&self.phase.session()?.access, &consume);
         }
         let queue = self.check_consumable(&consume).await?;
         let id = queue.id;
         let argument_bytes =
             metadata::limits::check_session_table("the argument table", &consume.arguments)?;
-        // The session and the queue each keep the arguments and the tag.
-        let bytes = CONSUMER_BYTES + 2 * (argument_bytes + consume.tag.len()) as u64;
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
         let holds_messages = queue.kind.capabilities().destructive_reads;
@@ -333,26 +305,11 @@ impl Gateway {
         };
         let user_incarnation = session.access.user.incarnation;
         let (user, vhost) = (session.access.user.name.to_string(), Arc::clone(&session.vhost));
-        let connection = Arc::clone(&self.handle);
+        let connection = Arc::clone(&self.record.handle);
         let consumer = self.cx.next_consumer_id();
+        let credit = self.consumers.reserve(session, &queue, &consume, argument_bytes)?;
         let name = consume.queue;
         let window = self.cx.config.consumer_window;
-        let pool = &self.cx.memory.consumer_credit;
-        // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
-        let wants_large_window = !consume.no_ack
-            && matches!(consume.flow, Flow::Prefetch(1..))
-            && queue.has_raft_group();
-        let mut credit =
-            BaseCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
-        let memory = self.reserve_consumer_memory(bytes)?;
-        let slots = self.consumer_slots.try_reserve(1).zip(memory).ok_or_else(|| {
-            Error::limit_reached(format!(
-                "cannot consume from queue '{name}' in vhost '{vhost}': this connection, virtual \
-                 host or node has as many consumers as its memory allows; cancel some or raise \
-                 memory.limit"
-            ))
-        })?;
-        credit.hold(slots.into());
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         // The limit is part of the logged subscription, so earlier ones replay as they were applied.
@@ -407,7 +364,7 @@ impl Gateway {
         request: impl FnOnce(ReplyTo) -> Command,
     ) -> Result<QueueReply, Error> {
         let queue = consumer.queue;
-        self.track_use(queue);
+        self.consumers.track_use(queue);
         self.record.shards.get_or_init(|| Arc::clone(&self.cx.shards));
         self.record.add_consumer(id, consumer);
         self.record.check_open()?;
@@ -415,7 +372,7 @@ impl Gateway {
         let reply = record.until_closed(self.try_call_shard(queue, request)).await;
         if reply.is_err() {
             // The queue may yet accept the consumer, whose deliveries the session would drop.
-            self.detach_consumer(id, queue);
+            self.consumers.detach(&mut self.outbox, id, queue);
             self.flush();
         } else if !matches!(reply, Ok(QueueReply::Consumed(ConsumeResult::Subscribed))) {
             self.record.remove_consumer(id);
@@ -425,26 +382,6 @@ impl Gateway {
         reply
     }
 
-    /// Registers a direct reply-to consumer. Each channel can have at most one.
-    fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
-        let access = &self.phase.session()?.access;
-        access.check_not_revoked()?;
-        let vhost = access.vhost_incarnation;
-        if !consume.no_ack {
-            return Err(Error::precondition("reply consumer cannot acknowledge"));
-        }
-        if self.reply_consumers.contains_key(&consume.channel) {
-            return Err(Error::precondition("reply consumer already set"));
-        }
-        let consumer = self.cx.next_consumer_id();
-        let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);
-        self.reply_consumers.insert(consume.channel, (consumer, name));
-        let (channel, queue) = (consume.channel, reply_to::PSEUDO_QUEUE_ID);
-        let record = ConsumerRecord { channel, queue, no_ack: false, is_subscribed: true };
-        self.record.add_consumer(consumer, record);
-        Ok(Reply::Consuming { consumer, queue, timeout: None })
-    }
-
     async fn cancel(
         &mut self,
         channel: ChannelId,
@@ -452,9 +389,7 @@ impl Gateway {
         queue: QueueId,
     ) -> Result<(), Error> {
         if queue == reply_to::PSEUDO_QUEUE_ID {
-            if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-                self.cx.reply_to.unregister(&name);
-            }
+            self.consumers.cancel_replies(channel);
             return Ok(());
         }
         let reply = self.call_shard(queue, QueueCommand::Cancel { consumer }).await?;

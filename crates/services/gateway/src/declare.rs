@@ -167,7 +167,7 @@ impl Gateway {
         {
             return self.declare_reply_to(&declare).await;
         }
-        self.pending_counters.queues_declared += u64::from(!declare.passive);
+        self.meters.counters.queues_declared += u64::from(!declare.passive);
         self.may_own_queues |= declare.exclusive;
         let id = self.id();
         let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
@@ -309,7 +309,7 @@ impl Gateway {
 
     /// Marks an existing queue as used, and asks for its counts.
     async fn touch(&mut self, queue: &Queue) -> Result<QueueReply, Error> {
-        self.stage(queue.id, QueueCommand::Touch);
+        self.outbox.stage(queue.id, QueueCommand::Touch);
         self.call_shard(queue.id, QueueCommand::Count).await
     }
 

@@ -125,7 +125,7 @@ impl Gateway {
     /// Stops the auto-delete queues that lost their last consumer to a channel close. Runs before
     /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
     pub(super) async fn auto_delete(&mut self) {
-        while let Some(queue) = self.unsubscribed.pop_first() {
+        while let Some(queue) = self.consumers.pop_unsubscribed() {
             let is_auto =
                 self.cx.router.state().queue_by_id(queue).is_some_and(|it| it.auto_delete);
             // No client waits for a forced close, and the home node deletes the queue in any case.

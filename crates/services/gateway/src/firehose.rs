@@ -8,8 +8,6 @@
 //! A trace message has the original body. Its headers carry the original properties and the routing
 //! details. Trace messages are neither confirmed nor traced themselves.
 
-use std::sync::Arc;
-
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
@@ -64,7 +62,7 @@ impl Gateway {
         else {
             return;
         };
-        let Some(exchange) = session.routes.exchange(TRACE_EXCHANGE).cloned() else { return };
+        let Some(exchange) = session.routes.exchange(TRACE_EXCHANGE) else { return };
         let properties = Properties::parse(message.properties()).unwrap_or_default();
         let mut headers = FieldTable::default();
         headers.insert("exchange_name".into(), text(message.exchange().as_bytes()));
@@ -80,27 +78,23 @@ impl Gateway {
         let properties =
             Properties { headers: Some(&headers[TABLE_PREFIX_LEN..]), ..Properties::default() };
 
-        let (routes, vhost) = (Arc::clone(&session.routes), Arc::clone(&session.vhost));
         // With its prefix, a long name can exceed the 255 bytes of a routing key.
         let key = key.get(..key.floor_char_boundary(255)).unwrap_or_default();
-        self.routes.clear();
         // Like alarms, the time budget cannot hold up the deliveries that cause traces.
-        if self.paused_until.is_some() {
+        if self.routing.is_paused() {
             return;
         }
-        let (content, started) = (MessageContent::new(&properties), tokio::time::Instant::now());
-        let routed = routes.route(&exchange, key, &content, &mut self.routes);
-        self.charge_routing(routed.steps, started);
-        let targets = self.routes.targets().to_vec();
+        let (budget, content) = (&self.cx.routing_time, MessageContent::new(&properties));
+        let (_, targets) = self.routing.route(budget, session, exchange, &[key], &content);
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.
-        if self.cx.connections.has_alarm(&vhost)
-            || self.account_copies(copy.encoded_len() * targets.len()).is_err()
+        if self.cx.connections.has_alarm(&session.vhost)
+            || self.outbox.add_copies(session, copy.encoded_len() * targets.len()).is_err()
         {
             return;
         }
         let options = DeliveryOptions { persistent: false, priority: None, ttl: None };
-        self.stage_enqueues(copy, &options, &targets, ConfirmTarget::None);
+        self.outbox.stage_enqueues(&session.state, copy, &options, targets, ConfirmTarget::None);
     }
 }
 

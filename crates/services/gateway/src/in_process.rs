@@ -225,7 +225,8 @@ impl Drop for LocalConnection {
         // Queues may keep the mailbox for a while, which must not keep deliveries in memory.
         self.mailbox.close();
         if !self.gateway.channel_permits.is_empty() {
-            self.gateway.on_channel_closed(CHANNEL, Vec::new(), Vec::new());
+            let (consumers, unsettled) = (Vec::new(), Vec::new());
+            self.gateway.cast(Request::ChannelClosed { channel: CHANNEL, consumers, unsettled });
         }
     }
 }

@@ -12,6 +12,14 @@
 //! Staged commands are also flushed before any request that needs a reply, so a client's
 //! requests are never reordered.
 //!
+//! | Module | State of a gateway |
+//! |---|---|
+//! | `phase` | The life cycle, with the user, the virtual host and its metadata snapshot |
+//! | `outbox` | Staged commands and events, and the publish window |
+//! | `routing` | The cached route, and pauses after expensive routing |
+//! | `consumers` | What must be released when a consumer, a channel or the connection ends |
+//! | `meters` | Statistics that have not been flushed |
+//!
 //! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
 //! `queue_reaper` deletes unused queues, and [`revocation`] applies access changes to open
 //! connections.
@@ -19,6 +27,7 @@
 mod calls;
 pub mod connection_limits;
 pub mod connections;
+mod consumers;
 pub mod context;
 mod declare;
 pub mod deletion;
@@ -30,17 +39,19 @@ pub mod interceptors;
 mod lifecycle;
 pub mod login;
 pub mod message_sizes;
+mod meters;
 pub mod mqtt;
+mod outbox;
 mod pacing;
 mod phase;
 mod publish;
 mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
+mod routing;
 pub mod routing_time;
 mod stream;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -48,8 +59,8 @@ use std::time::Duration;
 
 use auth::Principal;
 use client_api::request::{
-    ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
-    Request, Unsettled, WrittenDeliveries,
+    ChannelId, CreditRequest, Delivery, Error, MethodFailure, Outcome, Publish, Reply, Request,
+    Unsettled, WrittenDeliveries,
 };
 use client_api::session::{BoxFuture, ClientSession, Hold};
 use client_api::status::{ClientProtocol, TlsPeer};
@@ -58,27 +69,25 @@ use futures_util::FutureExt as _;
 use journal::op::Lsn;
 use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::{Location, Queue};
-use metadata::routes::targets::{RouteSet, Target};
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
-use queue_core::command::Detach;
-use queue_shard::command::{Batch, Command, QueueOp, Settlement};
-use queue_shard::connection_handle::ConnectionHandle;
+use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::rpc::command::{QueueCommand, to_ranges};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
-use queue_shard::totals::Counters;
-use queue_shard::traffic::TrafficMeter;
-use tokio::time::Instant;
 
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
+use crate::consumers::Consumers;
 use crate::context::GatewayContext;
 use crate::declare::changes_definitions;
-use crate::pacing::PacedCommands;
+use crate::meters::Meters;
+use crate::outbox::Outbox;
 use crate::phase::{Phase, VhostSession};
+use crate::publish::ConfirmMode;
+use crate::routing::Routing;
 
 /// How the `connection_name` of a shovel starts, also that of RabbitMQ's.
 pub const SHOVEL_NAME_PREFIX: &str = "Shovel ";
@@ -97,13 +106,6 @@ pub struct ClientEndpoint {
     pub certificate_user: Option<String>,
 }
 
-/// Commands for one shard that have not been flushed yet.
-#[derive(Debug, Default)]
-struct StagedCommands {
-    bytes: usize,
-    commands: Vec<Command>,
-}
-
 /// Whom a gateway serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -116,67 +118,21 @@ enum Kind {
     Admin,
 }
 
-/// The last cacheable routing result. Valid until the metadata snapshot changes.
-#[derive(Debug, Default)]
-struct CachedRoute {
-    route: Vec<u8>,
-    targets: Vec<Target>,
-}
-
-/// Routing work after which a connection yields its worker thread; about a millisecond.
-const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
-/// Up to this, routing costs no more than the rest of a publish, and never causes a pause.
-const FREE_ROUTING_STEPS: usize = 200;
-
 /// Implements [`ClientSession`] for one client connection or management request.
 #[derive(Debug)]
 pub struct Gateway {
     cx: Arc<GatewayContext>,
-    handle: Arc<ConnectionHandle>,
     record: Arc<ConnectionRecord>,
     kind: Kind,
     phase: Phase,
-    staged: Vec<StagedCommands>,
-    /// Total size of the staged publishes.
-    staged_bytes: usize,
-    /// The bytes that fan-outs have added to the messages since the last flush.
-    copied_bytes: usize,
-    /// Commands that wait for room in the publish window, and are posted after `staged`. No input
-    /// is read meanwhile.
-    paced: PacedCommands,
-    /// Routing work since the end of the last batch.
-    routing_steps: usize,
-    /// The end of the pause that the [`routing_time`] budget has demanded.
-    paused_until: Option<Instant>,
-    /// Consumers and fetched messages of closed channels. Collected before staging, so that all
-    /// channels of a closing connection reach each queue as one command.
-    detached: BTreeMap<QueueId, Detach>,
-    /// Queues that lost a consumer to a channel close that has not been answered yet.
-    unsubscribed: BTreeSet<QueueId>,
-    /// The queues in which this connection may have consumers or messages.
-    used_queues: BTreeSet<QueueId>,
-    /// Events generated without a shard: returns, and confirms of unroutable messages.
-    events: Vec<Event>,
-    /// Whether the node has held its read lease since the requests of this batch were received.
-    is_current: bool,
-    routes: RouteSet,
-    last_route: CachedRoute,
-    /// The direct reply-to consumer of each channel, with its reply address.
-    reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
+    outbox: Outbox,
+    routing: Routing,
+    consumers: Consumers,
+    meters: Meters,
     /// Present once an MQTT client has asked for its client ID.
     mqtt: Option<Box<mqtt::OpenedSession>>,
-    /// This connection's share of the base credit of the node.
-    consumer_credit: runtime::memory::Pool,
-    /// One unit for each consumer that the connection may have.
-    consumer_slots: runtime::memory::Pool,
-    pending_counters: Counters,
-    meter: TrafficMeter,
-    sizes: message_sizes::SizeMeter,
-    exchange_meter: exchange_counts::ExchangeMeter,
-    /// Channels that have published, with the number of their messages dropped as unroutable.
-    publishers: BTreeMap<ChannelId, u64>,
-    /// The channel that published last.
-    last_publisher: Option<ChannelId>,
+    /// Whether the node has held its read lease since the requests of this batch were received.
+    is_current: bool,
     /// Replies are withheld until this LSN is durable.
     unsynced_lsn: Option<Lsn>,
     /// Whether an exclusive queue has been requested. Its declaration may still be pending.
@@ -191,36 +147,17 @@ pub struct Gateway {
 
 impl Gateway {
     pub fn new(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
-        let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
-            consumer_credit: runtime::memory::Pool::new(cx.memory.consumer_credit.capacity() / 4),
-            consumer_slots: runtime::memory::Pool::new(calls::max_consumers(&cx.memory.consumers)),
+            outbox: Outbox::new(Arc::clone(&cx), Arc::clone(&record.handle)),
+            consumers: Consumers::new(Arc::clone(&cx), Arc::clone(&record)),
             cx,
-            handle: Arc::clone(&record.handle),
             record,
             kind: Kind::Client,
             phase: Phase::Accepted,
-            staged,
-            staged_bytes: 0,
-            copied_bytes: 0,
-            paced: PacedCommands::default(),
-            routing_steps: 0,
-            paused_until: None,
-            detached: BTreeMap::new(),
-            unsubscribed: BTreeSet::new(),
-            used_queues: BTreeSet::new(),
-            events: Vec::new(),
-            is_current: false,
-            routes: RouteSet::new(),
-            last_route: CachedRoute::default(),
-            reply_consumers: BTreeMap::new(),
+            routing: Routing::default(),
+            meters: Meters::default(),
             mqtt: None,
-            pending_counters: Counters::default(),
-            meter: TrafficMeter::default(),
-            sizes: message_sizes::SizeMeter::default(),
-            exchange_meter: exchange_counts::ExchangeMeter::default(),
-            publishers: BTreeMap::new(),
-            last_publisher: None,
+            is_current: false,
             unsynced_lsn: None,
             may_own_queues: false,
             pending_requests: 0,
@@ -243,91 +180,23 @@ impl Gateway {
         user.check_not_expired()?;
         let access = user.access(&state, vhost).await?;
         let mut gateway = Self::new(cx, record);
-        gateway.meter.open(&gateway.cx.totals.traffic, vhost);
-        gateway.cx.in_flight.join(vhost, &gateway.handle.in_flight);
+        gateway.meters.traffic.open(&gateway.cx.totals.traffic, vhost);
+        gateway.cx.in_flight.join(vhost, &gateway.record.handle.in_flight);
         gateway.kind = Kind::Admin;
         gateway.phase.open(user.clone(), access, state, Vec::new());
         Ok(gateway)
     }
 
     fn id(&self) -> ConnectionId {
-        self.handle.id
-    }
-
-    fn stage(&mut self, queue: QueueId, command: QueueCommand) {
-        self.stage_command(queue, 0, Command::cast(queue, command));
-    }
-
-    #[inline]
-    fn publish_window(&self) -> usize {
-        self.handle.in_flight.window(self.cx.config.publish_window)
-    }
-
-    /// Stages a command that counts `bytes` against the publish window.
-    #[inline]
-    fn stage_command(&mut self, queue: QueueId, bytes: usize, command: Command) {
-        // Consumers on this connection must not wait for its publishes.
-        let is_flow_control = matches!(
-            command,
-            Command::Queue(
-                _,
-                QueueOp::Request(QueueCommand::Sent { .. } | QueueCommand::Credit { .. }, _)
-            )
-        );
-        if !self.paced.is_empty() && !is_flow_control {
-            return self.paced.push(queue, command);
-        }
-        let staged = &mut self.staged[self.cx.shards.index_of(queue)];
-        staged.commands.push(command);
-        staged.bytes += bytes;
-        self.staged_bytes += bytes;
-    }
-
-    /// Posts the paced commands that are due, given a publish window of `window` bytes.
-    fn post_paced(&mut self, window: usize) {
-        while let Some((queue, command)) = self.paced.pop(self.handle.in_flight.bytes(), window) {
-            let bytes = match &command {
-                Command::Publish(enqueue) => enqueue.in_flight_bytes(),
-                _ => 0,
-            };
-            self.handle.in_flight.add(bytes);
-            let connection = Some(Arc::clone(&self.handle));
-            self.cx.shards.post(queue, Batch { connection, bytes, commands: vec![command] });
-        }
+        self.record.id
     }
 
     /// Like [`Self::flush`], and waits until the paced commands have been posted too.
     async fn flush_all(&mut self) {
         self.flush();
-        while !self.paced.is_empty() {
-            self.wait_for_window().await;
+        while self.outbox.is_pacing() {
+            self.outbox.wait_for_window().await;
             self.flush();
-        }
-    }
-
-    /// Waits until the publish window has room or a paced command is due.
-    async fn wait_for_window(&mut self) {
-        let limit = self.paced.limit(self.publish_window());
-        let has_room = self.handle.in_flight.wait_below(limit);
-        match self.paced.deadline() {
-            Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
-            None => has_room.await,
-        }
-    }
-
-    async fn wait_for_routing_budget(&mut self) {
-        if let Some(until) = self.paused_until {
-            tokio::time::sleep_until(until).await;
-            self.paused_until = None;
-        }
-    }
-
-    /// Charges the routing of one message, which has begun at `started`.
-    fn charge_routing(&mut self, steps: usize, started: Instant) {
-        self.routing_steps += steps;
-        if let Some(session) = self.phase.as_open().filter(|_| steps > FREE_ROUTING_STEPS) {
-            let pause = self.cx.routing_time.charge(&session.vhost, started.elapsed());
-            self.paused_until = pause.map(|pause| Instant::now() + pause);
         }
     }
 
@@ -336,7 +205,8 @@ impl Gateway {
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
-        self.meter.deliveries(queue, || Some(self.phase.as_open()?.state.queue_by_id(queue)?.kind))
+        let kind = || Some(self.phase.as_open()?.state.queue_by_id(queue)?.kind);
+        self.meters.traffic.deliveries(queue, kind)
     }
 
     /// Stages one settlement per queue, preserving the order within each queue.
@@ -349,9 +219,12 @@ impl Gateway {
                 self.delivery_counters(run[0].queue).ack += run.len() as u64;
             }
         }
+        let settle = |unsettled: Vec<Unsettled>| QueueCommand::Settle {
+            ranges: to_ranges(unsettled),
+            outcome,
+        };
         if unsettled.iter().all(|delivery| delivery.queue == queue) {
-            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
-            return;
+            return self.outbox.stage(queue, settle(unsettled));
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
         for delivery in unsettled {
@@ -361,87 +234,15 @@ impl Gateway {
             }
         }
         for (queue, unsettled) in by_queue {
-            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
-        }
-    }
-
-    fn on_channel_closed(
-        &mut self,
-        channel: ChannelId,
-        consumers: Vec<(ConsumerId, QueueId)>,
-        unsettled: Vec<Unsettled>,
-    ) {
-        self.pending_counters.channels_closed += 1;
-        if self.publishers.remove(&channel).is_some() {
-            self.last_publisher = None;
-            self.cx.publishers.fetch_sub(1, Ordering::Relaxed);
-        }
-        if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-            self.cx.reply_to.unregister(&name);
-        }
-        self.detach_holders(unsettled);
-        for (consumer, queue) in consumers {
-            self.record.remove_consumer(consumer);
-            if queue != reply_to::PSEUDO_QUEUE_ID {
-                self.unsubscribed.insert(queue);
-                self.detached.entry(queue).or_default().consumers.insert(consumer);
-            }
-        }
-        self.channel_permits.pop();
-    }
-
-    fn detach_consumer(&mut self, consumer: ConsumerId, queue: QueueId) {
-        self.record.remove_consumer(consumer);
-        let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
-        self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
-    }
-
-    /// Detaches the holders of these messages, whose channel is closing.
-    fn detach_holders(&mut self, unsettled: impl IntoIterator<Item = Unsettled>) {
-        for Unsettled { queue, seq, consumer } in unsettled {
-            let detach = self.detached.entry(queue).or_default();
-            match consumer {
-                Some(consumer) => detach.consumers.insert(consumer),
-                None => detach.gets.insert(seq),
-            };
-        }
-    }
-
-    /// Must precede any later request, which could otherwise cause a delivery to a closed channel.
-    #[inline]
-    fn stage_detached(&mut self) {
-        while let Some((queue, mut detach)) = self.detached.pop_first() {
-            detach.failed = !self.record.is_force_closed();
-            let (connection, detach) = (self.id(), Box::new(detach));
-            self.stage(queue, QueueCommand::Detach { connection, detach });
+            self.outbox.stage(queue, settle(unsettled));
         }
     }
 
     /// Posts the staged commands and local events, and flushes the counters.
     fn flush(&mut self) {
-        self.stage_detached();
-        (self.staged_bytes, self.copied_bytes) = (0, 0);
-        for (index, staged) in self.staged.iter_mut().enumerate() {
-            if staged.commands.is_empty() {
-                continue;
-            }
-            let StagedCommands { bytes, commands } = std::mem::take(staged);
-            if bytes > 0 {
-                self.handle.in_flight.add(bytes);
-            }
-            let connection = Some(Arc::clone(&self.handle));
-            self.cx.shards.inbox(index).post(Batch { connection, bytes, commands });
-        }
-        if !self.paced.is_empty() {
-            self.post_paced(self.publish_window());
-        }
-        if !self.events.is_empty() {
-            self.handle.sink.post(&mut self.events);
-        }
-        self.cx.totals.add(&mut self.pending_counters);
-        self.meter.flush(&self.cx.totals.traffic);
-        self.cx.sizes.add(&mut self.sizes);
-        self.exchange_meter.flush();
+        self.consumers.stage_detached(&mut self.outbox);
+        self.outbox.flush();
+        self.meters.flush(&self.cx);
     }
 
     /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
@@ -468,7 +269,7 @@ impl Gateway {
         self.flush_all().await;
         let (reply_to, reply_rx) = ReplyTo::channel();
         let commands = vec![request(reply_to)];
-        let connection = Some(Arc::clone(&self.handle));
+        let connection = Some(Arc::clone(&self.record.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
         // An abandoned request stays counted: its reply may carry a message, which must be requeued
         // when the gateway is dropped.
@@ -487,14 +288,6 @@ impl Gateway {
         reply.map_err(stopping)
     }
 
-    /// Call before requesting a consumer or a message.
-    fn track_use(&mut self, queue: QueueId) {
-        if self.used_queues.insert(queue) && self.used_queues.len().is_power_of_two() {
-            let state = self.cx.router.state();
-            self.used_queues.retain(|queue| state.queue_by_id(*queue).is_some());
-        }
-    }
-
     /// Whether the gateway, if dropped now, has released everything that its client has seen.
     fn has_ended_cleanly(&self) -> bool {
         self.kind == Kind::Admin || matches!(self.phase, Phase::Closed)
@@ -503,9 +296,9 @@ impl Gateway {
     /// Cleans up after the connection task panicked or was aborted, or a shard request was
     /// abandoned. The gateway does not know which messages the connection holds, so the queues
     /// search for them.
-    fn clean_up_after_abort(&mut self) {
+    fn clean_up_after_abort(&self) {
         let connection = self.id();
-        for &queue in &self.used_queues {
+        for &queue in self.consumers.used_queues() {
             // After an orderly end, only messages remain that the client has never seen.
             let command = if self.has_ended_cleanly() {
                 QueueCommand::Evict { connection }
@@ -553,8 +346,8 @@ impl Gateway {
         if let Phase::Open(session) = &mut self.phase
             && !self.cx.router.is_current(&session.state)
         {
-            self.last_route.route.clear();
-            self.exchange_meter.reset();
+            self.routing.clear_cache();
+            self.meters.exchange.reset();
             session.refresh(self.cx.router.state());
         }
     }
@@ -579,8 +372,9 @@ impl ClientSession for Gateway {
     }
 
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
-        self.stage_detached();
-        self.handle_publish(publish, None)
+        self.consumers.stage_detached(&mut self.outbox);
+        let mut mode = ConfirmMode::of(&publish);
+        self.handle_publish(publish, None, &mut mode)
     }
 
     fn has_storage_limit(&self) -> bool {
@@ -615,13 +409,12 @@ impl ClientSession for Gateway {
 
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
         Box::pin(async move {
-            self.stage_detached();
+            self.consumers.stage_detached(&mut self.outbox);
             if !self.wait_for_lease().await {
                 return self.refuse_outdated(&publish);
             }
-            let remote_access = self.authorize_remotely(&publish.message).await?;
-            self.prepare_retained(&publish).await?;
-            self.handle_publish(publish, remote_access.as_ref())
+            let mut mode = ConfirmMode::of(&publish);
+            self.prepare_and_publish(publish, &mut mode).await
         })
     }
 
@@ -641,19 +434,23 @@ impl ClientSession for Gateway {
 
     fn cast(&mut self, request: Request) {
         if !matches!(request, Request::ChannelClosed { .. }) {
-            self.stage_detached();
+            self.consumers.stage_detached(&mut self.outbox);
         }
         match request {
             Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
             Request::RequireGrants { consumer, queue } => {
-                self.stage(queue, QueueCommand::Limit { consumer });
+                self.outbox.stage(queue, QueueCommand::Limit { consumer });
             }
             Request::Grant { consumer, queue, count } => {
-                self.stage(queue, QueueCommand::Grant { consumer, count });
+                self.outbox.stage(queue, QueueCommand::Grant { consumer, count });
             }
-            Request::ConsumerEnded { consumer, queue } => self.detach_consumer(consumer, queue),
+            Request::ConsumerEnded { consumer, queue } => {
+                self.consumers.detach(&mut self.outbox, consumer, queue);
+            }
             Request::ChannelClosed { channel, consumers, unsettled } => {
-                self.on_channel_closed(channel, consumers, unsettled);
+                self.meters.on_channel_closed(&self.cx, channel);
+                self.consumers.on_channel_closed(channel, consumers, unsettled);
+                self.channel_permits.pop();
             }
             Request::CloseSession(close) => self.on_session_closed(close),
             other => {
@@ -663,8 +460,8 @@ impl ClientSession for Gateway {
     }
 
     fn end_of_batch(&mut self) {
-        (self.routing_steps, self.is_current) = (0, false);
-        self.paused_until.take_if(|at| *at <= Instant::now());
+        self.is_current = false;
+        self.routing.end_of_batch();
         self.flush();
     }
 
@@ -715,45 +512,44 @@ impl ClientSession for Gateway {
     }
 
     fn on_confirm_sent(&mut self) {
-        self.meter.publishes().confirm += 1;
+        self.meters.traffic.publishes().confirm += 1;
     }
 
     fn on_transferred(&mut self, received: u64, sent: u64) {
-        self.meter.set_transferred(ByteCounters { received, sent });
+        self.meters.traffic.set_transferred(ByteCounters { received, sent });
     }
 
     fn dropped_unroutable(&self, channel: ChannelId) -> u64 {
-        self.publishers.get(&channel).copied().unwrap_or(0)
+        self.meters.dropped_unroutable(channel)
     }
 
     fn on_written(&mut self, written: WrittenDeliveries) {
         let WrittenDeliveries { consumer, queue, count, bytes } = written;
         if queue != reply_to::PSEUDO_QUEUE_ID {
-            self.stage(queue, QueueCommand::Sent { consumer, messages: count, bytes });
+            self.outbox.stage(queue, QueueCommand::Sent { consumer, messages: count, bytes });
         }
     }
 
     fn grant_credit(&mut self, request: CreditRequest) {
         let CreditRequest { queue, consumer, last, .. } = request;
-        self.stage(queue, QueueCommand::Credit { consumer, last });
+        self.outbox.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
-        self.handle.in_flight.bytes() + self.staged_bytes < self.publish_window()
-            && self.paced.is_empty()
-            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
-            && self.paused_until.is_none()
+        self.outbox.has_room(self.record.handle.in_flight.bytes())
+            && self.routing.has_capacity()
             && self.vhost_pause().is_none()
     }
 
     fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
-        self.paused_until =
-            self.paused_until.or_else(|| self.vhost_pause().map(|it| Instant::now() + it));
-        if self.paused_until.is_some() && self.paced.is_empty() {
-            return Box::pin(self.wait_for_routing_budget());
+        if !self.routing.is_paused() {
+            self.routing.set_pause(self.vhost_pause());
         }
-        Box::pin(self.wait_for_window())
+        if self.routing.is_paused() && !self.outbox.is_pacing() {
+            return Box::pin(self.routing.wait_out_pause());
+        }
+        Box::pin(self.outbox.wait_for_window())
     }
 
     fn on_disconnected(&mut self) -> BoxFuture<'_, ()> {
@@ -781,21 +577,16 @@ impl ClientSession for Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        for (_, name) in self.reply_consumers.values() {
-            self.cx.reply_to.unregister(name);
-        }
+        self.consumers.cancel_all_replies();
         self.flush();
-        self.post_paced(usize::MAX);
+        self.outbox.post_paced(usize::MAX);
         if self.pending_requests > 0 || !self.has_ended_cleanly() {
             self.clean_up_after_abort();
         }
-        if self.kind == Kind::Admin {
-            return;
+        if self.kind != Kind::Admin {
+            self.meters.on_connection_closed(&self.cx);
+            self.cx.connections.remove(self.record.id);
         }
-        self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
-        self.pending_counters.connections_closed += u64::from(self.meter.is_open());
-        self.cx.totals.add(&mut self.pending_counters);
-        self.cx.connections.remove(self.record.id);
     }
 }
 

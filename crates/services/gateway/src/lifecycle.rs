@@ -15,6 +15,7 @@ use model::address::ClientAddress;
 use model::refusal::{RefusalKind, code};
 
 use crate::connection_limits::{Counter, Permit};
+use crate::consumers::reserve_memory;
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
 use crate::phase::Phase;
@@ -44,7 +45,7 @@ impl Gateway {
         };
         let client_name = property("connection_name");
         if client_name.as_ref().is_some_and(|name| name.starts_with(SHOVEL_NAME_PREFIX)) {
-            self.handle.is_shovel.store(true, Ordering::Relaxed);
+            self.record.handle.is_shovel.store(true, Ordering::Relaxed);
         }
         let client_id = property("client_id").filter(|_| protocol == ClientProtocol::Mqtt);
         self.client_name = client_name.or_else(|| client_id.clone());
@@ -135,9 +136,9 @@ impl Gateway {
         }
         let permits = [node_permit, vhost_permit].into_iter().chain(user_permit);
         self.phase.open(principal, access, state, permits.map(Permit::commit).collect());
-        self.cx.in_flight.join(vhost, &self.handle.in_flight);
-        self.pending_counters.connections_opened += 1;
-        self.meter.open(&self.cx.totals.traffic, vhost);
+        self.cx.in_flight.join(vhost, &self.record.handle.in_flight);
+        self.meters.counters.connections_opened += 1;
+        self.meters.traffic.open(&self.cx.totals.traffic, vhost);
         tracing::info!(
             peer = %self.record.peer.remote, connection_name = self.client_name, user = &*user,
             vhost, "connection opened"
@@ -153,7 +154,8 @@ impl Gateway {
         let principal = self.phase.user()?;
         let mut memory = None;
         if self.channel_permits.len() >= UNRESERVED_CHANNELS {
-            memory = Some(self.reserve_consumer_memory(CHANNEL_BYTES)?.ok_or_else(|| {
+            let (pool, session) = (&self.cx.memory.consumers, self.phase.session()?);
+            memory = Some(reserve_memory(pool, session, CHANNEL_BYTES).ok_or_else(|| {
                 limit_reached(Error::not_allowed(
                     "this virtual host or node has as many channels and consumers as its memory \
                      allows; close some or raise memory.limit",
@@ -173,7 +175,7 @@ impl Gateway {
             limit_reached(access::user_channel_limit_error(&principal.name, limit))
         })?;
         self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit), memory));
-        self.pending_counters.channels_opened += 1;
+        self.meters.counters.channels_opened += 1;
         Ok(())
     }
 
@@ -200,7 +202,7 @@ impl Gateway {
             session.access = access;
         }
         // Publishes on the cached route skip the permission checks.
-        self.last_route.route.clear();
+        self.routing.clear_cache();
         let (cx, record) = (Arc::clone(&self.cx), Arc::clone(&self.record));
         runtime::task::spawn(revocation::cancel_forbidden_consumers(cx, record));
         Ok(())

@@ -205,7 +205,7 @@ impl Gateway {
         // Other queues drop the consumers of a disconnected node at once.
         let replicated = bound.chain(queues.iter().flatten()).filter(|it| it.has_raft_group());
         for queue in replicated.map(|queue| queue.id).collect::<BTreeSet<_>>() {
-            self.stage(queue, QueueCommand::Evict { connection });
+            self.outbox.stage(queue, QueueCommand::Evict { connection });
         }
         Ok(())
     }
@@ -285,7 +285,7 @@ impl Gateway {
 
     async fn leave_queues(&mut self, client_id: &str, expiry: SessionExpiry) -> Result<(), Error> {
         // The next connection must not subscribe before the unacknowledged messages are requeued.
-        for queue in self.used_queues.clone() {
+        for queue in self.consumers.used_queues().clone() {
             if self.cx.router.state().queue_by_id(queue).is_some() {
                 let count = |reply_to| ShardCommand::request(queue, QueueCommand::Count, reply_to);
                 self.try_call_shard(queue, count).await?;

@@ -1,41 +1,35 @@
 //! `basic.publish`: validation in RabbitMQ's order, routing, and staging for the target queues.
 
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use amqp_codec::mqtt::TOPIC_HEADER;
 use amqp_codec::properties::{MessageHeaders as _, Properties};
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutcome, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
-use metadata::objects::limit::VhostLimit;
 use metadata::refusal::Refusal;
 use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
-use model::id::QueueId;
 use model::message::Message;
 use model::mqtt;
 use model::refusal::code;
 use model::time::Millis;
 use queue_shard::cc_bcc;
-use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
+use queue_shard::command::ConfirmTarget;
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
-use tokio::time::Instant;
 
-use crate::pacing::PacedCommands;
-use crate::{Gateway, Kind, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, VhostSession, reply_to};
+use crate::{Gateway, Kind, VhostSession, reply_to};
 
 const PARTIAL_COMMIT: &str = "partial tx completion";
 
 /// How the outcome of a publish is reported.
-enum ConfirmMode {
+pub(crate) enum ConfirmMode {
     /// The channel is not in confirm mode.
     Disabled,
     /// By a publisher confirm.
@@ -47,7 +41,7 @@ enum ConfirmMode {
 }
 
 impl ConfirmMode {
-    fn of(publish: &Publish) -> Self {
+    pub(crate) fn of(publish: &Publish) -> Self {
         match publish.confirm {
             Some(number) => Self::Confirm { channel: publish.channel, number },
             None => Self::Disabled,
@@ -68,21 +62,6 @@ impl ConfirmMode {
 }
 
 impl Gateway {
-    /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
-    /// `remote_access` holds the decisions of the HTTP backend, from [`Self::authorize_remotely`].
-    /// With `None`, the permissions of the session apply.
-    ///
-    /// # Errors
-    /// Returns a channel or connection error, in which case nothing was staged.
-    pub(super) fn handle_publish(
-        &mut self,
-        publish: Publish,
-        remote_access: Option<&Access>,
-    ) -> Result<(), Error> {
-        let mut mode = ConfirmMode::of(&publish);
-        self.publish_with_mode(publish, remote_access, &mut mode)
-    }
-
     /// Publishes a message to `queue` alone, whatever its exchange, routing key and `CC` header,
     /// which it keeps. A durable queue stores it durably, whatever its delivery mode. If the queue
     /// does not exist, the message is unroutable. Buffered until the end of the batch.
@@ -91,7 +70,7 @@ impl Gateway {
     /// 403 without write permission on the default exchange or for an internal queue, and 406 for
     /// an invalid `user_id` or `expiration`. Nothing is staged in that case.
     pub async fn publish_to_queue(&mut self, queue: &str, publish: Publish) -> Result<(), Error> {
-        self.stage_detached();
+        self.consumers.stage_detached(&mut self.outbox);
         if !self.wait_for_lease().await {
             return self.refuse_outdated(&publish);
         }
@@ -110,32 +89,27 @@ impl Gateway {
             queue.check_client_access()?;
             target = Some(Target { id: queue.id, durable: queue.durable });
         }
-        let vhost = Arc::clone(&session.vhost);
-        if self.exchange_meter.switch_to(&self.cx.exchange_counts, &vhost, "") {
-            self.last_route.route.clear();
-        }
-        self.count_received(&publish);
+        self.select_exchange("");
+        self.meters.count_received(&publish);
         let mut mode = ConfirmMode::of(&publish);
         // `BCC` has not been validated, and would affect dead-lettering.
         let publish = Publish { message: cc_bcc::strip_bcc(publish.message), ..publish };
         self.dispatch_routed(publish, &options, target.as_slice(), &mut mode)
     }
 
-    #[inline]
-    fn count_received(&mut self, publish: &Publish) {
-        self.meter.publishes().publish += 1;
-        let size = publish.message.body().len() as u64;
-        self.pending_counters.published_bytes += size;
-        self.sizes.record(size);
-        self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
+    /// Selects the exchange for which messages are counted. The fast path does not, so the cached
+    /// route must belong to the selected one.
+    fn select_exchange(&mut self, name: &str) {
+        if let Some(session) = self.phase.as_open()
+            && self.meters.exchange.switch_to(&self.cx.exchange_counts, &session.vhost, name)
+        {
+            self.routing.clear_cache();
+        }
     }
 
     /// Obtains the decisions of the HTTP backend for a publish; `None` for users of other backends.
     /// Every message is checked, because the route cache outlives the cached decisions.
-    pub(super) async fn authorize_remotely(
-        &mut self,
-        message: &Message,
-    ) -> Result<Option<Access>, Error> {
+    async fn authorize_remotely(&mut self, message: &Message) -> Result<Option<Access>, Error> {
         self.refresh_metadata();
         let session = self.phase.session()?;
         if !session.principal.has_remote_permissions() {
@@ -152,7 +126,24 @@ impl Gateway {
         session.principal.authorize(&session.access, check).await
     }
 
-    fn publish_with_mode(
+    /// Like [`Self::handle_publish`], after the steps that may have to wait.
+    pub(super) async fn prepare_and_publish(
+        &mut self,
+        publish: Publish,
+        mode: &mut ConfirmMode,
+    ) -> Result<(), Error> {
+        let remote_access = self.authorize_remotely(&publish.message).await?;
+        self.prepare_retained(&publish).await?;
+        self.handle_publish(publish, remote_access.as_ref(), mode)
+    }
+
+    /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
+    /// `remote_access` holds the decisions of the HTTP backend, from [`Self::authorize_remotely`].
+    /// With `None`, the permissions of the session apply.
+    ///
+    /// # Errors
+    /// Returns a channel or connection error, in which case nothing was staged.
+    pub(super) fn handle_publish(
         &mut self,
         mut publish: Publish,
         remote_access: Option<&Access>,
@@ -163,22 +154,18 @@ impl Gateway {
             return Err(self.outdated_error());
         }
         self.refresh_metadata();
-        if self.last_publisher != Some(publish.channel) && self.kind != Kind::Admin {
-            self.last_publisher = Some(publish.channel);
-            if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
-                entry.insert(0);
-                self.cx.publishers.fetch_add(1, Ordering::Relaxed);
-            }
+        if self.kind != Kind::Admin {
+            self.meters.count_publisher(&self.cx, publish.channel);
         }
         if !matches!(mode, ConfirmMode::DryRun) {
-            self.count_received(&publish);
+            self.meters.count_received(&publish);
         }
-        if self.cx.config.interceptors.are_enabled() && !matches!(self.kind, Kind::InProcess { .. })
-        {
+        let is_in_process = matches!(self.kind, Kind::InProcess { .. });
+        if self.cx.config.interceptors.are_enabled() && !is_in_process {
             publish.message = self.intercept(&publish.message)?;
         }
         // Fast path: the route is cached and no property affects routing or authorization.
-        if !self.last_route.route.is_empty() && self.last_route.route == publish.message.route() {
+        if self.routing.is_cached(&publish.message) {
             let properties = parse_properties(&publish.message)?;
             let plain = properties.headers.is_none()
                 && properties.user_id.is_none()
@@ -189,9 +176,9 @@ impl Gateway {
                     .is_none_or(|it| !it.retain && it.alternative_keys.is_empty());
             if plain {
                 let options = delivery_options(&properties, expiration(&properties)?);
-                let targets = std::mem::take(&mut self.last_route.targets);
+                let targets = self.routing.swap_cached(Vec::new());
                 let result = self.dispatch_routed(publish, &options, &targets, mode);
-                self.last_route.targets = targets;
+                self.routing.swap_cached(targets);
                 return result;
             }
         }
@@ -223,8 +210,7 @@ impl Gateway {
         let message = publish.message.clone();
         let properties = parse_properties(&message)?;
         let session = self.phase.session()?;
-        let vhost = Arc::clone(&session.vhost);
-        let name = message.exchange();
+        let (vhost, name) = (&session.vhost, message.exchange());
         remote_access.unwrap_or(&session.access).check_exchange(Right::Write, name)?;
         let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
             return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
@@ -233,15 +219,12 @@ impl Gateway {
             let text = format!("cannot publish to internal exchange '{name}' in vhost '{vhost}'");
             return Err(Error::new(code::ACCESS_REFUSED, text));
         }
-        if self.exchange_meter.switch_to(&self.cx.exchange_counts, &vhost, name) {
-            // The fast path counts against the exchange that was published to last, so the cached
-            // route must match it.
-            self.last_route.route.clear();
-        }
+        self.select_exchange(name);
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
         let extra_keys = Self::extra_routing_keys(&properties)?;
-        let access = remote_access.unwrap_or(&self.phase.session()?.access);
+        let session @ VhostSession { vhost, state, .. } = self.phase.session()?;
+        let access = remote_access.unwrap_or(&session.access);
         check_topic_permissions(access, &exchange, &message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
@@ -252,45 +235,37 @@ impl Gateway {
             }
             return Ok(());
         }
-        self.routes.clear();
-        let session = self.phase.session()?;
-        let (routes, state) = (Arc::clone(&session.routes), Arc::clone(&session.state));
         let content =
-            MessageContent::new(&properties).published_on(self.cx.cluster.local.node, &state);
-        let started = Instant::now();
-        let routed = if extra_keys.is_empty() {
-            routes.route(&exchange, message.routing_key(), &content, &mut self.routes)
+            MessageContent::new(&properties).published_on(self.cx.cluster.local.node, state);
+        let budget = &self.cx.routing_time;
+        let (routed, found) = if extra_keys.is_empty() {
+            self.routing.route(budget, session, &exchange, &[message.routing_key()], &content)
         } else {
-            let keys: Vec<&str> = std::iter::once(message.routing_key())
-                .chain(extra_keys.iter().map(String::as_str))
-                .collect();
-            routes.route_keys(&exchange, &keys, &content, &mut self.routes)
+            let keys: Vec<&str> = routing_keys(&message, &extra_keys).collect();
+            self.routing.route(budget, session, &exchange, &keys, &content)
         };
-        self.account_routing(&routed, started, name)?;
-        let mut targets: Vec<Target> = self.routes.targets().to_vec();
+        check_complete(routed, name)?;
+        let mut targets = found.to_vec();
         if routed.depends_only_on_keys
             && extra_keys.is_empty()
             && properties.headers.is_none()
             && !targets.is_empty()
         {
-            self.last_route.route.clear();
-            self.last_route.route.extend_from_slice(message.route());
-            self.last_route.targets.clone_from(&targets);
+            self.routing.cache(&message, &targets);
         }
         if let Some(extra) = &publish.options {
             let key = message.routing_key();
             if extra.requires_queue
-                && state.queue(&vhost, key).is_none_or(|queue| queue.is_internal())
+                && state.queue(vhost, key).is_none_or(|queue| queue.is_internal())
             {
                 return Err(Error::not_found(format!("no queue '{key}' in vhost '{vhost}'")));
             }
             if !extra.alternative_keys.is_empty() {
                 let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
-                self.routes.clear();
-                let started = Instant::now();
-                let routed = routes.route_keys(&exchange, &keys, &content, &mut self.routes);
-                self.account_routing(&routed, started, name)?;
-                targets.extend(self.routes.targets().iter().filter(|target| {
+                let (routed, found) =
+                    self.routing.route(budget, session, &exchange, &keys, &content);
+                check_complete(routed, name)?;
+                targets.extend(found.iter().filter(|target| {
                     state
                         .queue_by_id(target.id)
                         .is_some_and(|it| mqtt::is_subscription_queue(&it.name))
@@ -298,50 +273,10 @@ impl Gateway {
                 targets.sort_unstable();
                 targets.dedup();
             }
-            let store = state.queue(&vhost, mqtt::RETAINED_QUEUE).filter(|_| extra.retain);
+            let store = state.queue(vhost, mqtt::RETAINED_QUEUE).filter(|_| extra.retain);
             targets.extend(store.map(|store| Target { id: store.id, durable: true }));
         }
         self.dispatch_routed(publish, &options, &targets, mode)
-    }
-
-    /// Counts the `bytes` that a fan-out adds to a message. An alarm does not stop a publish or a
-    /// transaction that has been accepted, so each connection may add only its share of the storage limit.
-    pub(super) fn account_copies(&mut self, bytes: usize) -> Result<(), Error> {
-        // Earlier publishes of the same batch take up to one window.
-        let slack = 2 * self.cx.config.publish_window;
-        let total = self.copied_bytes.saturating_add(bytes);
-        if total > slack {
-            let VhostSession { state, vhost, .. } = self.phase.session()?;
-            let connections = state.vhost_limit(vhost, VhostLimit::MaxConnections).unwrap_or(1);
-            if let Some(limit) = state.vhost_limit(vhost, VhostLimit::MaxStorageBytes)
-                && let share = limit / connections.max(1) + slack as u64
-                && total as u64 > share
-            {
-                return Err(Error::precondition(format!(
-                    "the copies of the message or transaction exceed {share} bytes, one connection's \
-                     share of max-storage-bytes in vhost '{vhost}'; publish less at once, or to fewer queues"
-                )));
-            }
-        }
-        self.copied_bytes = total;
-        Ok(())
-    }
-
-    /// Fails if routing has stopped early, so that some queues may be missing.
-    fn account_routing(
-        &mut self,
-        routed: &RouteResult,
-        started: Instant,
-        exchange: &str,
-    ) -> Result<(), Error> {
-        self.charge_routing(routed.steps, started);
-        if routed.is_too_expensive() {
-            return Err(Error::precondition(format!(
-                "routing the message takes too many steps in exchange '{exchange}'; use fewer CC and \
-                 BCC keys or fewer wildcard bindings"
-            )));
-        }
-        Ok(())
     }
 
     fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), Error> {
@@ -390,7 +325,7 @@ impl Gateway {
         if properties.reply_to != Some(reply_to::PSEUDO_QUEUE_NAME.as_bytes()) {
             return Ok(message);
         }
-        let Some((_, address)) = self.reply_consumers.get(&channel) else {
+        let Some(address) = self.consumers.reply_address(channel) else {
             return Err(Error::precondition("fast reply consumer does not exist"));
         };
         let rewritten = Properties { reply_to: Some(address.as_bytes()), ..*properties };
@@ -406,7 +341,7 @@ impl Gateway {
     fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
         let message = cc_bcc::strip_bcc(publish.message.clone());
         let accepted = self.may_reply_to(message.routing_key())
-            && self.cx.reply_to.send(&self.handle, &message);
+            && self.cx.reply_to.send(&self.record.handle, &message);
         if !accepted && publish.mandatory {
             self.return_unroutable(publish);
         } else if !accepted {
@@ -425,7 +360,8 @@ impl Gateway {
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         if targets.len() > 1 {
-            self.account_copies(publish.message.encoded_len() * (targets.len() - 1))?;
+            let bytes = publish.message.encoded_len() * (targets.len() - 1);
+            self.outbox.add_copies(self.phase.session()?, bytes)?;
         }
         if matches!(mode, ConfirmMode::DryRun) {
             return Ok(());
@@ -434,79 +370,27 @@ impl Gateway {
         // would take that for a deleted queue.
         if publish.mandatory
             && targets.iter().all(|target| self.is_skipped(*target))
-            && !self.handle.is_shovel()
+            && !self.record.handle.is_shovel()
         {
             self.cx.totals.discards.add(DiscardReason::TemporaryQueueSkipped, targets.len() as u64);
             targets = &[];
         }
-        self.exchange_meter.count_publish(targets);
-        self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
+        self.meters.count_routed(&publish, targets);
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
             if publish.mandatory {
-                self.exchange_meter.returned += 1;
                 self.return_unroutable(&publish);
-            } else {
-                self.publishers.entry(publish.channel).and_modify(|dropped| *dropped += 1);
-                self.meter.publishes().drop_unroutable += 1;
-                self.exchange_meter.dropped += 1;
-                self.pending_counters.unroutable_dropped += 1;
             }
             self.confirm_unrouted(mode);
             return Ok(());
         }
-        self.pending_counters.routed += 1;
-        self.pending_counters.routed_copies += targets.len() as u64;
         // Among several targets, one that has just been deleted is normal.
         let requires_queue = targets.len() == 1
             && (publish.mandatory || publish.options.as_ref().is_some_and(|it| it.requires_queue));
         let confirm_target = self.confirm_target(mode, targets.len(), requires_queue);
-        self.stage_enqueues(publish.message, options, targets, confirm_target);
+        let state = &self.phase.session()?.state;
+        self.outbox.stage_enqueues(state, publish.message, options, targets, confirm_target);
         Ok(())
-    }
-
-    /// Stages one publish command per target queue.
-    pub(super) fn stage_enqueues(
-        &mut self,
-        message: Message,
-        options: &DeliveryOptions,
-        targets: &[Target],
-        confirm_target: ConfirmTarget,
-    ) {
-        let bytes = message.encoded_len() + Enqueue::OVERHEAD;
-        let enqueue = |queue, content, confirm_target| Enqueue {
-            queue,
-            content,
-            persistent: options.persistent,
-            priority: options.priority,
-            ttl: options.ttl,
-            restored: None,
-            confirm_target,
-        };
-        if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
-            (targets, &confirm_target)
-        {
-            let enqueue = enqueue(target.id, Content::Owned(message), confirm_target);
-            return self.stage_command(target.id, bytes, Command::Publish(enqueue));
-        }
-        let exceeds_window = bytes * targets.len() > self.publish_window();
-        let mut paced = Vec::new();
-        let content = Content::for_targets(message, targets.len());
-        for target in targets {
-            let confirm_target = match &confirm_target {
-                ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
-                _ => ConfirmTarget::None,
-            };
-            let command = Command::Publish(enqueue(target.id, content.clone(), confirm_target));
-            if exceeds_window && !self.shares_bodies(target.id) {
-                paced.push((target.id, command));
-            } else {
-                self.stage_command(target.id, bytes, command);
-            }
-        }
-        for (queue, command) in paced {
-            self.paced.push(queue, command);
-        }
     }
 
     /// Whether `target` is a temporary queue on a node that is not connected.
@@ -515,18 +399,13 @@ impl Gateway {
         !target.durable && queue().is_some_and(|queue| self.is_home_down(queue))
     }
 
-    /// Whether `queue` is stored directly in this node's journal, which writes a body only once.
-    fn shares_bodies(&self, queue: QueueId) -> bool {
-        let queue = self.phase.as_open().and_then(|session| session.state.queue_by_id(queue));
-        queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
-    }
-
     /// Refuses a publish that has waited in vain for the lease. Without confirms, only an error can
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
         let number = publish.confirm.ok_or_else(|| self.outdated_error())?;
         self.cx.totals.discards.add(DiscardReason::NoMajority, 1);
-        self.events.push(Event::Confirmed { channel: publish.channel, number, accepted: false });
+        let event = Event::Confirmed { channel: publish.channel, number, accepted: false };
+        self.outbox.stage_event(event);
         Ok(())
     }
 
@@ -550,7 +429,7 @@ impl Gateway {
                 if targets == 1 {
                     return ConfirmTarget::Confirm { channel, number, requires_queue };
                 }
-                OnComplete::Confirm { connection: Arc::clone(&self.handle), channel, number }
+                OnComplete::Confirm { connection: Arc::clone(&self.record.handle), channel, number }
             }
             ConfirmMode::Transaction(ref mut receivers) => {
                 let (sender, receiver) = oneshot::channel();
@@ -563,8 +442,8 @@ impl Gateway {
     }
 
     fn return_unroutable(&mut self, publish: &Publish) {
-        self.meter.publishes().return_unroutable += 1;
-        self.events.push(Event::Returned {
+        self.meters.traffic.publishes().return_unroutable += 1;
+        self.outbox.stage_event(Event::Returned {
             channel: publish.channel,
             reply_code: 312,
             reply_text: "NO_ROUTE",
@@ -575,7 +454,7 @@ impl Gateway {
     /// Immediately confirms a message that goes to no queue.
     fn confirm_unrouted(&mut self, mode: &mut ConfirmMode) {
         if let ConfirmMode::Confirm { channel, number } = *mode {
-            self.events.push(Event::ConfirmedUnrouted { channel, number });
+            self.outbox.stage_event(Event::ConfirmedUnrouted { channel, number });
         }
     }
 
@@ -592,15 +471,10 @@ impl Gateway {
         &mut self,
         publish: Publish,
     ) -> Result<PublishOutcome, Error> {
-        let earlier_events = self.events.len();
         let mut mode = ConfirmMode::Transaction(Vec::new());
         self.wait_for_lease().await;
-        let remote_access = self.authorize_remotely(&publish.message).await?;
-        self.prepare_retained(&publish).await?;
-        self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
-        let is_returned = self.events[earlier_events..]
-            .iter()
-            .any(|event| matches!(event, Event::Returned { .. }));
+        self.prepare_and_publish(publish, &mut mode).await?;
+        let is_returned = self.outbox.has_returns();
         self.flush_all().await;
         Ok(match wait_all_accepted(mode).await {
             true if is_returned => PublishOutcome::Unroutable,
@@ -619,12 +493,10 @@ impl Gateway {
         let record = Arc::clone(&self.record);
         if let Err(error) = record.until_closed(self.commit_publishes(publishes)).await {
             // Roll back what has not been posted.
-            self.staged.fill_with(StagedCommands::default);
-            (self.staged_bytes, self.copied_bytes) = (0, 0);
-            self.paced = PacedCommands::default();
-            self.events.clear();
+            self.outbox.discard();
             // The error closes the channel, so these are requeued with its other messages.
-            self.detach_holders(settlements.into_iter().flat_map(|(unsettled, _)| unsettled));
+            let unsettled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
+            self.consumers.detach_holders(unsettled);
             return Err(error);
         }
         for (unsettled, outcome) in settlements {
@@ -634,29 +506,16 @@ impl Gateway {
         Ok(())
     }
 
-    async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
-        let mut mode = ConfirmMode::Transaction(Vec::new());
-        self.stage_transaction(publishes, &mut mode).await?;
-        self.flush_all().await;
-        if wait_all_accepted(mode).await {
-            Ok(())
-        } else {
-            Err(Error::precondition(PARTIAL_COMMIT))
-        }
-    }
-
     /// A transaction that exceeds the publish window is posted in parts, because all its copies
     /// could exhaust the memory. Nothing is posted before every message has been validated.
-    async fn stage_transaction(
-        &mut self,
-        publishes: Vec<Publish>,
-        mode: &mut ConfirmMode,
-    ) -> Result<(), Error> {
+    async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
+        let mut mode = ConfirmMode::Transaction(Vec::new());
         let (mut publishes, mut is_validated) = (publishes.into_iter(), false);
         while let Some(publish) = publishes.next() {
-            self.publish_in_transaction(publish, mode).await?;
-            if self.staged_bytes >= self.publish_window() || !self.paced.is_empty() {
-                let copied_bytes = self.copied_bytes;
+            self.publish_in_transaction(publish, &mut mode).await?;
+            // Only the transaction's own size counts, not what earlier publishes have in flight.
+            if !self.outbox.has_room(0) {
+                let copied_bytes = self.outbox.copied_bytes;
                 if !std::mem::replace(&mut is_validated, true) {
                     for publish in publishes.as_slice() {
                         self.publish_in_transaction(publish.clone(), &mut ConfirmMode::DryRun)
@@ -664,15 +523,17 @@ impl Gateway {
                     }
                 }
                 self.flush_all().await;
-                self.wait_for_window().await;
+                self.outbox.wait_for_window().await;
                 // The limit is for the whole transaction, also if bindings are added meanwhile.
-                self.copied_bytes = copied_bytes;
+                self.outbox.copied_bytes = copied_bytes;
                 if mode.take_refusal() {
                     return Err(Error::precondition(PARTIAL_COMMIT));
                 }
             }
         }
-        Ok(())
+        self.flush_all().await;
+        let is_accepted = wait_all_accepted(mode).await;
+        if is_accepted { Ok(()) } else { Err(Error::precondition(PARTIAL_COMMIT)) }
     }
 
     async fn publish_in_transaction(
@@ -680,17 +541,28 @@ impl Gateway {
         publish: Publish,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
-        if self.routing_steps >= MAX_ROUTING_STEPS_PER_BATCH {
-            self.routing_steps = 0;
-            tokio::task::yield_now().await;
-        }
-        self.wait_for_routing_budget().await;
+        self.routing.wait_for_capacity().await;
         // Remote checks can take minutes in total, during which no events are read.
         self.record.check_open()?;
         self.wait_for_lease().await;
         let remote_access = self.authorize_remotely(&publish.message).await?;
-        self.publish_with_mode(publish, remote_access.as_ref(), mode)
+        self.handle_publish(publish, remote_access.as_ref(), mode)
     }
+}
+
+/// Fails if routing has stopped early, so that some queues may be missing.
+fn check_complete(routed: RouteResult, exchange: &str) -> Result<(), Error> {
+    if routed.is_too_expensive() {
+        return Err(Error::precondition(format!(
+            "routing the message takes too many steps in exchange '{exchange}'; use fewer CC and \
+             BCC keys or fewer wildcard bindings"
+        )));
+    }
+    Ok(())
+}
+
+fn routing_keys<'a>(message: &'a Message, extra: &'a [String]) -> impl Iterator<Item = &'a str> {
+    std::iter::once(message.routing_key()).chain(extra.iter().map(String::as_str))
 }
 
 fn check_topic_permissions(
@@ -702,8 +574,7 @@ fn check_topic_permissions(
     if exchange.kind != ExchangeKind::Topic || !access.has_topic_permissions() {
         return Ok(());
     }
-    let mut keys =
-        std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
+    let mut keys = routing_keys(message, extra_keys);
     keys.try_for_each(|key| access.check_topic(Right::Write, &exchange.name, key))?;
     // With the header, a publisher of any protocol chooses among the topics that share a key.
     if access.is_mqtt_client() || message.header(TOPIC_HEADER).is_some() {
