@@ -3,6 +3,13 @@
 //! A request can wait long for its queue, and cannot be recalled once it is sent. So that a
 //! revocation or a disconnect applies meanwhile, a request that drops messages is sent only after the
 //! queue has answered a harmless one, and the result of a get can be returned to the queue.
+//!
+//! | Request | After its first authorisation | Authorised again by |
+//! |---|---|---|
+//! | Purge, deletion | `prepare_removal` waits for the queue and its dead letters | `reauthorize_removal`, before the request |
+//! | Consume with `no_ack`, or from an auto-delete queue | `probe` waits for the queue, unless it is local | `reauthorize`, before the request |
+//! | Any other consume | The request is sent at once | [`revocation`], which cancels the consumer |
+//! | Get | The request is sent at once | `reauthorize`, after the reply |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +21,11 @@ use client_api::request::{
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::arguments;
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
-use queue_shard::command::{Command, ConsumeRequest, ConsumeResult, Settlement};
+use queue_shard::command::{Batch, Command, ConsumeRequest, ConsumeResult, Settlement};
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply as QueueReply;
@@ -26,7 +33,7 @@ use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
 use crate::phase::Phase;
-use crate::{Gateway, VhostSession, reply_to, revocation, stream, timeout_error};
+use crate::{Gateway, VhostSession, reply_to, revocation, stream};
 
 /// RabbitMQ's limit for a consumer of a quorum queue that acknowledges and has no prefetch count.
 /// Each message that a consumer holds when it fails counts against the delivery limit.
@@ -37,23 +44,20 @@ const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
+        let done = |()| Reply::Done;
         match request {
             Request::Authenticate { mechanism, client_properties } => {
                 self.authenticate(mechanism, client_properties).await
             }
-            Request::Open { vhost } => self.open_vhost(&vhost).await.map(|()| Reply::Done),
-            Request::UpdateSecret { secret } => {
-                self.update_secret(&secret).await.map(|()| Reply::Done)
-            }
-            Request::ChannelOpen { .. } => self.channel_open().await.map(|()| Reply::Done),
-            Request::ExchangeDeclare(declare) => {
-                self.exchange_declare(declare).await.map(|()| Reply::Done)
-            }
+            Request::Open { vhost } => self.open_vhost(&vhost).await.map(done),
+            Request::UpdateSecret { secret } => self.update_secret(&secret).await.map(done),
+            Request::ChannelOpen { .. } => self.channel_open().await.map(done),
+            Request::ExchangeDeclare(declare) => self.exchange_declare(declare).await.map(done),
             Request::ExchangeDelete { exchange, if_unused, .. } => {
-                self.exchange_delete(exchange, if_unused).await.map(|()| Reply::Done)
+                self.exchange_delete(exchange, if_unused).await.map(done)
             }
-            Request::Bind(binding) => self.bind(binding, true).await.map(|()| Reply::Done),
-            Request::Unbind(binding) => self.bind(binding, false).await.map(|()| Reply::Done),
+            Request::Bind(binding) => self.bind(binding, true).await.map(done),
+            Request::Unbind(binding) => self.bind(binding, false).await.map(done),
             Request::QueueDeclare(declare) => self.queue_declare(declare).await,
             Request::QueuePurge { queue, .. } => self.queue_purge(&queue).await,
             Request::QueueDelete { queue, if_unused, if_empty, .. } => {
@@ -69,7 +73,7 @@ impl Gateway {
                 self.get(channel, &queue, no_ack, max_bytes).await
             }
             Request::Commit { publishes, settlements, .. } => {
-                self.commit(publishes, settlements).await.map(|()| Reply::Done)
+                self.commit(publishes, settlements).await.map(done)
             }
             Request::Closing => {
                 self.on_close().await;
@@ -92,19 +96,66 @@ impl Gateway {
         }
     }
 
+    /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
+    ///
+    /// # Errors
+    /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
+    /// time, and the reason if the node closes the connection. The request may still take effect.
+    pub(super) async fn call_shard(
+        &mut self,
+        queue: QueueId,
+        command: QueueCommand,
+    ) -> Result<QueueReply, Error> {
+        let request = |reply_to| Command::request(queue, command, reply_to);
+        let record = Arc::clone(&self.record);
+        record.until_closed(self.try_call_shard(queue, request)).await
+    }
+
+    /// Like [`Self::call_shard`], but outlasts a forced close.
+    pub(super) async fn try_call_shard(
+        &mut self,
+        queue: QueueId,
+        request: impl FnOnce(ReplyTo) -> Command,
+    ) -> Result<QueueReply, Error> {
+        self.flush_all().await;
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        let commands = vec![request(reply_to)];
+        let connection = Some(Arc::clone(&self.record.handle));
+        self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
+        // An abandoned request stays counted: its reply may carry a message, which must be requeued
+        // when the gateway is dropped.
+        self.pending_requests += 1;
+        let state = self.cx.router.state();
+        let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
+        let replicated = state.queue_by_id(queue).filter(may_wait);
+        let reply = if let Some(queue) = replicated {
+            let timeout = self.cx.config.request_timeout;
+            tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
+        } else {
+            reply_rx.await
+        };
+        self.pending_requests -= 1;
+        let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
+        reply.map_err(stopping)
+    }
+
+    /// Waits until a queue responds, with a request that has no effect. The reply is
+    /// [`QueueReply::Counted`] if the queue is running.
+    pub(super) async fn probe(&mut self, queue: &Queue) -> Result<QueueReply, Error> {
+        self.call_shard(queue.id, QueueCommand::Count).await
+    }
+
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
         self.wait_current().await?;
         let record = self.check_removable(queue, "queue.purge").await?;
         if !self.prepare_removal(&record).await? {
             return Err(timeout_error(&record));
         }
-        self.wait_current().await?;
-        self.reauthorize(Right::Read, queue).await?;
-        let id = record.id;
-        let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
-            return Err(self.queue_not_found_error(queue));
-        };
-        Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
+        self.reauthorize_removal(Right::Read, queue).await?;
+        match self.call_shard(record.id, QueueCommand::Purge).await? {
+            QueueReply::Purged(count) => Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX))),
+            _ => Err(self.queue_not_found_error(queue)),
+        }
     }
 
     /// Waits until a queue responds and has forwarded its dead letters, which a purge or deletion
@@ -162,6 +213,16 @@ impl Gateway {
         self.check_not_abandoned(queue)
     }
 
+    /// Like [`Self::reauthorize`], with current metadata, because a purge or deletion cannot be undone.
+    pub(super) async fn reauthorize_removal(
+        &mut self,
+        right: Right,
+        queue: &str,
+    ) -> Result<(), Error> {
+        self.wait_current().await?;
+        self.reauthorize(right, queue).await
+    }
+
     /// Fails if the client or the node has closed the connection while a request for `queue` waited.
     pub(super) fn check_not_abandoned(&self, queue: &str) -> Result<(), Error> {
         if self.record.handle.sink.mailbox().is_some_and(Mailbox::is_client_gone) {
@@ -187,7 +248,7 @@ impl Gateway {
         let queue = self.check_readable(&consume.queue).await?;
         if consume.no_ack || queue.auto_delete {
             if !queue.is_local_to(self.cx.cluster.local.node) {
-                self.call_shard(queue.id, QueueCommand::Count).await?;
+                self.probe(&queue).await?;
             }
             self.reauthorize(Right::Read, &queue.name).await?;
         }
@@ -398,6 +459,19 @@ impl Gateway {
         }
         Ok(())
     }
+}
+
+/// The error for a queue that has not replied within the request timeout.
+pub(super) fn timeout_error(queue: &Queue) -> Error {
+    let cause = match queue.location() {
+        Location::Node(_) => "its node did not respond in time",
+        Location::Pair(journal) => {
+            &format!("timed out waiting for a node to serve its journal '{journal}'")
+        }
+        Location::RaftGroup => "no majority of its members responded in time",
+    };
+    let (name, vhost) = (&queue.name, &queue.vhost);
+    Error::new(code::INTERNAL_ERROR, format!("queue '{name}' in vhost '{vhost}': {cause}"))
 }
 
 /// How the deliveries of `queue` to a consumer are acknowledged.

@@ -246,7 +246,7 @@ impl Gateway {
         let queue = state.queue(vhost, name).filter(|queue| !queue.durable);
         let Some(queue) = queue.cloned() else { return Ok(false) };
         // The client may have noticed the failure before this node. Then the reply comes when it has.
-        if let QueueReply::Counted(_) = self.call_shard(queue.id, QueueCommand::Count).await? {
+        if let QueueReply::Counted(_) = self.probe(&queue).await? {
             return Ok(false);
         }
         let deadline = Instant::now() + TAKEOVER_TIMEOUT;
@@ -310,7 +310,7 @@ impl Gateway {
     /// Marks an existing queue as used, and asks for its counts.
     async fn touch(&mut self, queue: &Queue) -> Result<QueueReply, Error> {
         self.outbox.stage(queue.id, QueueCommand::Touch);
-        self.call_shard(queue.id, QueueCommand::Count).await
+        self.probe(queue).await
     }
 
     /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.

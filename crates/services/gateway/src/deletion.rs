@@ -21,8 +21,9 @@ use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::spec::journal_owner;
 
+use crate::calls::timeout_error;
 use crate::context::GatewayContext;
-use crate::{Gateway, VhostSession, timeout_error};
+use crate::{Gateway, VhostSession};
 
 /// The command that removes `queue` from the metadata, but no newer queue of the same name.
 /// `term` is that in which the queue has stopped, if it has.
@@ -94,8 +95,7 @@ impl Gateway {
             () = self.cx.metadata_store.local_node.proposer.wait_available() => {}
             () = self.time_out() => return Err(no_majority()),
         }
-        self.wait_current().await?;
-        self.reauthorize(Right::Configure, &queue.name).await
+        self.reauthorize_removal(Right::Configure, &queue.name).await
     }
 
     /// Removes an unavailable queue from the metadata without its consent.

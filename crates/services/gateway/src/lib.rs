@@ -68,15 +68,11 @@ use cluster::metadata_store::LocalNode;
 use futures_util::FutureExt as _;
 use journal::op::Lsn;
 use metadata::objects::limit::VhostLimit;
-use metadata::objects::queue::{Location, Queue};
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
 use model::id::{ConnectionId, ConsumerId, QueueId};
-use model::refusal::code;
 use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::rpc::command::{QueueCommand, to_ranges};
-use queue_shard::rpc::reply_to::ReplyTo;
-use queue_shard::rpc::response::Reply as QueueReply;
 
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
@@ -245,49 +241,6 @@ impl Gateway {
         self.meters.flush(&self.cx);
     }
 
-    /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
-    ///
-    /// # Errors
-    /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
-    /// time, and the reason if the node closes the connection. The request may still take effect.
-    async fn call_shard(
-        &mut self,
-        queue: QueueId,
-        command: QueueCommand,
-    ) -> Result<QueueReply, Error> {
-        let request = |reply_to| Command::request(queue, command, reply_to);
-        let record = Arc::clone(&self.record);
-        record.until_closed(self.try_call_shard(queue, request)).await
-    }
-
-    /// Like [`Self::call_shard`], but outlasts a forced close.
-    async fn try_call_shard(
-        &mut self,
-        queue: QueueId,
-        request: impl FnOnce(ReplyTo) -> Command,
-    ) -> Result<QueueReply, Error> {
-        self.flush_all().await;
-        let (reply_to, reply_rx) = ReplyTo::channel();
-        let commands = vec![request(reply_to)];
-        let connection = Some(Arc::clone(&self.record.handle));
-        self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
-        // An abandoned request stays counted: its reply may carry a message, which must be requeued
-        // when the gateway is dropped.
-        self.pending_requests += 1;
-        let state = self.cx.router.state();
-        let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
-        let replicated = state.queue_by_id(queue).filter(may_wait);
-        let reply = if let Some(queue) = replicated {
-            let timeout = self.cx.config.request_timeout;
-            tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
-        } else {
-            reply_rx.await
-        };
-        self.pending_requests -= 1;
-        let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
-        reply.map_err(stopping)
-    }
-
     /// Whether the gateway, if dropped now, has released everything that its client has seen.
     fn has_ended_cleanly(&self) -> bool {
         self.kind == Kind::Admin || matches!(self.phase, Phase::Closed)
@@ -351,19 +304,6 @@ impl Gateway {
             session.refresh(self.cx.router.state());
         }
     }
-}
-
-/// The error for a queue that has not replied within the request timeout.
-fn timeout_error(queue: &Queue) -> Error {
-    let cause = match queue.location() {
-        Location::Node(_) => "its node did not respond in time",
-        Location::Pair(journal) => {
-            &format!("timed out waiting for a node to serve its journal '{journal}'")
-        }
-        Location::RaftGroup => "no majority of its members responded in time",
-    };
-    let (name, vhost) = (&queue.name, &queue.vhost);
-    Error::new(code::INTERNAL_ERROR, format!("queue '{name}' in vhost '{vhost}': {cause}"))
 }
 
 impl ClientSession for Gateway {
