@@ -1,7 +1,7 @@
 //! Registry of the node's client connections.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -69,6 +69,21 @@ pub struct LoginState {
 }
 
 impl ConnectionRecord {
+    fn new(name: String, peer: ClientEndpoint, handle: ConnectionHandle, now_ms: u64) -> Self {
+        Self {
+            id: handle.id,
+            name,
+            peer,
+            handle: Arc::new(handle),
+            connected_at_ms: now_ms,
+            forced_close: SetOnce::new(),
+            login: Mutex::default(),
+            consumers: Mutex::default(),
+            shards: OnceLock::new(),
+            counters: Mutex::default(),
+        }
+    }
+
     pub fn login(&self) -> LoginState {
         self.login.lock().clone()
     }
@@ -229,24 +244,13 @@ impl Connections {
         peer: ClientEndpoint,
         make_handle: impl FnOnce(ConnectionId) -> ConnectionHandle,
     ) -> Arc<ConnectionRecord> {
-        let id = self.next_id();
-        let record = Arc::new(ConnectionRecord {
-            id,
-            name,
-            peer,
-            handle: Arc::new(make_handle(id)),
-            connected_at_ms: clock::system_time_ms(),
-            forced_close: SetOnce::new(),
-            login: Mutex::default(),
-            consumers: Mutex::default(),
-            shards: OnceLock::new(),
-            counters: Mutex::default(),
-        });
+        let handle = make_handle(self.next_id());
+        let record = Arc::new(ConnectionRecord::new(name, peer, handle, clock::system_time_ms()));
         let mut open = self.open.lock();
         if open.blocked.all.is_some() {
             record.handle.sink.post_one(alarm_event(open.blocked.all));
         }
-        open.records.insert(id, Arc::clone(&record));
+        open.records.insert(record.id, Arc::clone(&record));
         record
     }
 
@@ -262,33 +266,15 @@ impl Connections {
 
     /// Creates a record for a management request. The record has a unique ID but is not registered.
     pub fn internal(&self) -> ConnectionRecord {
-        let id = self.next_id();
-        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
-        ConnectionRecord {
-            id,
-            name: "operator".to_owned(),
-            peer: ClientEndpoint {
-                protocol: ClientProtocol::Amqp,
-                local: unspecified,
-                remote: unspecified,
-                is_proxied: false,
-                tls: None,
-                certificate_user: None,
-            },
-            handle: Arc::new(ConnectionHandle {
-                id,
-                sink: EventSink::new(Mailbox::new()),
-                totals: Arc::default(),
-                in_flight: InFlightBytes::default(),
-                is_shovel: false.into(),
-            }),
-            connected_at_ms: 0,
-            forced_close: SetOnce::new(),
-            login: Mutex::default(),
-            consumers: Mutex::default(),
-            shards: OnceLock::new(),
-            counters: Mutex::default(),
-        }
+        let handle = ConnectionHandle {
+            id: self.next_id(),
+            sink: EventSink::new(Mailbox::new()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+            is_shovel: false.into(),
+        };
+        let peer = ClientEndpoint::without_socket(Ipv4Addr::UNSPECIFIED);
+        ConnectionRecord::new("operator".to_owned(), peer, handle, 0)
     }
 
     fn next_id(&self) -> ConnectionId {

@@ -4,7 +4,7 @@
 //! like one. [`LocalConnection`] does what the connection driver otherwise does for the node: it reports
 //! the status of the connection and its cancelled consumers.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
@@ -15,7 +15,7 @@ use client_api::request::{
 };
 use client_api::session::ClientSession;
 use client_api::status::{
-    AMQP_PROTOCOL, ChannelStatus, ClientProtocol, ConnectionStatus, ConsumerStatus, SessionStatus,
+    AMQP_PROTOCOL, ChannelStatus, ConnectionStatus, ConsumerStatus, SessionStatus,
 };
 use model::refusal::code;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
@@ -62,15 +62,7 @@ impl LocalConnection {
     ) -> Result<Self, Error> {
         let is_loopback = matches!(login, LocalLogin::Password { is_loopback: true, .. });
         let ip = if is_loopback { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
-        let address = SocketAddr::from((ip, 0));
-        let peer = ClientEndpoint {
-            protocol: ClientProtocol::Amqp,
-            local: address,
-            remote: address,
-            is_proxied: false,
-            tls: None,
-            certificate_user: None,
-        };
+        let peer = ClientEndpoint::without_socket(ip);
         let mailbox = Mailbox::new();
         let record = cx.connections.add_named(name, peer, |id| ConnectionHandle {
             id,
@@ -202,12 +194,9 @@ impl LocalConnection {
             vhost: phase.as_open().map(|session| session.vhost.to_string()).unwrap_or_default(),
             mechanism: self.mechanism,
             client_properties: self.client_properties(),
-            frame_max: 0,
             channel_max: CHANNEL,
-            heartbeat: 0,
-            frames_in: 0,
-            frames_out: 0,
             channels: vec![self.channel.clone()],
+            ..SessionStatus::default()
         };
         let is_throttled = !self.gateway.has_capacity();
         ConnectionStatus { session, bytes_in: 0, bytes_out: 0, bytes_pending: 0, is_throttled }

@@ -52,7 +52,7 @@ mod routing;
 pub mod routing_time;
 mod stream;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -100,6 +100,21 @@ pub struct ClientEndpoint {
     pub tls: Option<TlsPeer>,
     /// The user name from the verified client certificate.
     pub certificate_user: Option<String>,
+}
+
+impl ClientEndpoint {
+    /// The endpoint of a client inside the node.
+    fn without_socket(ip: Ipv4Addr) -> Self {
+        let (protocol, local) = (ClientProtocol::Amqp, SocketAddr::from((ip, 0)));
+        Self {
+            protocol,
+            local,
+            remote: local,
+            is_proxied: false,
+            tls: None,
+            certificate_user: None,
+        }
+    }
 }
 
 /// Whom a gateway serves.
