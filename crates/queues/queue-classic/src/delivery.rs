@@ -20,54 +20,66 @@ use queue_shard::rpc::response::Reply;
 use queue_shard::{cc_bcc, dead_letter};
 use runtime::memory::Reservation;
 
-use super::outgoing::{NextDelivery, PendingDelivery};
+use super::outgoing::{NextDelivery, PendingDelivery, Recipient};
 use super::{ClassicQueue, IncomingMessage};
 use crate::local_queues::ClassicEvent;
+use crate::subscriptions::Consumer;
 
 /// Limits for a single journal read.
 const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
 
 impl ClassicQueue {
+    /// Sends a delivery at once if its body is in memory and no earlier one waits.
     pub(crate) fn deliver(
         &mut self,
         cx: &mut ShardContext,
         pending: PendingDelivery,
         incoming: Option<IncomingMessage<'_>>,
     ) {
-        let PendingDelivery::Deliver { consumer, seq, .. } = pending else { return };
-        let Some(no_ack) = self.consumers.get(&consumer).map(|it| it.view.no_ack) else { return };
         if self.outgoing.is_empty() {
             let message = match incoming {
-                Some(incoming) if incoming.seq == seq => Some(incoming.message.clone()),
-                _ => self.bodies.get(seq).map(|body| body.message.clone()),
+                Some(incoming) if incoming.seq == pending.seq => Some(incoming.message.clone()),
+                _ => self.bodies.get(pending.seq).map(|body| body.message.clone()),
             };
             if let Some(message) = message {
-                self.send(cx, &pending, message);
-                return;
+                return self.send(cx, pending, message);
             }
         }
-        self.outgoing.push(pending, no_ack);
+        self.outgoing.push(pending);
         self.start_read(cx);
     }
 
-    pub fn send(&mut self, cx: &mut ShardContext, pending: &PendingDelivery, message: Message) {
-        let PendingDelivery::Deliver { consumer, seq, redelivered, delivery_count } = *pending
-        else {
-            return;
-        };
-        let Some(recipient) = self.consumers.get(&consumer) else { return };
-        if recipient.view.no_ack {
-            self.counters.delivered_no_ack += 1;
-        } else {
-            self.counters.delivered += 1;
-        }
-        self.counters.redelivered += u64::from(redelivered);
+    fn send(&mut self, cx: &mut ShardContext, pending: PendingDelivery, message: Message) {
+        let PendingDelivery { seq, redelivered, delivery_count, recipient, .. } = pending;
         let message = self.prepare_for_delivery(message, delivery_count);
-        let (channel, consumer, queue) = (recipient.view.channel, Some(consumer), self.spec.id);
-        let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
-        tracing::trace!(target: "message_path", "deliver");
-        cx.outboxes.push(recipient.outbox, Event::Deliver(delivery));
+        match recipient {
+            Recipient::Consumer(id) => {
+                let Some(Consumer { outbox, view, .. }) = self.consumers.get(&id).map(|it| &**it)
+                else {
+                    return;
+                };
+                if view.no_ack {
+                    self.counters.delivered_no_ack += 1;
+                } else {
+                    self.counters.delivered += 1;
+                }
+                self.counters.redelivered += u64::from(redelivered);
+                let (channel, consumer, queue) = (view.channel, Some(id), self.spec.id);
+                let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
+                tracing::trace!(target: "message_path", "deliver");
+                cx.outboxes.push(*outbox, Event::Deliver(delivery));
+            }
+            Recipient::Get { connection, remaining, reply_to, .. } => {
+                if reply_to.try_send(Reply::GetOk { seq, redelivered, message, remaining }) {
+                    self.get_holders.insert(seq.0, connection);
+                } else {
+                    // The connection has closed and will never settle the message.
+                    let outcome = Settlement::Client(request::Outcome::Return);
+                    self.settle(cx, &[SeqRange::single(None, seq)], outcome);
+                }
+            }
+        }
     }
 
     /// Strips `BCC`. Adds `x-delivery-count` if the queue has a delivery limit and the message has
@@ -84,39 +96,20 @@ impl ClassicQueue {
     /// Sends pending deliveries in order, up to the first whose body is not in memory.
     pub(super) fn pump_outgoing(&mut self, cx: &mut ShardContext) {
         loop {
-            let (pending, message, retained) = match self.outgoing.pop_ready(&self.bodies) {
-                NextDelivery::Ready { pending, message, retained } => (pending, message, retained),
-                NextDelivery::MissingBody if self.skip_settled() => continue,
+            match self.outgoing.pop_ready(&self.bodies) {
+                NextDelivery::Ready { pending, message, retained } => {
+                    let seq = pending.seq;
+                    self.send(cx, pending, message);
+                    if retained {
+                        self.release(seq, seq);
+                    }
+                }
+                NextDelivery::MissingBody if self.skip_settled() => {}
                 NextDelivery::MissingBody => {
                     self.start_read(cx);
                     break;
                 }
                 NextDelivery::Empty => break,
-            };
-            let seq = pending.seq();
-            match pending {
-                PendingDelivery::Deliver { .. } => self.send(cx, &pending, message),
-                PendingDelivery::Get {
-                    redelivered,
-                    delivery_count,
-                    remaining,
-                    connection,
-                    reply_to,
-                    ..
-                } => {
-                    let message = self.prepare_for_delivery(message, delivery_count);
-                    let result = Reply::GetOk { seq, redelivered, message, remaining };
-                    if reply_to.try_send(result) {
-                        self.get_holders.insert(seq.0, connection);
-                    } else {
-                        // The connection has closed and will never settle the message.
-                        let outcome = Settlement::Client(request::Outcome::Return);
-                        self.settle(cx, &[SeqRange::single(None, seq)], outcome);
-                    }
-                }
-            }
-            if retained {
-                self.release(seq, seq);
             }
         }
         self.finish_cancellations(cx);
@@ -245,7 +238,7 @@ impl ClassicQueue {
     /// messages can proceed.
     pub(super) fn drop_unreadable(&mut self, cx: &mut ShardContext, unreadable: &BTreeSet<Seq>) {
         let pending = self.outgoing.take(unreadable);
-        let waiting: BTreeSet<Seq> = pending.iter().map(PendingDelivery::seq).collect();
+        let waiting: BTreeSet<Seq> = pending.iter().map(|delivery| delivery.seq).collect();
         let count = waiting.len() + self.forwarder.drop_unreadable(unreadable);
         self.unreadable += count as u64;
         if count == 0 {
@@ -256,7 +249,7 @@ impl ClassicQueue {
             "dropping messages that cannot be read from the journal; check the disk for errors"
         );
         for delivery in &pending {
-            let (consumer, first, last) = (delivery.consumer(), delivery.seq(), delivery.seq());
+            let (consumer, first, last) = (delivery.consumer(), delivery.seq, delivery.seq);
             let outcome = Outcome::Accept;
             let bytes = self.state_machine.dropped_delivery_bytes(first);
             self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more: false });
@@ -270,8 +263,8 @@ impl ClassicQueue {
         for seq in waiting {
             self.release(seq, seq);
         }
-        for delivery in pending {
-            if let PendingDelivery::Get { connection, no_ack, max_bytes, reply_to, .. } = delivery {
+        for PendingDelivery { no_ack, recipient, .. } in pending {
+            if let Recipient::Get { connection, max_bytes, reply_to, .. } = recipient {
                 self.get(cx, connection, no_ack, max_bytes, reply_to);
             }
         }
@@ -292,12 +285,13 @@ fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reserva
 
 #[cfg(test)]
 mod tests {
-    use model::id::{ConsumerId, NodeId, QueueId};
+    use model::id::{NodeId, QueueId};
     use model::time::Timestamp;
     use queue_core::settings::{Semantics, Settings};
     use queue_shard::spec::{Placement, QueueSpec};
 
     use super::*;
+    use crate::tests::delivery;
 
     #[test]
     fn delivery_settled_before_its_body_is_read_is_skipped() {
@@ -311,13 +305,10 @@ mod tests {
             placement: Placement::Home(NodeId(1)),
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
-        let consumer = ConsumerId(1);
-        let pending =
-            |seq| PendingDelivery::Deliver { consumer, seq, redelivered: false, delivery_count: 0 };
         // Neither message is in the state machine, but the second is retained for a `no_ack`
         // delivery.
-        queue.outgoing.push(pending(Seq(1)), false);
-        queue.outgoing.push(pending(Seq(2)), true);
+        queue.outgoing.push(delivery(1, 1, false));
+        queue.outgoing.push(delivery(1, 2, true));
         assert!(queue.skip_settled());
         assert!(!queue.skip_settled());
         assert_eq!(queue.outgoing.pending_seqs().collect::<Vec<_>>(), [Seq(2)]);

@@ -7,7 +7,7 @@ use queue_shard::body_cache::CachedBody;
 use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::forwarder::Cause;
 
-use super::outgoing::PendingDelivery;
+use super::outgoing::{PendingDelivery, Recipient};
 use super::{ClassicQueue, IncomingMessage};
 
 impl ClassicQueue {
@@ -30,8 +30,11 @@ impl ClassicQueue {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
+                    let Some(subscribed) = self.consumers.get(&consumer) else { continue };
+                    let (no_ack, recipient) =
+                        (subscribed.view.no_ack, Recipient::Consumer(consumer));
                     let pending =
-                        PendingDelivery::Deliver { consumer, seq, redelivered, delivery_count };
+                        PendingDelivery { seq, redelivered, delivery_count, no_ack, recipient };
                     self.deliver(cx, pending, uncached);
                 }
                 Effect::Release { first, last } => {

@@ -22,7 +22,7 @@ mod effects;
 mod gaps;
 pub mod local_queues;
 mod moves;
-pub mod outgoing;
+mod outgoing;
 pub mod paging;
 pub mod persistence;
 mod remote_clients;
@@ -56,7 +56,7 @@ use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
 
 use crate::gaps::SeqGaps;
-use crate::outgoing::{DeliveryQueue, PendingDelivery};
+use crate::outgoing::{DeliveryQueue, PendingDelivery, Recipient};
 use crate::paging::{Paging, Request};
 use crate::persistence::encode_record_meta;
 use crate::spilled::SpilledSet;
@@ -71,6 +71,16 @@ struct IncomingMessage<'a> {
     seq: Seq,
     message: &'a Message,
     journalled: bool,
+}
+
+/// The result of [`ClassicQueue::publish`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Published {
+    /// Whether the publisher gets an ack instead of a nack.
+    accepted: bool,
+    /// Whether the message is in the next journal write, so that the answer must wait for its sync.
+    /// Spilled messages also wait, so that the publisher cannot outrun the disk.
+    needs_sync: bool,
 }
 
 /// A classic queue hosted by this shard.
@@ -205,17 +215,16 @@ impl ClassicQueue {
         self.spec.id.into()
     }
 
-    /// Enqueues a message and returns `(accepted, confirm must wait for a journal sync)`. Spilled
-    /// messages also wait, so that the publisher cannot outrun the disk.
+    /// Enqueues a message.
     ///
     /// A message that `is_forwarded` from another queue also counts as accepted if it is
     /// dead-lettered on arrival, because every retry by its source would add a copy.
-    pub fn publish(
+    fn publish(
         &mut self,
         cx: &mut ShardContext,
         enqueue: &Enqueue,
         is_forwarded: bool,
-    ) -> (bool, bool) {
+    ) -> Published {
         self.last_used_at = cx.now;
         let message = enqueue.content.message();
         let seq = self.next_seq;
@@ -233,7 +242,7 @@ impl ClassicQueue {
         // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.
         if !accepted && self.state_machine.dead_letter_reason(seq).is_none() {
             self.apply_effects(cx, None);
-            return (false, false);
+            return Published { accepted: false, needs_sync: false };
         }
         tracing::trace!(target: "message_path", "enqueue");
         self.next_seq = seq.next();
@@ -257,7 +266,7 @@ impl ClassicQueue {
             }
         }
         self.apply_effects(cx, Some(IncomingMessage { seq, message, journalled }));
-        (accepted || is_forwarded, journalled)
+        Published { accepted: accepted || is_forwarded, needs_sync: journalled }
     }
 
     /// Settles deliveries in the given order.
@@ -319,17 +328,10 @@ impl ClassicQueue {
                     self.counters.gets += 1;
                 }
                 self.counters.redelivered += u64::from(redelivered);
-                let pending = PendingDelivery::Get {
-                    seq,
-                    redelivered,
-                    delivery_count,
-                    remaining,
-                    connection,
-                    no_ack,
-                    max_bytes,
-                    reply_to,
-                };
-                self.outgoing.push(pending, false);
+                let recipient = Recipient::Get { connection, max_bytes, remaining, reply_to };
+                let pending =
+                    PendingDelivery { seq, redelivered, delivery_count, no_ack, recipient };
+                self.outgoing.push(pending);
             }
             CoreReply::SingleActiveConsumer => reply_to.send(Reply::SingleActive),
             _ => {
@@ -377,11 +379,7 @@ impl ClassicQueue {
             _ => DeleteResult::Deleted(0),
         };
         if matches!(result, DeleteResult::Deleted(_)) {
-            for pending in self.outgoing.drain() {
-                if let PendingDelivery::Get { reply_to, .. } = pending {
-                    reply_to.send(Reply::Empty);
-                }
-            }
+            self.outgoing.drain().for_each(PendingDelivery::cancel);
             self.paging.cancel(|_| true);
             for consumer in std::mem::take(&mut self.consumers).into_values() {
                 cx.outboxes.release(consumer.outbox);

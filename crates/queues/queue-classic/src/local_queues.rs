@@ -22,10 +22,10 @@ use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 
-use crate::ClassicQueue;
 use crate::paging::PagesRead;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
+use crate::{ClassicQueue, Published};
 
 /// The [`QueueOp::Internal`] events of a local classic queue.
 #[derive(Debug)]
@@ -244,13 +244,13 @@ impl QueueType for ClassicQueues {
         publisher: Publisher<'_>,
         enqueue: Enqueue,
     ) -> Enqueued {
-        let (accepted, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
+        let Published { accepted, needs_sync } = match self.mark_dirty(cx, enqueue.queue) {
             Some(queue) => {
-                let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_forwarded());
-                if !accepted && !enqueue.is_forwarded() {
+                let published = queue.publish(cx, &enqueue, enqueue.is_forwarded());
+                if !published.accepted && !enqueue.is_forwarded() {
                     cx.discard_refused(&queue.spec, 1);
                 }
-                (accepted, needs_sync)
+                published
             }
             // Dropping the receipt makes the source queue route the message again.
             None if enqueue.is_forwarded() => return Enqueued::Deferred { bytes: 0 },
@@ -258,7 +258,7 @@ impl QueueType for ClassicQueues {
                 let connection = publisher.connection.map(Arc::as_ref);
                 let accepted = enqueue.confirm_target.accepts_deleted_queue(connection);
                 cx.discards.add(DiscardReason::QueueDeleted, u64::from(accepted));
-                (accepted, false)
+                Published { accepted, needs_sync: false }
             }
         };
         Enqueued::Decided { target: enqueue.confirm_target, accepted, needs_sync }

@@ -6,39 +6,37 @@ use model::id::{ConnectionId, ConsumerId, Seq};
 use model::message::Message;
 use queue_shard::body_cache::BodyCache;
 use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
 
 /// A consumer delivery or `basic.get` reply that has been assigned but not sent.
 #[derive(Debug)]
-pub enum PendingDelivery {
-    Deliver {
-        consumer: ConsumerId,
-        seq: Seq,
-        redelivered: bool,
-        delivery_count: u32,
-    },
-    Get {
-        seq: Seq,
-        redelivered: bool,
-        delivery_count: u32,
-        remaining: u64,
-        connection: ConnectionId,
-        no_ack: bool,
-        max_bytes: u64,
-        reply_to: ReplyTo,
-    },
+pub(super) struct PendingDelivery {
+    pub(super) seq: Seq,
+    pub(super) redelivered: bool,
+    pub(super) delivery_count: u32,
+    pub(super) no_ack: bool,
+    pub(super) recipient: Recipient,
+}
+
+/// The destination of a [`PendingDelivery`].
+#[derive(Debug)]
+pub(super) enum Recipient {
+    Consumer(ConsumerId),
+    Get { connection: ConnectionId, max_bytes: u64, remaining: u64, reply_to: ReplyTo },
 }
 
 impl PendingDelivery {
-    pub(super) fn seq(&self) -> Seq {
-        match self {
-            Self::Deliver { seq, .. } | Self::Get { seq, .. } => *seq,
+    pub(super) fn consumer(&self) -> Option<ConsumerId> {
+        match self.recipient {
+            Recipient::Consumer(consumer) => Some(consumer),
+            Recipient::Get { .. } => None,
         }
     }
 
-    pub(super) fn consumer(&self) -> Option<ConsumerId> {
-        match self {
-            Self::Deliver { consumer, .. } => Some(*consumer),
-            Self::Get { .. } => None,
+    /// Drops the delivery, and answers a get as if the queue were empty.
+    pub(super) fn cancel(self) {
+        if let Recipient::Get { reply_to, .. } = self.recipient {
+            reply_to.send(Reply::Empty);
         }
     }
 }
@@ -68,10 +66,10 @@ impl DeliveryQueue {
         self.queue.is_empty()
     }
 
-    /// Appends a delivery. Set `retained` for a `no_ack` consumer.
-    pub(super) fn push(&mut self, pending: PendingDelivery, retained: bool) {
-        if retained {
-            self.retained.insert(pending.seq().0);
+    pub(super) fn push(&mut self, pending: PendingDelivery) {
+        // The message of a get stays in the state machine until it is settled, even with `no_ack`.
+        if pending.no_ack && pending.consumer().is_some() {
+            self.retained.insert(pending.seq.0);
         }
         self.queue.push_back(pending);
     }
@@ -79,16 +77,16 @@ impl DeliveryQueue {
     /// Pops the first delivery if its body is in memory.
     pub(super) fn pop_ready(&mut self, bodies: &BodyCache) -> NextDelivery {
         let Some(front) = self.queue.front() else { return NextDelivery::Empty };
-        let Some(body) = bodies.get(front.seq()) else { return NextDelivery::MissingBody };
+        let Some(body) = bodies.get(front.seq) else { return NextDelivery::MissingBody };
         let message = body.message.clone();
-        let retained = self.retained.remove(&front.seq().0);
+        let retained = self.retained.remove(&front.seq.0);
         let pending = self.queue.pop_front().expect("the queue has a first delivery");
         NextDelivery::Ready { pending, message, retained }
     }
 
     /// Messages whose bodies are needed, most urgent first.
     pub(super) fn pending_seqs(&self) -> impl Iterator<Item = Seq> + '_ {
-        self.queue.iter().map(PendingDelivery::seq)
+        self.queue.iter().map(|pending| pending.seq)
     }
 
     /// Removes the deliveries of the selected consumers, and returns `(seq, was retained)` for each.
@@ -101,7 +99,7 @@ impl DeliveryQueue {
         queue.retain(|pending| {
             let keep = !pending.consumer().is_some_and(&is_selected);
             if !keep {
-                dropped.push((pending.seq(), retained.remove(&pending.seq().0)));
+                dropped.push((pending.seq, retained.remove(&pending.seq.0)));
             }
             keep
         });
@@ -115,9 +113,9 @@ impl DeliveryQueue {
 
     /// The message and the connection of each pending get.
     pub(super) fn gets(&self) -> impl Iterator<Item = (Seq, ConnectionId)> + '_ {
-        self.queue.iter().filter_map(|pending| match *pending {
-            PendingDelivery::Get { seq, connection, .. } => Some((seq, connection)),
-            PendingDelivery::Deliver { .. } => None,
+        self.queue.iter().filter_map(|pending| match pending.recipient {
+            Recipient::Get { connection, .. } => Some((pending.seq, connection)),
+            Recipient::Consumer(_) => None,
         })
     }
 
@@ -125,8 +123,8 @@ impl DeliveryQueue {
     pub(super) fn take(&mut self, seqs: &BTreeSet<Seq>) -> Vec<PendingDelivery> {
         let mut taken = Vec::new();
         for pending in std::mem::take(&mut self.queue) {
-            if seqs.contains(&pending.seq()) {
-                self.retained.remove(&pending.seq().0);
+            if seqs.contains(&pending.seq) {
+                self.retained.remove(&pending.seq.0);
                 taken.push(pending);
             } else {
                 self.queue.push_back(pending);
@@ -175,15 +173,7 @@ mod tests {
     use queue_shard::body_cache::CachedBody;
 
     use super::*;
-
-    fn delivery(consumer: u64, seq: u64) -> PendingDelivery {
-        PendingDelivery::Deliver {
-            consumer: ConsumerId(consumer),
-            seq: Seq(seq),
-            redelivered: false,
-            delivery_count: 0,
-        }
-    }
+    use crate::tests::delivery;
 
     fn bodies(seqs: &[u64]) -> BodyCache {
         let mut bodies = BodyCache::default();
@@ -197,8 +187,8 @@ mod tests {
     #[test]
     fn missing_body_blocks_later_deliveries() {
         let mut outgoing = DeliveryQueue::default();
-        outgoing.push(delivery(1, 5), true);
-        outgoing.push(delivery(2, 6), false);
+        outgoing.push(delivery(1, 5, true));
+        outgoing.push(delivery(2, 6, false));
         assert!(matches!(outgoing.pop_ready(&bodies(&[6])), NextDelivery::MissingBody));
         assert_eq!(outgoing.pending_seqs().collect::<Vec<_>>(), [Seq(5), Seq(6)]);
         assert!(outgoing.is_retained(Seq(5)) && !outgoing.is_retained(Seq(6)));
@@ -206,7 +196,7 @@ mod tests {
         for (expected, expected_retained) in [(5, true), (6, false)] {
             match outgoing.pop_ready(&bodies) {
                 NextDelivery::Ready { pending, retained, .. } => {
-                    assert_eq!((pending.seq(), retained), (Seq(expected), expected_retained));
+                    assert_eq!((pending.seq, retained), (Seq(expected), expected_retained));
                 }
                 other => panic!("{other:?}"),
             }
@@ -219,7 +209,7 @@ mod tests {
     fn removed_deliveries_are_no_longer_retained() {
         let mut outgoing = DeliveryQueue::default();
         for (consumer, seq) in [(1, 1), (2, 2), (1, 3), (2, 4), (2, 5)] {
-            outgoing.push(delivery(consumer, seq), consumer == 2);
+            outgoing.push(delivery(consumer, seq, consumer == 2));
         }
         assert_eq!(
             outgoing.releasable_ranges(Seq(3), Seq(9)),
@@ -229,7 +219,7 @@ mod tests {
         assert_eq!(outgoing.remove_consumers(|id| id.0 == 1), [(Seq(1), false), (Seq(3), false)]);
         assert_eq!(outgoing.consumers(), [ConsumerId(2)].into());
         let taken = outgoing.take(&[Seq(4), Seq(1)].into());
-        assert_eq!(taken.iter().map(PendingDelivery::seq).collect::<Vec<_>>(), [Seq(4)]);
+        assert_eq!(taken.iter().map(|pending| pending.seq).collect::<Vec<_>>(), [Seq(4)]);
         assert_eq!(outgoing.releasable_ranges(Seq(2), Seq(5)), [(Seq(3), Seq(4))]);
         assert_eq!(outgoing.remove_consumers(|id| id.0 == 2), [(Seq(2), true), (Seq(5), true)]);
         assert!(outgoing.is_empty() && !outgoing.has_retained());

@@ -276,12 +276,12 @@ impl StoredMeta {
 
 #[cfg(test)]
 mod tests {
-    use model::id::{ConsumerId, NodeId, QueueId};
+    use model::id::{NodeId, QueueId};
     use queue_core::settings::{Semantics, Settings};
     use queue_shard::spec::{Placement, QueueSpec};
 
     use super::*;
-    use crate::outgoing::PendingDelivery;
+    use crate::tests::delivery;
 
     /// Enough to overflow the stack if `release` recursed per message.
     const MESSAGE_COUNT: u64 = 200_000;
@@ -299,11 +299,8 @@ mod tests {
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
         queue.in_journal = true;
-        let consumer = ConsumerId(1);
-        for seq in (1..=MESSAGE_COUNT).map(Seq).filter(|seq| !seq.0.is_multiple_of(1000)) {
-            let pending =
-                PendingDelivery::Deliver { consumer, seq, redelivered: false, delivery_count: 0 };
-            queue.outgoing.push(pending, true);
+        for seq in (1..=MESSAGE_COUNT).filter(|seq| !seq.is_multiple_of(1000)) {
+            queue.outgoing.push(delivery(1, seq, true));
         }
         queue.next_seq = Seq(4);
         assert_eq!(queue.scan(Seq(2), 10).unwrap().retained, [Seq(2), Seq(3)]);

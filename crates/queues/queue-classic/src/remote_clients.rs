@@ -30,6 +30,7 @@ use queue_shard::rpc::command::{
 use queue_shard::rpc::reply_to::{RemoteClient, ReplyTo};
 use queue_shard::rpc::response::{QueueEvent, Reply};
 
+use crate::Published;
 use crate::local_queues::ClassicQueues;
 
 /// State kept for each remote node that uses a local queue.
@@ -189,8 +190,7 @@ impl ClassicQueues {
                 match command {
                     QueueCommand::Publish(publish) => {
                         let is_repeat = number < repeats_before;
-                        let Some((accepted, durable)) =
-                            self.enqueue_remote(cx, queue, publish, is_repeat)
+                        let Some(published) = self.enqueue_remote(cx, queue, publish, is_repeat)
                         else {
                             // The sender confirms once its metadata shows the deletion.
                             response
@@ -198,8 +198,8 @@ impl ClassicQueues {
                                 .push(QueueEvent::Reply { number, reply: Reply::Stopped });
                             continue;
                         };
-                        needs_sync |= durable;
-                        if !accepted {
+                        needs_sync |= published.needs_sync;
+                        if !published.accepted {
                             response.events.push(QueueEvent::Refused { number });
                         }
                     }
@@ -235,14 +235,14 @@ impl ClassicQueues {
         tracing::error!(queue, vhost, %id, %error, "rejected a malformed command from another node");
     }
 
-    /// Returns `(accepted, response must wait for a journal sync)`, or `None` without a queue.
+    /// Returns `None` if the queue does not exist.
     fn enqueue_remote(
         &mut self,
         cx: &mut ShardContext,
         queue: QueueId,
         publish: PublishedMessage,
         is_repeat: bool,
-    ) -> Option<(bool, bool)> {
+    ) -> Option<Published> {
         let PublishedMessage {
             persistent,
             priority,
@@ -440,7 +440,7 @@ mod tests {
 
     #[tokio::test]
     async fn forwarded_message_is_accepted_only_if_a_full_queue_dead_letters_it() {
-        for (overflow, is_forwarded, expected) in [
+        for (overflow, is_forwarded, (accepted, needs_sync)) in [
             (Overflow::RejectPublishDlx, true, (true, true)),
             (Overflow::RejectPublishDlx, false, (false, true)),
             (Overflow::RejectPublish, true, (false, false)),
@@ -464,7 +464,7 @@ mod tests {
             let Some(QueueCommand::Publish(publish)) = decoded else { panic!("{decoded:?}") };
             assert_eq!(
                 queues.enqueue_remote(&mut cx, test_spec("").id, publish, false),
-                Some(expected)
+                Some(Published { accepted, needs_sync })
             );
         }
     }

@@ -182,11 +182,7 @@ impl ClassicQueue {
         let sent = self.get_holders.iter().map(|(seq, holder)| (Seq(*seq), *holder));
         let gets = sent.chain(self.outgoing.gets());
         let gets = gets.filter_map(|(seq, holder)| is_closed(holder).then_some(seq)).collect();
-        for unsent in self.outgoing.take(&gets) {
-            if let PendingDelivery::Get { reply_to, .. } = unsent {
-                reply_to.send(Reply::Empty);
-            }
-        }
+        self.outgoing.take(&gets).into_iter().for_each(PendingDelivery::cancel);
         let acquired = self.move_holders.iter().filter(|(_, holder)| is_closed(**holder));
         let acquired = acquired.map(|(seq, _)| *seq).collect();
         self.detach(cx, &Detach { consumers, gets, acquired, failed });

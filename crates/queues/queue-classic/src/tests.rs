@@ -14,7 +14,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
-use model::id::{ConnectionId, KeyspaceId, NodeId, QueueId, Seq};
+use model::id::{ConnectionId, ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::settings::Overflow;
@@ -37,8 +37,9 @@ use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
 use tokio::sync::oneshot;
 
-use super::ClassicQueue;
+use super::{ClassicQueue, Published};
 use crate::local_queues::ClassicQueues;
+use crate::outgoing::{PendingDelivery, Recipient};
 use crate::persistence::{Restore, StoredMeta};
 
 /// The length limit of the test queue.
@@ -185,6 +186,12 @@ pub(super) fn test_spec(exchange: &str) -> QueueSpec {
     }
 }
 
+/// A first delivery to a consumer.
+pub(super) fn delivery(consumer: u64, seq: u64, no_ack: bool) -> PendingDelivery {
+    let recipient = Recipient::Consumer(ConsumerId(consumer));
+    PendingDelivery { seq: Seq(seq), redelivered: false, delivery_count: 0, no_ack, recipient }
+}
+
 fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
     for _ in 0..count {
         let enqueue = Enqueue {
@@ -196,7 +203,10 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
             restored: None,
             confirm_target: ConfirmTarget::None,
         };
-        assert_eq!(queue.publish(cx, &enqueue, false), (true, true));
+        assert_eq!(
+            queue.publish(cx, &enqueue, false),
+            Published { accepted: true, needs_sync: true }
+        );
     }
     queue.flush_dead_letters(cx);
     let mut ops = Vec::new();
