@@ -5,10 +5,9 @@ use std::sync::Arc;
 use journal::handle::ReadCallback;
 use model::id::Seq;
 use model::message::Message;
-use queue_core::queue::browse::HolderId;
 use queue_shard::browse::{self, BrowseRequest};
 use queue_shard::context::ShardContext;
-use queue_shard::unacknowledged::{Holder, UnacknowledgedRequest};
+use queue_shard::unacknowledged::UnacknowledgedRequest;
 
 use super::ClassicQueue;
 use crate::paging::Request;
@@ -16,7 +15,7 @@ use crate::paging::Request;
 impl ClassicQueue {
     pub(crate) fn browse(&mut self, cx: &ShardContext, request: BrowseRequest) {
         if !self.pages_for_cursor(request.cursor).is_empty() {
-            return self.paging.waiting.push(Request::Browse(request));
+            return self.paging.defer(Request::Browse(request));
         }
         let messages = browse::queue_messages(&self.state_machine, request.cursor);
         let last_seq = self.state_machine.last_seq().unwrap_or(Seq(0));
@@ -37,26 +36,7 @@ impl ClassicQueue {
     }
 
     pub(crate) fn list_unacknowledged(&self, cx: &ShardContext, request: UnacknowledgedRequest) {
-        request.reply(&self.state_machine, cx.now, |holder, seq| self.describe_holder(holder, seq));
-    }
-
-    fn describe_holder(&self, holder: HolderId, seq: Seq) -> Holder {
-        let consumer = match holder {
-            HolderId::Consumer(consumer) => consumer,
-            HolderId::Get => {
-                return Holder::Get { connection: self.get_holders.get(&seq.0).map(|id| id.0) };
-            }
-            HolderId::Move => return Holder::Move,
-        };
-        let Some(view) = self.consumers.get(&consumer).map(|consumer| &consumer.view) else {
-            let cancelled = self.cancelled_holders.iter().find(|(id, _)| *id == consumer);
-            return Holder::CancelledConsumer { connection: cancelled.map(|(_, id)| id.0) };
-        };
-        Holder::Consumer {
-            connection: view.connection.0,
-            channel: view.channel,
-            tag: view.tag.clone(),
-            user: view.user.to_string(),
-        }
+        let describe = |holder, seq| self.holders.describe(holder, seq);
+        request.reply(&self.state_machine, cx.now, describe);
     }
 }

@@ -6,10 +6,6 @@ use queue_shard::forwarder::{ForwardResult, Forwarder, SourceQueue};
 
 use super::ClassicQueue;
 
-/// Maximum dead letters marked in the journal per batch, which bounds the write after a mass
-/// expiry.
-const MAX_MARKS_PER_BATCH: usize = 4096;
-
 impl ClassicQueue {
     pub(super) fn forwarder_and_source(&mut self) -> (&mut Forwarder, SourceQueue<'_>) {
         let source =
@@ -35,12 +31,7 @@ impl ClassicQueue {
         self.release_finished(cx);
         self.pump_dead_letters(cx);
         self.release_finished(cx);
-        if !self.unmarked_dead_letters.is_empty() {
-            // The newest first: they will wait longest.
-            let newest = self.unmarked_dead_letters.len().saturating_sub(MAX_MARKS_PER_BATCH);
-            self.meta_updates.extend(self.unmarked_dead_letters.drain(newest..));
-            self.unmarked_dead_letters.shrink_to(newest * 2);
-        }
+        self.persistence.mark_dead_letters();
     }
 
     fn release_finished(&mut self, cx: &mut ShardContext) {

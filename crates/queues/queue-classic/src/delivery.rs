@@ -7,27 +7,35 @@ use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
 use client_api::request::{self, Delivery, Event};
 use journal::error::ReadError;
-use model::id::{QueueId, Seq};
+use model::id::Seq;
 use model::message::Message;
 use queue_core::command::{Command as CoreCommand, Outcome};
 use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
-use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
+use queue_shard::read_retry::{ReadAction, ReadFailures};
 use queue_shard::rpc::command::SeqRange;
 use queue_shard::rpc::response::Reply;
 use queue_shard::{cc_bcc, dead_letter};
-use runtime::memory::Reservation;
 
 use super::outgoing::{NextDelivery, PendingDelivery, Recipient};
 use super::{ClassicQueue, IncomingMessage};
+use crate::holders::Consumer;
 use crate::local_queues::ClassicEvent;
-use crate::subscriptions::Consumer;
 
 /// Limits for a single journal read.
 const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
+
+/// The read of bodies from the journal. A queue runs one at a time.
+#[derive(Debug, Default)]
+pub(crate) struct BodyReads {
+    /// A read is in progress or waiting to be retried.
+    is_reading: bool,
+    /// The message whose read is being retried.
+    failed: Option<(Seq, ReadFailures)>,
+}
 
 impl ClassicQueue {
     /// Sends a delivery at once if its body is in memory and no earlier one waits.
@@ -55,16 +63,15 @@ impl ClassicQueue {
         let message = self.prepare_for_delivery(message, delivery_count);
         match recipient {
             Recipient::Consumer(id) => {
-                let Some(Consumer { outbox, view, .. }) = self.consumers.get(&id).map(|it| &**it)
-                else {
+                let Some(Consumer { outbox, view, .. }) = self.holders.consumer(id) else {
                     return;
                 };
                 if view.no_ack {
-                    self.counters.delivered_no_ack += 1;
+                    self.stats.counters.delivered_no_ack += 1;
                 } else {
-                    self.counters.delivered += 1;
+                    self.stats.counters.delivered += 1;
                 }
-                self.counters.redelivered += u64::from(redelivered);
+                self.stats.counters.redelivered += u64::from(redelivered);
                 let (channel, consumer, queue) = (view.channel, Some(id), self.spec.id);
                 let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
                 tracing::trace!(target: "message_path", "deliver");
@@ -72,7 +79,7 @@ impl ClassicQueue {
             }
             Recipient::Get { connection, remaining, reply_to, .. } => {
                 if reply_to.try_send(Reply::GetOk { seq, redelivered, message, remaining }) {
-                    self.get_holders.insert(seq.0, connection);
+                    self.holders.on_fetched(connection, seq);
                 } else {
                     // The connection has closed and will never settle the message.
                     let outcome = Settlement::Client(request::Outcome::Return);
@@ -128,7 +135,7 @@ impl ClassicQueue {
     /// Starts reading the bodies needed by pending deliveries and dead letters, unless a read is
     /// already in progress.
     pub(super) fn start_read(&mut self, cx: &mut ShardContext) {
-        if self.reading || cx.memory.is_waiting(PoolKind::Reads, self.spec.id) {
+        if self.body_reads.is_reading || cx.memory.is_waiting(PoolKind::Reads, self.spec.id) {
             return;
         }
         let mut seqs: Vec<Seq> = Vec::new();
@@ -156,19 +163,26 @@ impl ClassicQueue {
         if seqs.is_empty() {
             return;
         }
-        if self.failed_read.is_some_and(|(seq, ..)| seq == seqs[0]) {
+        if self.body_reads.failed.is_some_and(|(seq, ..)| seq == seqs[0]) {
             // Adjacent records share one read, so the error may belong to another message.
             seqs.truncate(1);
         }
         let Some(memory) = cx.reserve(PoolKind::Reads, self.spec.id, bytes) else { return };
-        self.reading = true;
-        self.counters.disk_reads += seqs.len() as u64;
-        start_read(cx, self.spec.id, seqs, memory);
+        self.body_reads.is_reading = true;
+        self.stats.counters.disk_reads += seqs.len() as u64;
+        let (inbox, queue, requested) = (Arc::clone(&cx.inbox), self.spec.id, seqs.clone());
+        let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
+            let read =
+                ClassicEvent::BodiesRead { bodies: requested.into_iter().zip(results).collect() };
+            inbox.post(Batch::single(Command::internal(queue, read)));
+            drop(memory);
+        });
+        Arc::clone(&cx.journal).read_in_background(queue.into(), seqs, callback);
     }
 
     /// Handles a completed journal read.
     pub fn on_read(&mut self, cx: &mut ShardContext, bodies: Vec<(Seq, Result<Bytes, ReadError>)>) {
-        self.reading = false;
+        self.body_reads.is_reading = false;
         let mut unreadable = BTreeSet::new();
         for (index, (seq, result)) in bodies.into_iter().enumerate() {
             // Only the most urgent message is retried now. The others are read again on demand.
@@ -177,7 +191,7 @@ impl ClassicQueue {
             {
                 continue;
             }
-            self.failed_read.take_if(|(failed, ..)| *failed == seq);
+            self.body_reads.failed.take_if(|(failed, ..)| *failed == seq);
             let Some(message) = result.ok().and_then(|bytes| Message::decode(bytes).ok()) else {
                 unreadable.insert(seq);
                 continue;
@@ -196,9 +210,9 @@ impl ClassicQueue {
 
     /// Schedules another read of a message. Returns `false` if it is permanently unreadable.
     fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
-        let previous = self.failed_read.filter(|(failed, ..)| *failed == seq);
+        let previous = self.body_reads.failed.filter(|(failed, ..)| *failed == seq);
         let failures = previous.map(|(_, failures)| failures).unwrap_or_default();
-        let action = self.failed_read.insert((seq, failures)).1.record(error);
+        let action = self.body_reads.failed.insert((seq, failures)).1.record(error);
         if action == ReadAction::GiveUp {
             return false;
         }
@@ -218,13 +232,8 @@ impl ClassicQueue {
                 "deliveries are waiting for a message that cannot be read; {advice}"
             );
         }
-        self.reading = true;
-        let (inbox, queue) = (Arc::clone(&cx.inbox), self.spec.id);
-        runtime::task::spawn(async move {
-            tokio::time::sleep(READ_RETRY_DELAY).await;
-            let resume = ClassicEvent::BodiesRead { bodies: Vec::new() };
-            inbox.post(Batch::single(Command::internal(queue, resume)));
-        });
+        self.body_reads.is_reading = true;
+        ClassicEvent::BodiesRead { bodies: Vec::new() }.post_after_retry_delay(cx, self.spec.id);
         true
     }
 
@@ -240,7 +249,7 @@ impl ClassicQueue {
         let pending = self.outgoing.take(unreadable);
         let waiting: BTreeSet<Seq> = pending.iter().map(|delivery| delivery.seq).collect();
         let count = waiting.len() + self.forwarder.drop_unreadable(unreadable);
-        self.unreadable += count as u64;
+        self.stats.unreadable += count as u64;
         if count == 0 {
             return; // Only read-ahead failed; it is retried on demand.
         }
@@ -269,18 +278,6 @@ impl ClassicQueue {
             }
         }
     }
-}
-
-/// Reads bodies on a blocking thread and posts them to the shard's inbox.
-fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reservation) {
-    let inbox = Arc::clone(&cx.inbox);
-    let requested = seqs.clone();
-    let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-        let bodies = requested.into_iter().zip(results).collect();
-        inbox.post(Batch::single(Command::internal(queue, ClassicEvent::BodiesRead { bodies })));
-        drop(memory);
-    });
-    Arc::clone(&cx.journal).read_in_background(queue.into(), seqs, callback);
 }
 
 #[cfg(test)]

@@ -30,9 +30,9 @@ impl ClassicQueue {
         for effect in effects.drain(..) {
             match effect {
                 Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
-                    let Some(subscribed) = self.consumers.get(&consumer) else { continue };
-                    let (no_ack, recipient) =
-                        (subscribed.view.no_ack, Recipient::Consumer(consumer));
+                    let Some(subscribed) = self.holders.consumer(consumer) else { continue };
+                    let no_ack = subscribed.view.no_ack;
+                    let recipient = Recipient::Consumer(consumer);
                     let pending =
                         PendingDelivery { seq, redelivered, delivery_count, no_ack, recipient };
                     self.deliver(cx, pending, uncached);
@@ -58,11 +58,11 @@ impl ClassicQueue {
                     }
                     self.forwarder.push(seq, Cause::DeadLetter(reason));
                     if self.spec.durable {
-                        self.unmarked_dead_letters.push(seq);
+                        self.persistence.on_dead_letter(seq);
                     }
                 }
-                Effect::DeadLettersPurged => self.unmarked_dead_letters = Vec::new(),
-                Effect::MetaChanged { seq } => self.meta_updates.push(seq),
+                Effect::DeadLettersPurged => self.persistence.on_dead_letters_purged(),
+                Effect::MetaChanged { seq } => self.persistence.update_meta(seq),
                 Effect::Demand { consumer } => {
                     let event = |channel| Event::Demand { channel, consumer };
                     self.notify_consumer(cx, consumer, event);
@@ -85,13 +85,10 @@ impl ClassicQueue {
                 Effect::TimedOut { consumer, returned } => {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
-                Effect::ActiveChanged { consumer } => self.active_consumer = consumer,
+                // Only the statistics show it, and they ask the state machine.
+                Effect::ActiveChanged { .. } => {}
                 Effect::Expired => cx.request_delete(self.spec.id, DeleteRequest::Expired),
-                // Cancelled consumers must receive their pending deliveries first.
-                Effect::LastConsumerGone if !self.cancelling.is_empty() => {
-                    self.last_consumer_gone = true;
-                }
-                Effect::LastConsumerGone => self.request_auto_delete(cx),
+                Effect::LastConsumerGone => self.on_last_consumer_gone(cx),
             }
         }
         cx.effects = effects;

@@ -7,14 +7,16 @@ use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
+use model::time::Timestamp;
 use queue_core::command::Command as CoreCommand;
 use queue_shard::command::{
-    DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent,
-    send_reply,
+    Batch, Command, DeleteConditions, DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp,
+    ShardEvent, send_reply,
 };
 use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::discards::DiscardReason;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
+use queue_shard::read_retry::READ_RETRY_DELAY;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
@@ -47,6 +49,16 @@ pub enum ClassicEvent {
 
 impl InternalEvent for ClassicEvent {}
 
+impl ClassicEvent {
+    pub(crate) fn post_after_retry_delay(self, cx: &ShardContext, queue: QueueId) {
+        let inbox = Arc::clone(&cx.inbox);
+        runtime::task::spawn(async move {
+            tokio::time::sleep(READ_RETRY_DELAY).await;
+            inbox.post(Batch::single(Command::internal(queue, self)));
+        });
+    }
+}
+
 /// Receives the result of [`ClassicEvent::Scan`]. Runs on the shard task, before the next batch.
 pub struct ScanCallback(pub Box<dyn FnOnce(MessageScan) + Send>);
 
@@ -54,6 +66,14 @@ impl std::fmt::Debug for ScanCallback {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ScanCallback")
     }
+}
+
+/// What a queue has registered with the shard.
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    /// Whether the queue is flushed at the end of the batch.
+    is_dirty: bool,
+    deadline: Option<Timestamp>,
 }
 
 /// The classic queues hosted by one shard. Also answers for queues that do not exist.
@@ -83,7 +103,7 @@ impl ClassicQueues {
         mut restored: Vec<ClassicQueue>,
     ) -> Self {
         for queue in &mut restored {
-            cx.mark_dirty(queue.spec.id, &mut queue.dirty);
+            cx.mark_dirty(queue.spec.id, &mut queue.schedule.is_dirty);
         }
         Self {
             newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
@@ -108,7 +128,7 @@ impl ClassicQueues {
     /// Looks up a queue and schedules it for flushing.
     pub fn mark_dirty(&mut self, cx: &mut ShardContext, id: QueueId) -> Option<&mut ClassicQueue> {
         let queue = self.queues.get_mut(&id)?;
-        cx.mark_dirty(id, &mut queue.dirty);
+        cx.mark_dirty(id, &mut queue.schedule.is_dirty);
         Some(queue)
     }
 
@@ -156,7 +176,7 @@ impl ClassicQueues {
             });
         };
         if !matches!(command, QueueCommand::Count) {
-            cx.mark_dirty(id, &mut queue.dirty);
+            cx.mark_dirty(id, &mut queue.schedule.is_dirty);
         }
         match command {
             QueueCommand::Settle { ranges, outcome } => queue.settle(cx, &ranges, outcome),
@@ -188,7 +208,7 @@ impl ClassicQueues {
             QueueCommand::Move(step) => queue.apply_move(cx, step, reply_to),
             QueueCommand::Purge => {
                 let reply = Reply::Purged(queue.purge(cx));
-                if queue.spec.durable && queue.in_journal {
+                if queue.spec.durable && queue.persistence.is_in_journal() {
                     cx.batch_replies.push((reply_to, reply));
                 } else {
                     reply_to.send(reply);
@@ -197,7 +217,7 @@ impl ClassicQueues {
             QueueCommand::Touch => queue.touch(cx),
             QueueCommand::Count => reply_to.send(Reply::Counted(QueueCounts {
                 ready: queue.ready(),
-                consumers: queue.consumers.len() as u64,
+                consumers: queue.holders.consumers().len() as u64,
                 is_draining: queue.state_machine.is_draining(),
                 is_forwarding: queue.forwarder.is_forwarding(),
             })),
@@ -219,7 +239,7 @@ impl ClassicQueues {
     /// Keeps a deleted queue only until it has forwarded its dead letters.
     fn on_deleted(&mut self, cx: &mut ShardContext, id: QueueId) {
         let Some(removed) = self.queues.remove(&id) else { return };
-        cx.unschedule(id, removed.deadline);
+        cx.unschedule(id, removed.schedule.deadline);
         self.deleted.insert(id, removed);
         self.with_live_or_deleted(cx, id, |_, _| ());
         self.remote_clients.remove_queue(id);
@@ -293,7 +313,7 @@ impl QueueType for ClassicQueues {
             }
             QueueOp::Tick => match self.mark_dirty(cx, id) {
                 Some(queue) => {
-                    queue.deadline = None;
+                    queue.schedule.deadline = None;
                     queue.apply(cx, CoreCommand::Tick);
                 }
                 None => self.with_live_or_deleted(cx, id, |_, _| ()),
@@ -323,7 +343,7 @@ impl QueueType for ClassicQueues {
                 }
                 Ok(ClassicEvent::RetryPages) => {
                     if let Some(queue) = self.mark_dirty(cx, id) {
-                        queue.paging.is_reading = false;
+                        queue.paging.on_retry_due();
                     }
                 }
                 Ok(ClassicEvent::Scan { from, max_records, callback }) => {
@@ -360,12 +380,12 @@ impl QueueType for ClassicQueues {
     fn on_submitted(&mut self, cx: &mut ShardContext, id: QueueId, lsn: Lsn) {
         let scans = self.scans_of(id);
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        queue.dirty = false;
+        queue.schedule.is_dirty = false;
         queue.on_submitted(lsn, cx.durable_lsn);
         queue.update_pages(cx, &scans);
         queue.report_stats(cx);
         let deadline = queue.next_deadline();
-        cx.set_deadline(id, &mut queue.deadline, deadline);
+        cx.set_deadline(id, &mut queue.schedule.deadline, deadline);
     }
 
     fn on_batch_end(&mut self) {

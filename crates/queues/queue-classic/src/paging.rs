@@ -19,7 +19,7 @@ use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{Batch, Command, MoveCommand, MoveStep};
 use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
-use queue_shard::read_retry::{MAX_READ_ATTEMPTS, READ_RETRY_DELAY};
+use queue_shard::read_retry::MAX_READ_ATTEMPTS;
 use queue_shard::rpc::reply_to::ReplyTo;
 use queue_shard::rpc::response::Reply;
 
@@ -49,6 +49,10 @@ pub(crate) enum Request {
 }
 
 impl Request {
+    pub(crate) fn is_move_by(&self, connection: ConnectionId) -> bool {
+        matches!(self, Self::Move(command, _) if command.connection == connection)
+    }
+
     pub(crate) fn connection(&self) -> Option<ConnectionId> {
         match self {
             Self::Get { connection, .. } => Some(*connection),
@@ -58,13 +62,13 @@ impl Request {
     }
 }
 
+/// The read of pages, and the requests that wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct Paging {
-    pub(crate) waiting: Vec<Request>,
-    /// The highest sequence number of earlier boots, whose spilled messages have been dropped.
-    pub(crate) last_recovered: Option<Seq>,
+    /// In order of arrival.
+    waiting: Vec<Request>,
     /// A read is in progress or waiting to be retried.
-    pub(crate) is_reading: bool,
+    is_reading: bool,
     /// Consecutive failed reads, and those among them that met unreadable sectors.
     failures: u32,
     media_failures: u32,
@@ -73,6 +77,16 @@ pub(crate) struct Paging {
 }
 
 impl Paging {
+    /// Repeats a request after the next read.
+    pub(crate) fn defer(&mut self, request: Request) {
+        self.waiting.push(request);
+    }
+
+    /// Lets the end of the batch repeat a failed read.
+    pub(crate) fn on_retry_due(&mut self) {
+        self.is_reading = false;
+    }
+
     /// Answers the selected requests as if the queue were empty.
     pub(crate) fn cancel(&mut self, is_selected: impl Fn(&Request) -> bool) {
         for request in self.waiting.extract_if(.., |request| is_selected(request)) {
@@ -117,7 +131,14 @@ impl ClassicQueue {
         }
     }
 
-    pub(super) fn pages_for_move(&self, command: &MoveCommand) -> BTreeSet<Page> {
+    /// Whether a step of a move must be deferred.
+    pub(super) fn must_defer_move(&self, command: &MoveCommand) -> bool {
+        // A removal must not overtake the acquisition before it, which would then never end.
+        let is_earlier = |request: &Request| request.is_move_by(command.connection);
+        !self.pages_for_move(command).is_empty() || self.paging.waiting.iter().any(is_earlier)
+    }
+
+    fn pages_for_move(&self, command: &MoveCommand) -> BTreeSet<Page> {
         let seqs = command.seqs.iter().filter(|_| matches!(command.step, MoveStep::Acquire));
         seqs.flat_map(|seq| self.pages_around(*seq)).collect()
     }
@@ -267,13 +288,11 @@ impl ClassicQueue {
 
     /// The metadata of a record in the range of `page`, if its message belongs to the page.
     fn member_of(&self, page: Page, seq: Seq, stored: &StoredMeta) -> Option<MessageMeta> {
-        let StoredMeta { mut meta, is_spilled, .. } = *stored;
-        meta.delivered |= Some(seq) <= self.delivered_before_restart;
-        let was_dropped = is_spilled && Some(seq) <= self.paging.last_recovered;
+        let meta = self.persistence.current_meta(seq, stored)?;
         let is_member = meta.priority == page.priority && meta.dead_letter_reason.is_none();
         let is_taken =
             self.paging.has_placeholders && self.state_machine.message_meta(seq).is_some();
-        (is_member && !was_dropped && !is_taken).then_some(meta)
+        (is_member && !is_taken).then_some(meta)
     }
 
     /// Stands in for metadata that damage has destroyed, unless another page has taken the message.
@@ -296,10 +315,22 @@ impl ClassicQueue {
                 "failed to read the backlog, so deliveries wait; check the disk for errors");
         }
         self.paging.failures = self.paging.failures.wrapping_add(1);
-        let (inbox, queue) = (Arc::clone(&cx.inbox), self.spec.id);
-        runtime::task::spawn(async move {
-            tokio::time::sleep(READ_RETRY_DELAY).await;
-            inbox.post(Batch::single(Command::internal(queue, ClassicEvent::RetryPages)));
-        });
+        ClassicEvent::RetryPages.post_after_retry_delay(cx, self.spec.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{test_context, test_spec};
+
+    #[tokio::test]
+    async fn a_removal_waits_behind_the_acquisition_of_its_move() {
+        let (mut cx, _inbox) = test_context();
+        let command = |step| MoveCommand { connection: ConnectionId(1), step, seqs: vec![Seq(1)] };
+        let mut queue = ClassicQueue::new(test_spec(""), cx.now);
+        queue.paging.defer(Request::Move(command(MoveStep::Acquire), ReplyTo::None));
+        queue.apply_move(&mut cx, command(MoveStep::Remove), ReplyTo::None);
+        assert_eq!(queue.paging.waiting.len(), 2);
     }
 }

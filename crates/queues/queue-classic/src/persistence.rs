@@ -1,16 +1,22 @@
 //! The journal records of a classic queue: writes, releases, scans and the record metadata format.
 
 use std::io;
+use std::sync::Arc;
 
-use journal::op::{Lsn, Op, PutClass, RecordMeta};
+use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::recovery::{RecordRun, RecordVisitor, Recovery};
-use model::id::Seq;
+use model::id::{QueueId, Seq};
 use model::time::Timestamp;
+use queue_core::command::NewMessage;
 use queue_core::meta::MessageMeta;
 use queue_core::queue::paging::Page;
+use queue_shard::command::{Content, Enqueue};
+use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Cause;
+use queue_shard::spec::QueueSpec;
 
 use super::ClassicQueue;
+use crate::gaps::SeqGaps;
 
 /// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`, the arrival
 /// time in seconds since [`ARRIVAL_EPOCH`].
@@ -28,6 +34,100 @@ const MAX_SCAN_SPAN: u64 = 100_000;
 
 /// Recovery pages out after this many messages that it has restored one by one.
 const PAGE_OUT_INTERVAL: u64 = 1024;
+
+/// Maximum dead letters marked in the journal per batch, which bounds the write after a mass
+/// expiry.
+const MAX_MARKS_PER_BATCH: usize = 4096;
+
+/// A queue's keyspace in the journal, and the changes to it that wait for the end of the batch.
+#[derive(Debug, Default)]
+pub(crate) struct Persistence {
+    keyspace: KeyspaceState,
+    /// The highest sequence number assigned, or 0.
+    last_seq: u64,
+    gaps: SeqGaps,
+    /// `None` unless the queue was recovered.
+    previous_boot: Option<PreviousBoot>,
+    /// In ascending order.
+    puts: Vec<(Seq, RecordMeta, Payload)>,
+    meta_updates: Vec<Seq>,
+    /// Inclusive ranges.
+    releases: Vec<(Seq, Seq)>,
+    /// Dead letters that a restart would make ready again, because their records are not marked.
+    unmarked_dead_letters: Vec<Seq>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum KeyspaceState {
+    /// The queue has never written a record, so there is none to update, release or drop.
+    #[default]
+    Unused,
+    /// [`ClassicQueue::flush`] has handed over puts, whose LSN is not known yet.
+    Submitting,
+    Written,
+}
+
+/// What earlier boots may have done with the recovered messages.
+#[derive(Debug, Clone, Copy)]
+struct PreviousBoot {
+    last_seq: Seq,
+    highest_delivered: Seq,
+}
+
+impl Persistence {
+    pub(crate) fn next_seq(&self) -> Seq {
+        Seq(self.last_seq + 1)
+    }
+
+    /// Whether the queue has ever written to the journal.
+    pub(crate) fn is_in_journal(&self) -> bool {
+        self.keyspace != KeyspaceState::Unused
+    }
+
+    /// Rewrites a record's metadata from the state machine at the end of the batch.
+    pub(crate) fn update_meta(&mut self, seq: Seq) {
+        self.meta_updates.push(seq);
+    }
+
+    /// Leaves a dead letter for [`Self::mark_dead_letters`].
+    pub(crate) fn on_dead_letter(&mut self, seq: Seq) {
+        self.unmarked_dead_letters.push(seq);
+    }
+
+    pub(crate) fn on_dead_letters_purged(&mut self) {
+        self.unmarked_dead_letters = Vec::new();
+    }
+
+    pub(crate) fn has_unmarked_dead_letters(&self) -> bool {
+        !self.unmarked_dead_letters.is_empty()
+    }
+
+    /// Marks up to [`MAX_MARKS_PER_BATCH`] dead letters in the next write.
+    pub(crate) fn mark_dead_letters(&mut self) {
+        if self.has_unmarked_dead_letters() {
+            // The newest first: they will wait longest.
+            let newest = self.unmarked_dead_letters.len().saturating_sub(MAX_MARKS_PER_BATCH);
+            self.meta_updates.extend(self.unmarked_dead_letters.drain(newest..));
+            self.unmarked_dead_letters.shrink_to(newest * 2);
+        }
+    }
+
+    /// Forgets the pending changes of a deleted queue, whose keyspace is dropped as a whole.
+    pub(crate) fn discard_changes(&mut self) {
+        self.puts.clear();
+        self.meta_updates.clear();
+        self.releases.clear();
+        self.unmarked_dead_letters.clear();
+    }
+
+    /// The metadata of a stored message as of this boot. `None` if a restart has dropped it.
+    pub(crate) fn current_meta(&self, seq: Seq, stored: &StoredMeta) -> Option<MessageMeta> {
+        let Some(boot) = self.previous_boot else { return Some(stored.meta) };
+        let delivered = stored.meta.delivered || seq <= boot.highest_delivered;
+        let was_dropped = stored.is_spilled && seq <= boot.last_seq;
+        (!was_dropped).then_some(MessageMeta { delivered, ..stored.meta })
+    }
+}
 
 /// The result of scanning a queue's stored messages from a given sequence number.
 #[derive(Debug, Clone)]
@@ -73,8 +173,8 @@ impl RecordVisitor for Restore<'_> {
         let expiring = if meta.expires_at.is_some() { len } else { 0 };
         let page = Page { first, last, bytes: weight, len, expiring, priority: meta.priority };
         let queue = &mut *self.queue;
-        queue.gaps.mark_used(first);
-        queue.gaps.mark_used(last);
+        queue.persistence.gaps.mark_used(first);
+        queue.persistence.gaps.mark_used(last);
         if is_spilled {
             self.release(first, last);
             return true;
@@ -98,6 +198,42 @@ impl RecordVisitor for Restore<'_> {
 }
 
 impl ClassicQueue {
+    /// Creates a queue to be filled by [`ClassicQueue::recover`].
+    ///
+    /// Messages up to `highest_delivered` may have been delivered before the restart. With `None`,
+    /// any message may have been.
+    pub fn for_recovery(
+        spec: QueueSpec,
+        next_seq: Seq,
+        highest_delivered: Option<Seq>,
+        now: Timestamp,
+    ) -> Self {
+        let last_seq = Seq(next_seq.0 - 1);
+        let highest_delivered = highest_delivered.unwrap_or(last_seq);
+        let mut queue = Self::new(spec, now);
+        queue.persistence.keyspace = KeyspaceState::Written;
+        queue.persistence.last_seq = last_seq.0;
+        queue.persistence.previous_boot = Some(PreviousBoot { last_seq, highest_delivered });
+        queue.bodies.mark_durable(last_seq);
+        queue
+    }
+
+    /// Ensures that new messages get sequence numbers greater than `seq`.
+    pub fn advance_seq_past(&mut self, seq: Seq) {
+        if self.persistence.last_seq < seq.0 {
+            self.persistence.gaps.mark_used(seq);
+            self.persistence.last_seq = seq.0;
+        }
+    }
+
+    /// The highest sequence number that may have been delivered. `None` if the queue is transient
+    /// or has delivered nothing.
+    pub(crate) fn highest_delivered(&self) -> Option<(QueueId, Seq)> {
+        let before_restart = self.persistence.previous_boot.map(|boot| boot.highest_delivered);
+        let highest = self.state_machine.highest_delivered().max(before_restart);
+        highest.filter(|_| self.spec.durable).map(|highest| (self.spec.id, highest))
+    }
+
     /// Restores the stored messages. Appends releases to `ops` for those that a restart drops.
     pub fn recover(&mut self, recovery: &Recovery, ops: &mut Vec<Op>) -> io::Result<()> {
         recovery.visit(self.keyspace(), &mut Restore { queue: self, ops, count: 0 })
@@ -106,14 +242,15 @@ impl ClassicQueue {
     /// Restores a message from its journal metadata. Returns `false` if the message was only
     /// spilled or its header is corrupt; the caller must then release the record.
     pub(crate) fn restore_message(&mut self, seq: Seq, header: &[u8]) -> bool {
-        self.gaps.mark_used(seq);
+        self.persistence.gaps.mark_used(seq);
         let Some(StoredMeta { meta, is_spilled, arrived_at }) = StoredMeta::decode(header) else {
-            self.unreadable += 1;
+            self.stats.unreadable += 1;
             tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq,
                 "dropping stored message with a corrupt header");
             return false;
         };
-        let maybe_delivered = Some(seq) <= self.delivered_before_restart;
+        let maybe_delivered =
+            self.persistence.previous_boot.is_some_and(|boot| seq <= boot.highest_delivered);
         if is_spilled || self.state_machine.restore_message(seq, &meta, maybe_delivered).is_err() {
             return false;
         }
@@ -121,6 +258,37 @@ impl ClassicQueue {
             self.forwarder.push(seq, Cause::DeadLetter(reason));
         }
         self.state_machine.record_arrival(seq, arrived_at);
+        true
+    }
+
+    /// Uses up the sequence number of a message that the state machine has taken, and adds the
+    /// message to the next write if it is durable or must be spilled. Returns whether it did.
+    pub(crate) fn store(
+        &mut self,
+        cx: &ShardContext,
+        enqueue: &Enqueue,
+        entry: &NewMessage,
+        accepted: bool,
+    ) -> bool {
+        let seq = entry.seq;
+        self.persistence.last_seq = seq.0;
+        let durable = enqueue.persistent && self.spec.durable;
+        if !durable && !cx.should_spill() {
+            return false;
+        }
+        let mut meta = self.state_machine.initial_meta(cx.now, entry);
+        if !accepted {
+            // Otherwise it would be loaded with the page that surrounds it.
+            meta.dead_letter_reason = self.state_machine.dead_letter_reason(seq);
+        }
+        let payload = match &enqueue.content {
+            Content::Owned(message) => Payload::Message(message.clone()),
+            Content::Shared(shared) => Payload::Shared(Arc::clone(shared)),
+        };
+        self.persistence.puts.push((seq, encode_record_meta(meta, !durable, cx.now), payload));
+        if !durable {
+            self.spilled.insert(seq, entry.bytes.into());
+        }
         true
     }
 
@@ -138,51 +306,47 @@ impl ClassicQueue {
     fn release_range(&mut self, first: Seq, last: Seq) {
         self.spilled.remove(first, last);
         let stored = self.bodies.remove_range(first, last);
+        let puts = &mut self.persistence.puts;
         let mut cancelled_puts = 0;
-        while let Some((seq, ..)) = self.puts.last()
-            && first <= *seq
-            && *seq <= last
-        {
-            self.puts.pop();
+        while puts.pop_if(|(seq, ..)| first <= *seq && *seq <= last).is_some() {
             cancelled_puts += 1;
         }
-        if cancelled_puts == 0 && !self.puts.is_empty() {
-            let from = self.puts.partition_point(|(seq, ..)| *seq < first);
-            let to = self.puts.partition_point(|(seq, ..)| *seq <= last);
+        if cancelled_puts == 0 && !puts.is_empty() {
+            let from = puts.partition_point(|(seq, ..)| *seq < first);
+            let to = puts.partition_point(|(seq, ..)| *seq <= last);
             cancelled_puts += (to - from) as u64;
-            self.puts.drain(from..to);
+            puts.drain(from..to);
         }
-        if !stored || !self.in_journal || cancelled_puts == last.0 - first.0 + 1 {
+        if !stored || !self.persistence.is_in_journal() || cancelled_puts == last.0 - first.0 + 1 {
             return;
         }
         tracing::trace!(target: "message_path", "release");
-        match self.releases.last_mut() {
+        match self.persistence.releases.last_mut() {
             Some((_, end)) if end.next() == first => *end = last,
-            _ => self.releases.push((first, last)),
+            _ => self.persistence.releases.push((first, last)),
         }
     }
 
     /// Appends the queue's pending journal operations to `ops`. Returns whether they include puts.
     pub fn flush(&mut self, ops: &mut Vec<Op>) -> bool {
         let keyspace = self.keyspace();
-        let has_puts = !self.puts.is_empty();
-        self.has_flushed_puts = has_puts;
-        self.counters.disk_writes += self.puts.len() as u64;
-        self.in_journal |= has_puts;
-        for (seq, meta, payload) in self.puts.drain(..) {
-            let class = PutClass::Bulk;
-            ops.push(Op::Put { keyspace, seq, class, meta, payload });
+        let has_puts = !self.persistence.puts.is_empty();
+        if has_puts {
+            self.persistence.keyspace = KeyspaceState::Submitting;
         }
-        for seq in std::mem::take(&mut self.meta_updates) {
+        self.stats.counters.disk_writes += self.persistence.puts.len() as u64;
+        for (seq, meta, payload) in self.persistence.puts.drain(..) {
+            ops.push(Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload });
+        }
+        for seq in std::mem::take(&mut self.persistence.meta_updates) {
             // Transient messages have no record; the journal ignores updates for missing records.
-            if self.in_journal
-                && let Some(message_meta) = self.state_machine.message_meta(seq)
+            if self.persistence.is_in_journal()
+                && let Some(meta) = self.record_meta(seq)
             {
-                let meta = self.record_meta(seq, message_meta);
                 ops.push(Op::UpdateMeta { keyspace, seq, meta });
             }
         }
-        for (first, last) in self.releases.drain(..) {
+        for (first, last) in self.persistence.releases.drain(..) {
             ops.push(Op::Release { keyspace, first, last });
         }
         has_puts
@@ -191,8 +355,9 @@ impl ClassicQueue {
     /// Records that the flushed operations were submitted at `lsn`. `durable` is the current
     /// durable watermark.
     pub fn on_submitted(&mut self, lsn: Lsn, durable: Lsn) {
-        if std::mem::take(&mut self.has_flushed_puts) {
-            self.bodies.on_submitted(lsn, Seq(self.next_seq.0 - 1), durable);
+        if self.persistence.keyspace == KeyspaceState::Submitting {
+            self.persistence.keyspace = KeyspaceState::Written;
+            self.bodies.on_submitted(lsn, Seq(self.persistence.last_seq), durable);
         }
     }
 
@@ -200,7 +365,7 @@ impl ClassicQueue {
     /// result may include messages that are not in the journal. Call only after the batch has been
     /// flushed. Returns `None` while `from` is paged out.
     pub fn scan(&self, from: Seq, max_records: usize) -> Option<MessageScan> {
-        let last = self.next_seq.0 - 1;
+        let last = self.persistence.last_seq;
         let end = self.state_machine.loaded_until(from).map_or(last + 1, |end| end.0);
         if end == from.0 && from.0 <= last {
             return None;
@@ -209,14 +374,12 @@ impl ClassicQueue {
         let mut cursor = from.0;
         let mut scanned = 0;
         while cursor < end && scanned <= MAX_SCAN_SPAN && records.len() < max_records {
-            if let Some(after_gap) = self.gaps.next_after_gap(cursor) {
+            if let Some(after_gap) = self.persistence.gaps.next_after_gap(cursor) {
                 cursor = after_gap;
                 continue;
             }
             scanned += 1;
-            if let Some(message_meta) = self.state_machine.message_meta(Seq(cursor)) {
-                records.push((Seq(cursor), self.record_meta(Seq(cursor), message_meta)));
-            }
+            records.extend(self.record_meta(Seq(cursor)).map(|meta| (Seq(cursor), meta)));
             cursor += 1;
         }
         let retained = self.outgoing.retained_in(from.0..cursor);
@@ -228,9 +391,11 @@ impl ClassicQueue {
         })
     }
 
-    fn record_meta(&self, seq: Seq, message_meta: MessageMeta) -> RecordMeta {
-        let arrived_at = self.state_machine.arrived_at(seq).unwrap_or(self.last_used_at);
-        encode_record_meta(message_meta, self.spilled.contains(seq), arrived_at)
+    /// `None` if the message has been removed or is paged out.
+    fn record_meta(&self, seq: Seq) -> Option<RecordMeta> {
+        let message_meta = self.state_machine.message_meta(seq)?;
+        let arrived_at = self.state_machine.arrived_at(seq).unwrap_or(self.stats.last_used_at);
+        Some(encode_record_meta(message_meta, self.spilled.contains(seq), arrived_at))
     }
 
     /// Evicts bodies that are durable at `lsn`, down to `max_bytes`.
@@ -241,7 +406,7 @@ impl ClassicQueue {
 }
 
 /// See [`RECORD_META_LEN`] for the format.
-pub(super) fn encode_record_meta(
+fn encode_record_meta(
     message_meta: MessageMeta,
     spilled: bool,
     arrived_at: Timestamp,
@@ -259,7 +424,7 @@ pub(super) fn encode_record_meta(
 #[derive(Debug)]
 pub struct StoredMeta {
     pub meta: MessageMeta,
-    pub(crate) is_spilled: bool,
+    is_spilled: bool,
     pub(crate) arrived_at: Timestamp,
 }
 
@@ -276,9 +441,9 @@ impl StoredMeta {
 
 #[cfg(test)]
 mod tests {
-    use model::id::{NodeId, QueueId};
+    use model::id::NodeId;
     use queue_core::settings::{Semantics, Settings};
-    use queue_shard::spec::{Placement, QueueSpec};
+    use queue_shard::spec::Placement;
 
     use super::*;
     use crate::tests::delivery;
@@ -298,19 +463,20 @@ mod tests {
             placement: Placement::Home(NodeId(1)),
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
-        queue.in_journal = true;
+        queue.persistence.keyspace = KeyspaceState::Written;
         for seq in (1..=MESSAGE_COUNT).filter(|seq| !seq.is_multiple_of(1000)) {
             queue.outgoing.push(delivery(1, seq, true));
         }
-        queue.next_seq = Seq(4);
+        queue.persistence.last_seq = 3;
         assert_eq!(queue.scan(Seq(2), 10).unwrap().retained, [Seq(2), Seq(3)]);
         queue.bodies.mark_durable(Seq(MESSAGE_COUNT));
         queue.release(Seq(1), Seq(MESSAGE_COUNT));
-        let released: Vec<u64> = queue.releases.iter().map(|(first, _)| first.0).collect();
+        let released: Vec<u64> =
+            queue.persistence.releases.iter().map(|(first, _)| first.0).collect();
         assert_eq!(
             released,
             (1..=MESSAGE_COUNT / 1000).map(|index| index * 1000).collect::<Vec<_>>()
         );
-        assert!(queue.releases.iter().all(|(first, last)| first == last));
+        assert!(queue.persistence.releases.iter().all(|(first, last)| first == last));
     }
 }

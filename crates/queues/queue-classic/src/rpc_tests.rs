@@ -32,7 +32,6 @@ use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 
 use crate::local_queues::ClassicQueues;
-use crate::paging::Request;
 use crate::remote_queue::RemoteQueue;
 use crate::tests::{test_context, test_spec};
 
@@ -310,16 +309,6 @@ async fn only_the_move_that_holds_a_message_removes_it() {
     assert_eq!(fixture.stored(), 1);
     fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeDisconnected(NodeId(2)));
     assert_eq!(fixture.stored(), 2, "the message of the lost node is put back");
-}
-
-#[tokio::test]
-async fn a_removal_waits_behind_the_acquisition_of_its_move() {
-    let mut fixture = Fixture::new(QUEUE);
-    let command = |step| MoveCommand { connection: ConnectionId(1), step, seqs: vec![Seq(1)] };
-    let queue = fixture.home.queues.get_mut(&QUEUE).unwrap();
-    queue.paging.waiting.push(Request::Move(command(MoveStep::Acquire), ReplyTo::None));
-    queue.apply_move(&mut fixture.cx, command(MoveStep::Remove), ReplyTo::None);
-    assert_eq!(queue.paging.waiting.len(), 2);
 }
 
 #[tokio::test]

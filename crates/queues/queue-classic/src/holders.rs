@@ -1,0 +1,352 @@
+//! The holders of a classic queue's messages, which are consumers, gets and moves: subscription,
+//! cancellation, acquisition, detachment and timeouts.
+
+use std::collections::BTreeMap;
+
+use client_api::request::{ChannelId, Error, Event, Flow, Outcome};
+use model::id::{ConnectionId, ConsumerId, Seq};
+use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply, Subscription};
+use queue_core::queue::browse::HolderId;
+use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
+use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::credit::BaseCredit;
+use queue_shard::discards::DiscardReason;
+use queue_shard::outboxes::OutboxId;
+use queue_shard::rpc::command::{self, SeqRange};
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
+use queue_shard::unacknowledged::Holder;
+use queue_shard::view::ConsumerView;
+
+use super::ClassicQueue;
+use crate::outgoing::PendingDelivery;
+use crate::paging::Request;
+
+/// A consumer of this queue.
+#[derive(Debug)]
+pub(super) struct Consumer {
+    pub(super) outbox: OutboxId,
+    pub(super) view: ConsumerView,
+    _credit: BaseCredit,
+}
+
+/// The consumers of a queue, and the connection that holds each unsettled message. The state machine
+/// knows no connections, so this tells it what to requeue when one ends.
+#[derive(Debug, Default)]
+pub(super) struct Holders {
+    /// Includes those in `cancelling`. Boxed, because the first entry allocates room for eleven.
+    consumers: BTreeMap<ConsumerId, Box<Consumer>>,
+    /// The cancelled consumers that still have pending deliveries. The reply says whether the queue
+    /// must be auto-deleted.
+    cancelling: Vec<(ConsumerId, ReplyTo)>,
+    /// Whether the reply to the last of `cancelling` must ask for the auto-delete.
+    is_auto_delete_deferred: bool,
+    /// Cancelled consumers that may still hold unsettled messages.
+    cancelled: Vec<(ConsumerId, ConnectionId)>,
+    /// The messages that were sent in reply to `basic.get`.
+    gets: BTreeMap<Seq, ConnectionId>,
+    /// The messages that moves have acquired.
+    moves: BTreeMap<Seq, ConnectionId>,
+}
+
+impl Holders {
+    pub(super) fn consumer(&self, id: ConsumerId) -> Option<&Consumer> {
+        self.consumers.get(&id).map(Box::as_ref)
+    }
+
+    pub(super) fn consumers(&self) -> impl ExactSizeIterator<Item = &ConsumerView> {
+        self.consumers.values().map(|consumer| &consumer.view)
+    }
+
+    /// Whether a cancelled consumer is still being sent its messages.
+    pub(super) fn is_cancelling(&self) -> bool {
+        !self.cancelling.is_empty()
+    }
+
+    pub(super) fn on_fetched(&mut self, connection: ConnectionId, seq: Seq) {
+        self.gets.insert(seq, connection);
+    }
+
+    pub(super) fn on_settled(&mut self, ranges: &[SeqRange]) {
+        if !self.gets.is_empty() {
+            // A range from another node may be of any length.
+            for range in ranges.iter().filter(|it| it.holder.is_none() && it.first <= it.last) {
+                self.gets.extract_if(range.first..=range.last, |_, _| true).for_each(drop);
+            }
+        }
+    }
+
+    /// Drops the consumers of a deleted queue and completes their cancellations.
+    pub(super) fn on_queue_deleted(&mut self, cx: &mut ShardContext) {
+        for consumer in std::mem::take(&mut self.consumers).into_values() {
+            cx.outboxes.release(consumer.outbox);
+        }
+        for (_, reply_to) in std::mem::take(&mut self.cancelling) {
+            reply_to.send(Reply::Cancelled(false));
+        }
+    }
+
+    pub(super) fn describe(&self, holder: HolderId, seq: Seq) -> Holder {
+        let consumer = match holder {
+            HolderId::Consumer(consumer) => consumer,
+            HolderId::Get => return Holder::Get { connection: self.gets.get(&seq).map(|id| id.0) },
+            HolderId::Move => return Holder::Move,
+        };
+        let Some(Consumer { view, .. }) = self.consumer(consumer) else {
+            let cancelled = self.cancelled.iter().find(|(id, _)| *id == consumer);
+            return Holder::CancelledConsumer { connection: cancelled.map(|(_, id)| id.0) };
+        };
+        Holder::Consumer {
+            connection: view.connection.0,
+            channel: view.channel,
+            tag: view.tag.clone(),
+            user: view.user.to_string(),
+        }
+    }
+}
+
+impl ClassicQueue {
+    /// Handles `basic.consume`.
+    pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
+        self.stats.last_used_at = cx.now;
+        let ConsumeRequest { spec, connection, credit, reply_to } = consume;
+        let (prefetch, requires_grants) = match spec.flow {
+            Flow::Prefetch(count) => (count, false),
+            Flow::Granted => (0, true),
+        };
+        let subscription = Subscription {
+            consumer: spec.consumer,
+            prefetch,
+            requires_grants,
+            no_ack: spec.acks.no_ack(),
+            exclusive: spec.exclusive,
+            priority: spec.priority,
+            timeout: spec.timeout,
+            window_bytes: cx.consumer_window,
+            credit_bytes: spec.credit,
+        };
+        let reply =
+            self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
+        if reply == CoreReply::ExclusiveUse {
+            reply_to.send(Reply::Consumed(ConsumeResult::ExclusiveUse));
+            self.apply_effects(cx, None);
+            return;
+        }
+        let timeout = spec.timeout.or(self.state_machine.settings().consumer_timeout);
+        let view = ConsumerView {
+            id: spec.consumer,
+            connection: spec.connection,
+            channel: spec.channel,
+            tag: spec.tag,
+            no_ack: spec.acks.no_ack(),
+            exclusive: spec.exclusive,
+            prefetch,
+            arguments: spec.arguments,
+            user: spec.user.into(),
+            timeout: timeout.map(|timeout| timeout.0),
+        };
+        let outbox = cx.outboxes.acquire(&connection);
+        let consumer = Consumer { outbox, view, _credit: credit };
+        self.holders.consumers.insert(spec.consumer, Box::new(consumer));
+        // The reply precedes the first deliveries, which are flushed at the end of the batch.
+        if !reply_to.try_send(Reply::Consumed(ConsumeResult::Subscribed)) {
+            self.detach(cx, &Detach { consumers: [spec.consumer].into(), ..Detach::default() });
+            return;
+        }
+        self.apply_effects(cx, None);
+    }
+
+    /// Handles `basic.cancel`. Assigned but unsent messages are requeued. A `no_ack` consumer
+    /// instead receives them before the reply, because the state machine has already removed them.
+    pub fn cancel(&mut self, cx: &mut ShardContext, consumer: ConsumerId, reply_to: ReplyTo) {
+        let Some(Consumer { view, .. }) = self.holders.consumer(consumer) else {
+            return reply_to.send(Reply::Cancelled(false));
+        };
+        let ConsumerView { no_ack, connection, .. } = *view;
+        let mut unsent = Vec::new();
+        if !no_ack {
+            for (seq, _) in self.outgoing.remove_consumers(|id| id == consumer) {
+                command::push_seq(&mut unsent, Some(consumer), seq);
+            }
+        }
+        if self.holders.cancelling.iter().any(|(id, _)| *id == consumer) {
+            reply_to.send(Reply::Cancelled(false));
+        } else {
+            self.holders.cancelling.push((consumer, reply_to));
+        }
+        self.apply(cx, CoreCommand::Cancel { consumer });
+        if !unsent.is_empty() {
+            self.settle(cx, &unsent, Settlement::Client(Outcome::Return));
+        }
+        self.holders.cancelled.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
+        if self.state_machine.unsettled_count_for(consumer) > 0 {
+            self.holders.cancelled.push((consumer, connection));
+        }
+        self.finish_cancellations(cx);
+    }
+
+    /// Applies a step of a move. Replies with the listed messages that the connection now holds, or
+    /// that were removed.
+    pub(crate) fn apply_move(
+        &mut self,
+        cx: &mut ShardContext,
+        command: MoveCommand,
+        reply_to: ReplyTo,
+    ) {
+        if self.must_defer_move(&command) {
+            return self.paging.defer(Request::Move(command, reply_to));
+        }
+        let MoveCommand { connection, step, mut seqs } = command;
+        self.stats.last_used_at = cx.now;
+        seqs.retain(|&seq| {
+            let is_held = self.holders.moves.get(&seq) == Some(&connection);
+            match step {
+                MoveStep::Acquire if !is_held => {
+                    let acquire = CoreCommand::Acquire { seq };
+                    let reply = self.state_machine.apply(cx.now, acquire, &mut cx.effects);
+                    if reply == CoreReply::Acquired {
+                        self.holders.moves.insert(seq, connection);
+                    }
+                    reply == CoreReply::Acquired
+                }
+                MoveStep::Remove if is_held => {
+                    self.holders.moves.remove(&seq);
+                    let remove = CoreCommand::RemoveAcquired { seq };
+                    self.state_machine.apply(cx.now, remove, &mut cx.effects);
+                    true
+                }
+                _ => is_held,
+            }
+        });
+        self.apply_effects(cx, None);
+        reply_to.send(Reply::Moved(seqs));
+    }
+
+    /// Removes the consumers of closed channels and requeues their messages.
+    pub(crate) fn on_channels_closed(
+        &mut self,
+        cx: &mut ShardContext,
+        connection: ConnectionId,
+        mut detach: Detach,
+    ) {
+        self.paging.cancel(|request| request.is_move_by(connection));
+        // After a failover or a broken link another connection may have fetched the message.
+        detach.gets.retain(|seq| self.holders.gets.get(seq) == Some(&connection));
+        detach.acquired.retain(|seq| self.holders.moves.get(seq) == Some(&connection));
+        self.detach(cx, &detach);
+    }
+
+    fn detach(&mut self, cx: &mut ShardContext, detach: &Detach) {
+        let unsent = self.outgoing.remove_consumers(|id| detach.consumers.contains(&id));
+        for seq in &detach.gets {
+            self.holders.gets.remove(seq);
+        }
+        for seq in &detach.acquired {
+            self.holders.moves.remove(seq);
+        }
+        self.apply(cx, CoreCommand::Detach(Box::new(detach.clone())));
+        self.finish_cancellations(cx);
+        for &consumer in &detach.consumers {
+            self.remove_consumer(cx, consumer);
+        }
+        self.holders.cancelled.retain(|(id, _)| !detach.consumers.contains(id));
+        // Unsent `no_ack` messages are already settled, so they are lost with the channel.
+        for (seq, _) in unsent.into_iter().filter(|(_, retained)| *retained) {
+            cx.discard(&self.spec, DiscardReason::ConsumerGone, 1);
+            self.release(seq, seq);
+        }
+    }
+
+    /// Completes the cancellation of consumers that have no pending deliveries left.
+    pub(super) fn finish_cancellations(&mut self, cx: &mut ShardContext) {
+        if self.holders.cancelling.is_empty() {
+            return;
+        }
+        let waiting = self.outgoing.consumers();
+        while let Some(index) =
+            self.holders.cancelling.iter().position(|(id, _)| !waiting.contains(id))
+        {
+            let (consumer, reply_to) = self.holders.cancelling.remove(index);
+            let should_delete = self.holders.cancelling.is_empty()
+                && std::mem::take(&mut self.holders.is_auto_delete_deferred);
+            // Buffered deliveries must reach the connection before the reply.
+            cx.outboxes.flush();
+            let replied = reply_to.try_send(Reply::Cancelled(should_delete));
+            if should_delete && !replied {
+                self.request_auto_delete(cx);
+            }
+            self.remove_consumer(cx, consumer);
+        }
+    }
+
+    pub(super) fn on_last_consumer_gone(&mut self, cx: &ShardContext) {
+        if self.holders.is_cancelling() {
+            // Cancelled consumers must receive their pending deliveries first.
+            self.holders.is_auto_delete_deferred = true;
+        } else {
+            self.request_auto_delete(cx);
+        }
+    }
+
+    fn request_auto_delete(&self, cx: &ShardContext) {
+        cx.request_delete(self.spec.id, DeleteRequest::Unused);
+    }
+
+    /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].
+    pub(crate) fn detach_connections(
+        &mut self,
+        cx: &mut ShardContext,
+        is_closed: impl Fn(ConnectionId) -> bool,
+        failed: bool,
+    ) {
+        self.paging.cancel(|request| request.connection().is_some_and(&is_closed));
+        let live =
+            self.holders.consumers.iter().map(|(id, consumer)| (*id, consumer.view.connection));
+        let consumers = live.chain(self.holders.cancelled.iter().copied());
+        let consumers =
+            consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
+        let sent = self.holders.gets.iter().map(|(seq, holder)| (*seq, *holder));
+        let gets = sent.chain(self.outgoing.gets());
+        let gets = gets.filter_map(|(seq, holder)| is_closed(holder).then_some(seq)).collect();
+        self.outgoing.take(&gets).into_iter().for_each(PendingDelivery::cancel);
+        let acquired = self.holders.moves.iter().filter(|(_, holder)| is_closed(**holder));
+        let acquired = acquired.map(|(seq, _)| *seq).collect();
+        self.detach(cx, &Detach { consumers, gets, acquired, failed });
+    }
+
+    fn remove_consumer(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {
+        if let Some(removed) = self.holders.consumers.remove(&consumer) {
+            cx.outboxes.release(removed.outbox);
+        }
+    }
+
+    pub(super) fn notify_consumer(
+        &self,
+        cx: &mut ShardContext,
+        consumer: ConsumerId,
+        event: impl FnOnce(ChannelId) -> Event,
+    ) {
+        if let Some(recipient) = self.holders.consumer(consumer) {
+            cx.outboxes.push(recipient.outbox, event(recipient.view.channel));
+        }
+    }
+
+    pub(super) fn on_consumer_timeout(
+        &self,
+        cx: &mut ShardContext,
+        consumer: ConsumerId,
+        returned: u64,
+    ) {
+        let Some(recipient) = self.holders.consumer(consumer) else { return };
+        let timeout = recipient.view.timeout.unwrap_or_default();
+        tracing::warn!(
+            queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.view.tag,
+            returned, timeout_ms = timeout,
+            "consumer did not acknowledge deliveries in time; acknowledge sooner or \
+             increase the consumer timeout"
+        );
+        let channel = recipient.view.channel;
+        let error = Error::ack_timeout(channel, timeout);
+        cx.outboxes.push(recipient.outbox, Event::ConsumerTimedOut { channel, consumer, error });
+    }
+}

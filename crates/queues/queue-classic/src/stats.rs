@@ -1,0 +1,80 @@
+//! The statistics of a classic queue: its view, and its share of the shard's totals.
+
+use model::time::Timestamp;
+use queue_shard::body_cache::MemoryUsage;
+use queue_shard::capacity::ConsumerCapacity;
+use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
+use queue_shard::head_timestamp::{self, HeadTimestamp};
+use queue_shard::totals::Counters;
+use queue_shard::view::QueueView;
+
+use super::ClassicQueue;
+
+/// Operations record what they do in the visible fields. [`ClassicQueue::report_stats`] passes each
+/// change to the shard once.
+#[derive(Debug, Default)]
+pub(crate) struct Statistics {
+    pub(crate) counters: Counters,
+    /// Messages dropped as unreadable since the last report.
+    pub(crate) unreadable: u64,
+    pub(crate) last_used_at: Timestamp,
+    /// When this node began to serve the queue, and thus to count its messages.
+    started_at: Timestamp,
+    /// The counters and the memory usage that the shard's totals already include.
+    reported_counters: Counters,
+    reported_usage: MemoryUsage,
+    capacity: ConsumerCapacity,
+    head_timestamp: head_timestamp::Cache,
+}
+
+impl Statistics {
+    pub(crate) fn new(now: Timestamp) -> Self {
+        Self { last_used_at: now, started_at: now, ..Self::default() }
+    }
+}
+
+impl ClassicQueue {
+    /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.
+    pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
+        if let Some(removals) = self.state_machine.take_removals() {
+            cx.report_removals(&self.spec, self.state_machine.settings(), &removals);
+        }
+        cx.discards.add(DiscardReason::Unreadable, std::mem::take(&mut self.stats.unreadable));
+        let usage = self.bodies.usage();
+        cx.usage.apply_change(self.stats.reported_usage, usage);
+        self.stats.reported_usage = usage;
+        let id = self.spec.id;
+        cx.pinned_buffers.extend(std::iter::repeat_n(id, self.bodies.take_new_pins()));
+        cx.pending_counters.add_difference(&self.stats.counters, &self.stats.reported_counters);
+        self.stats.reported_counters = self.stats.counters;
+        self.stats.capacity.observe(cx.now, self.state_machine.consumer_count(), self.ready());
+    }
+
+    pub fn view(&self, cx: &ShardContext) -> QueueView {
+        let consumers = self.holders.consumers().cloned().collect();
+        let (mut transient, spilled) = (self.bodies.memory_only(), self.spilled.totals());
+        transient.add(spilled.messages, spilled.bytes);
+        let head_timestamp =
+            match self.state_machine.oldest().map(|seq| (seq, self.bodies.get(seq))) {
+                None => HeadTimestamp::Known(None),
+                Some((_, Some(body))) => HeadTimestamp::from_message(&body.message),
+                Some((seq, None)) => {
+                    HeadTimestamp::on_disk(seq, &cx.journal, &self.stats.head_timestamp)
+                }
+            };
+        QueueView {
+            in_memory: self.bodies.len() as u64,
+            in_memory_bytes: self.bodies.bytes(),
+            memory_only_bytes: self.bodies.usage().memory_only,
+            transient,
+            head_timestamp,
+            capacity: self.stats.capacity,
+            active_consumer: self.state_machine.active_consumer(),
+            counters: self.stats.counters,
+            counters_id: self.stats.started_at.0,
+            last_used_at: self.stats.last_used_at.0,
+            ..QueueView::from_state_machine(self.spec.id, &self.state_machine, consumers)
+        }
+    }
+}
