@@ -1,6 +1,17 @@
 //! The [`QueueType`] of the classic queues that a shard stores in its own journal.
+//!
+//! A live queue ends in two steps. [`QueueCommand::Delete`] checks the conditions, stops the queue
+//! and asks for its removal from the metadata. [`QueueOp::Remove`] reports that removal, and can
+//! also come first. In both cases the queue forwards its remaining dead letters before it is dropped.
+//!
+//! ```text
+//!  live ── Delete ──► Stopping ── forwarded ──► Stopped
+//!    │                   │ Remove                  │ Remove
+//!    │                   ▼                         ▼
+//!    └──── Remove ───► Removed ── forwarded ──► unknown
+//! ```
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,6 +35,7 @@ use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 
+use self::DeletedQueue::{Removed, Stopped, Stopping};
 use crate::paging::PagesRead;
 use crate::persistence::MessageScan;
 use crate::remote_clients::RemoteClients;
@@ -76,14 +88,23 @@ pub(super) struct Schedule {
     deadline: Option<Timestamp>,
 }
 
+/// What remains of a queue that is no longer live.
+#[derive(Debug)]
+enum DeletedQueue {
+    /// Still in the metadata, and forwarding dead letters.
+    Stopping(Box<ClassicQueue>),
+    /// Still in the metadata, with nothing left to forward.
+    Stopped,
+    /// No longer in the metadata, but still forwarding dead letters.
+    Removed(Box<ClassicQueue>),
+}
+
 /// The classic queues hosted by one shard. Also answers for queues that do not exist.
 #[derive(Debug)]
 pub struct ClassicQueues {
+    /// The live queues.
     pub(super) queues: HashMap<QueueId, Box<ClassicQueue>>,
-    /// Deleted queues that are still forwarding dead letters.
-    deleted: HashMap<QueueId, Box<ClassicQueue>>,
-    /// Queues that have stopped for their deletion and are still in the metadata.
-    pub(super) stopped: HashSet<QueueId>,
+    deleted: HashMap<QueueId, DeletedQueue>,
     pub(super) transport: Arc<dyn QueueTransport>,
     pub(super) remote_clients: RemoteClients,
     /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
@@ -109,7 +130,6 @@ impl ClassicQueues {
             newest_queue: restored.iter().map(|queue| queue.spec.id).max().unwrap_or(QueueId(0)),
             queues: restored.into_iter().map(|queue| (queue.spec.id, Box::new(queue))).collect(),
             deleted: HashMap::new(),
-            stopped: HashSet::new(),
             transport,
             remote_clients: RemoteClients::default(),
             is_paired: false,
@@ -140,16 +160,22 @@ impl ClassicQueues {
         id: QueueId,
         action: impl FnOnce(&mut ClassicQueue, &mut ShardContext),
     ) {
-        if let Some(queue) = self.deleted.get_mut(&id) {
+        if let Some(Stopping(queue) | Removed(queue)) = self.deleted.get_mut(&id) {
             action(queue, cx);
-            if queue.try_finish_delete(cx) {
-                self.deleted.remove(&id);
-            } else {
-                cx.set_deadline(id, &mut None, queue.forwarder.deadline());
+            if !queue.try_finish_delete(cx) {
+                return cx.set_deadline(id, &mut None, queue.forwarder.deadline());
+            }
+            if let Some(Stopping(_)) = self.deleted.remove(&id) {
+                self.deleted.insert(id, Stopped);
             }
         } else if let Some(queue) = self.mark_dirty(cx, id) {
             action(queue, cx);
         }
+    }
+
+    /// Whether a queue has accepted its deletion and is still in the metadata.
+    pub(super) fn is_stopped(&self, id: QueueId) -> bool {
+        matches!(self.deleted.get(&id), Some(Stopping(_) | Stopped))
     }
 
     /// The starts of a queue's pending scans.
@@ -168,8 +194,8 @@ impl ClassicQueues {
     ) {
         let Some(queue) = self.queues.get_mut(&id) else {
             return reply_to.send(match command {
-                QueueCommand::Count if self.stopped.contains(&id) => Reply::Stopped,
-                QueueCommand::Delete(_) if self.stopped.contains(&id) => {
+                QueueCommand::Count if self.is_stopped(id) => Reply::Stopped,
+                QueueCommand::Delete(_) if self.is_stopped(id) => {
                     Reply::Deleted(DeleteResult::Deleted(0))
                 }
                 _ => Reply::NoQueue,
@@ -224,8 +250,7 @@ impl ClassicQueues {
             QueueCommand::Delete(conditions) => {
                 let result = queue.delete(cx, conditions);
                 if let DeleteResult::Deleted(_) = result {
-                    self.on_deleted(cx, id);
-                    self.stopped.insert(id);
+                    self.on_deleted(cx, id, Stopping);
                     let term = self.transport.local_boot().boot;
                     cx.request_delete(id, DeleteRequest::Stopped { term });
                 }
@@ -236,11 +261,16 @@ impl ClassicQueues {
         }
     }
 
-    /// Keeps a deleted queue only until it has forwarded its dead letters.
-    fn on_deleted(&mut self, cx: &mut ShardContext, id: QueueId) {
-        let Some(removed) = self.queues.remove(&id) else { return };
-        cx.unschedule(id, removed.schedule.deadline);
-        self.deleted.insert(id, removed);
+    /// Moves a live queue to `state` once [`ClassicQueue::delete`] has succeeded.
+    fn on_deleted(
+        &mut self,
+        cx: &mut ShardContext,
+        id: QueueId,
+        state: fn(Box<ClassicQueue>) -> DeletedQueue,
+    ) {
+        let Some(queue) = self.queues.remove(&id) else { return };
+        cx.unschedule(id, queue.schedule.deadline);
+        self.deleted.insert(id, state(queue));
         self.with_live_or_deleted(cx, id, |_, _| ());
         self.remote_clients.remove_queue(id);
     }
@@ -354,10 +384,12 @@ impl QueueType for ClassicQueues {
                 Err(_) => {}
             },
             QueueOp::Remove => {
-                self.stopped.remove(&id);
+                if let Some(Stopping(queue) | Removed(queue)) = self.deleted.remove(&id) {
+                    self.deleted.insert(id, Removed(queue));
+                }
                 if let Some(queue) = self.mark_dirty(cx, id) {
                     queue.delete(cx, DeleteConditions::default());
-                    self.on_deleted(cx, id);
+                    self.on_deleted(cx, id, Removed);
                 }
             }
             QueueOp::Response(_) => {}
@@ -428,7 +460,11 @@ impl QueueType for ClassicQueues {
     }
 
     fn deleted_views(&self, cx: &ShardContext) -> Vec<(Arc<str>, QueueView)> {
-        self.deleted.values().map(|queue| (queue.spec.vhost.clone(), queue.view(cx))).collect()
+        let views = self.deleted.values().filter_map(|deleted| match deleted {
+            Stopping(queue) | Removed(queue) => Some((queue.spec.vhost.clone(), queue.view(cx))),
+            Stopped => None,
+        });
+        views.collect()
     }
 
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {

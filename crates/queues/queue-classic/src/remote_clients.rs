@@ -143,7 +143,7 @@ impl ClassicQueues {
     ) {
         let is_known = self.queues.contains_key(&queue);
         let may_be_declared = self.is_paired || queue > self.newest_queue;
-        if !is_known && may_be_declared && !self.stopped.contains(&queue) {
+        if !is_known && may_be_declared && !self.is_stopped(queue) {
             // The sender can apply a declaration before this node does. It resends the commands, or
             // learns from the metadata that the queue was deleted.
             return;
