@@ -38,23 +38,16 @@ impl ClassicQueue {
                     self.deliver(cx, pending, uncached);
                 }
                 Effect::Release { first, last } => {
-                    if let Some(arrived) = uncached
-                        && first <= arrived.seq
-                        && arrived.seq <= last
+                    if let Some(arrived) = uncached.take_if(|it| (first..=last).contains(&it.seq))
+                        && self.outgoing.is_retained(arrived.seq)
                     {
-                        if self.outgoing.is_retained(arrived.seq) {
-                            self.cache_body(arrived);
-                        }
-                        uncached = None;
+                        self.cache_body(arrived);
                     }
                     self.release(first, last);
                 }
                 Effect::DeadLetter { seq, reason } => {
-                    if let Some(arrived) = uncached
-                        && arrived.seq == seq
-                    {
+                    if let Some(arrived) = uncached.take_if(|it| it.seq == seq) {
                         self.cache_body(arrived);
-                        uncached = None;
                     }
                     self.forwarder.push(seq, Cause::DeadLetter(reason));
                     if self.spec.durable {

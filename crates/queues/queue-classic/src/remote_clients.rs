@@ -243,15 +243,7 @@ impl ClassicQueues {
         publish: PublishedMessage,
         is_repeat: bool,
     ) -> Option<Published> {
-        let PublishedMessage {
-            persistent,
-            priority,
-            mut ttl,
-            mut restored,
-            is_forwarded,
-            message,
-            ..
-        } = publish;
+        let PublishedMessage { persistent, priority, mut ttl, mut restored, .. } = publish;
         let classic = self.mark_dirty(cx, queue)?;
         if is_repeat {
             // Consumers may have seen it, so it gets the `redelivered` flag.
@@ -260,11 +252,11 @@ impl ClassicQueues {
             }
             restored.get_or_insert_default().delivered = true;
         }
-        let content = Content::Owned(message);
+        let content = Content::Owned(publish.message);
         let confirm_target = ConfirmTarget::None;
         let enqueue =
             Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
-        Some(classic.publish(cx, &enqueue, is_forwarded))
+        Some(classic.publish(cx, &enqueue, publish.is_forwarded))
     }
 
     /// Handles the commands that concern the sender's node, and passes the others to the handler of

@@ -44,8 +44,7 @@ impl SpilledSet {
         if self.words.is_empty() {
             return;
         }
-        let mut empty = Vec::new();
-        for (&word_index, (word, bytes)) in self.words.range_mut(low..=high) {
+        let emptied = self.words.extract_if(low..=high, |&word_index, (word, bytes)| {
             // Select the bits of this word that are within `first..=last`.
             let low_mask =
                 if word_index == low { u64::MAX << (first.0 % WORD_BITS) } else { u64::MAX };
@@ -59,13 +58,9 @@ impl SpilledSet {
             *bytes -= share;
             self.totals.remove(removed, share);
             *word &= !(low_mask & high_mask);
-            if *word == 0 {
-                empty.push(word_index);
-            }
-        }
-        for word_index in empty {
-            self.words.remove(&word_index);
-        }
+            *word == 0
+        });
+        emptied.for_each(drop);
     }
 }
 
