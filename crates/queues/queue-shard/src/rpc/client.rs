@@ -39,8 +39,8 @@ use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
-pub use crate::rpc::client::waiter::Waiter;
-use crate::rpc::client::waiter::{confirm_dropped, fail_publish, nack_refused};
+use crate::rpc::client::waiter::nack_refused;
+pub use crate::rpc::client::waiter::{PendingPublish, Waiter};
 use crate::rpc::client::window::SendWindow;
 use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::rpc::local_consumer::LocalConsumer;
@@ -84,7 +84,7 @@ impl PendingCommand {
     }
 
     fn is_publish(&self) -> bool {
-        matches!(self.waiter, Waiter::Publisher { .. })
+        matches!(self.waiter, Waiter::Publisher(_))
     }
 }
 
@@ -154,8 +154,6 @@ pub struct QueueClient {
     /// Requests that were applied but have no reply yet, by command number.
     awaiting_reply: BTreeMap<u64, Request>,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
-    /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
-    auto_acks: Vec<SeqRange>,
     /// The attach in progress, if any.
     attaching: Option<AttachState>,
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
@@ -191,7 +189,6 @@ impl QueueClient {
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
             consumers: BTreeMap::new(),
-            auto_acks: Vec::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
             deferred: Vec::new(),
@@ -265,7 +262,7 @@ impl QueueClient {
     /// The connection of each pending publish.
     pub(super) fn publishers(&self) -> impl Iterator<Item = &Arc<ConnectionHandle>> {
         self.resend_buffer.pending().filter_map(|pending| match &pending.waiter {
-            Waiter::Publisher { connection, .. } => connection.as_ref(),
+            Waiter::Publisher(publish) => publish.connection.as_ref(),
             _ => None,
         })
     }
@@ -547,18 +544,14 @@ impl QueueClient {
             let first_pending = self.resend_buffer.first_number();
             self.skip_to = (expected < first_pending).then_some(first_pending);
         }
+        // The deliveries that this node acknowledges on behalf of `no_ack` consumers.
+        let mut auto_acks = Vec::new();
         for event in events {
-            self.on_event(now, outboxes, event);
+            self.on_event(now, outboxes, event, &mut auto_acks);
         }
-        self.send_auto_acks(now);
-    }
-
-    /// Acknowledges the deliveries received for `no_ack` consumers.
-    fn send_auto_acks(&mut self, now: Timestamp) {
-        if !self.auto_acks.is_empty() {
-            let ranges = std::mem::take(&mut self.auto_acks);
-            let outcome = Settlement::AutoAck;
-            self.submit(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+        if !auto_acks.is_empty() {
+            let settle = QueueCommand::Settle { ranges: auto_acks, outcome: Settlement::AutoAck };
+            self.submit(now, settle, Waiter::None);
         }
     }
 
@@ -575,11 +568,11 @@ impl QueueClient {
         for (number, pending) in self.resend_buffer.acknowledge(up_to) {
             match pending.waiter {
                 Waiter::None => {}
-                Waiter::Publisher { .. } if deleted.contains(&number) => {
+                Waiter::Publisher(_) if deleted.contains(&number) => {
                     self.after_deletion
                         .push(PendingCommand { command: QueueCommand::Noop, ..pending });
                 }
-                Waiter::Publisher { connection, bytes, confirm } => {
+                Waiter::Publisher(PendingPublish { connection, bytes, confirm }) => {
                     let previous = confirms.connection.as_ref().map(Arc::as_ptr);
                     if previous != connection.as_ref().map(Arc::as_ptr) {
                         std::mem::take(&mut confirms).send();
@@ -606,7 +599,13 @@ impl QueueClient {
         self.window.on_applied(up_to);
     }
 
-    fn on_event(&mut self, now: Timestamp, outboxes: &mut Outboxes, event: QueueEvent) {
+    fn on_event(
+        &mut self,
+        now: Timestamp,
+        outboxes: &mut Outboxes,
+        event: QueueEvent,
+        auto_acks: &mut Vec<SeqRange>,
+    ) {
         match event {
             QueueEvent::Refused { .. } => {}
             QueueEvent::Reply { number, reply } => {
@@ -617,7 +616,7 @@ impl QueueClient {
                 }
             }
             QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
-                if let Some(channel) = self.accept_delivery(now, consumer, seq, resent) {
+                if let Some(channel) = self.accept_delivery(now, consumer, seq, resent, auto_acks) {
                     let (queue, to) = (self.queue, Some(consumer));
                     let delivery =
                         Delivery { channel, consumer: to, queue, seq, redelivered, message };
@@ -703,6 +702,7 @@ impl QueueClient {
         consumer: ConsumerId,
         seq: Seq,
         resent: bool,
+        auto_acks: &mut Vec<SeqRange>,
     ) -> Option<ChannelId> {
         let state = self.consumers.get_mut(&consumer);
         if let Some(state) = &state
@@ -724,7 +724,7 @@ impl QueueClient {
             Some(state) if !state.is_cancelled() && !state.refuses_deliveries => {
                 state.on_delivered(seq);
                 if state.spec.acks == AckMode::Node {
-                    command::push_seq(&mut self.auto_acks, Some(consumer), seq);
+                    command::push_seq(auto_acks, Some(consumer), seq);
                 }
                 Some(state.spec.channel)
             }
@@ -793,9 +793,7 @@ impl QueueClient {
     fn fail(&mut self, outboxes: &mut Outboxes, command: QueueCommand, waiter: Waiter) {
         match waiter {
             Waiter::None => {}
-            Waiter::Publisher { connection, bytes, confirm } => {
-                fail_publish(connection, bytes, confirm, self.is_temporary);
-            }
+            Waiter::Publisher(publish) => publish.fail(self.is_temporary),
             Waiter::Reply(reply_to) => {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
             }
@@ -811,8 +809,8 @@ impl QueueClient {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if let (_, Waiter::Publisher { connection, bytes, confirm }) = pending.withdraw() {
-                fail_publish(connection, bytes, confirm, self.is_temporary);
+            if let (_, Waiter::Publisher(publish)) = pending.withdraw() {
+                publish.fail(self.is_temporary);
                 refused += 1;
             }
         }
@@ -865,24 +863,17 @@ impl QueueClient {
         self.repeats_before = self.first_unsent;
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
-            let has_confirm = matches!(
-                pending.waiter,
-                Waiter::Publisher {
-                    confirm: ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_),
-                    ..
-                }
-            );
-            // Keep `Hello`, so that the queue recognizes the new boot.
-            if (pending.is_publish() && (has_confirm || number >= self.first_unsent))
-                || matches!(pending.command, QueueCommand::Count | QueueCommand::Hello)
-            {
+            let is_kept = match &pending.waiter {
+                Waiter::Publisher(publish) => publish.has_confirm() || number >= self.first_unsent,
+                // Keep `Hello`, so that the queue recognizes the new boot.
+                _ => matches!(pending.command, QueueCommand::Count | QueueCommand::Hello),
+            };
+            if is_kept {
                 continue;
             }
             match pending.withdraw() {
                 (_, Waiter::None) => {}
-                (_, Waiter::Publisher { connection, bytes, confirm }) => {
-                    fail_publish(connection, bytes, confirm, self.is_temporary);
-                }
+                (_, Waiter::Publisher(publish)) => publish.fail(self.is_temporary),
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }
         }
@@ -1008,10 +999,10 @@ impl QueueClient {
         let after_deletion = std::mem::take(&mut self.after_deletion);
         for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
-                Waiter::Publisher { connection, bytes, confirm }
-                    if confirm.accepts_deleted_queue(connection.as_deref()) =>
+                Waiter::Publisher(publish)
+                    if publish.confirm.accepts_deleted_queue(publish.connection.as_deref()) =>
                 {
-                    confirm_dropped(connection, bytes, confirm, DiscardReason::QueueDeleted);
+                    publish.confirm_dropped(DiscardReason::QueueDeleted);
                 }
                 waiter => self.fail(outboxes, pending.command, waiter),
             }

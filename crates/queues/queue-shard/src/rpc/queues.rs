@@ -11,7 +11,7 @@ use model::time::Timestamp;
 use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
-use crate::rpc::client::Waiter;
+use crate::rpc::client::{PendingPublish, Waiter};
 use crate::rpc::command::{PublishedMessage, QueueCommand};
 use crate::rpc::proxy::QueueProxy;
 use crate::rpc::transport::QueueTransport;
@@ -130,9 +130,8 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             is_moved,
             message: content.message().clone(),
         };
-        let waiter =
-            Waiter::Publisher { connection: publisher.connection.cloned(), bytes, confirm };
-        proxy.client.submit(cx.now, QueueCommand::Publish(message), waiter);
+        let publish = PendingPublish { connection: publisher.connection.cloned(), bytes, confirm };
+        proxy.client.submit(cx.now, QueueCommand::Publish(message), Waiter::Publisher(publish));
         Enqueued::Deferred { bytes }
     }
 

@@ -137,7 +137,8 @@ impl Fixture {
         let confirm =
             ConfirmTarget::Confirm { channel: 1, number, requires_queue: number == MANDATORY };
         let connection = Some(Arc::clone(&self.connection));
-        self.client.submit(NOW, command, Waiter::Publisher { connection, bytes: 0, confirm });
+        let publish = PendingPublish { connection, bytes: 0, confirm };
+        self.client.submit(NOW, command, Waiter::Publisher(publish));
     }
 
     /// Confirms received since the last call, as `(number, accepted)`.
@@ -505,8 +506,8 @@ fn publish_timeout_does_not_expire_requests() {
     let mut fixture = Fixture::new();
     fixture.client.set_leader(NOW, None);
     let mut counted = fixture.request(QueueCommand::Count);
-    let publisher = Waiter::Publisher { connection: None, bytes: 0, confirm: ConfirmTarget::None };
-    fixture.client.submit(NOW, QueueCommand::Noop, publisher);
+    let publish = PendingPublish { connection: None, bytes: 0, confirm: ConfirmTarget::None };
+    fixture.client.submit(NOW, QueueCommand::Noop, Waiter::Publisher(publish));
     assert_eq!(fixture.client.expire_publishes(Timestamp(NOW.0 + 1)), 1);
     assert_eq!(
         fixture.client.expire_publishes(Timestamp(NOW.0 + 1)),

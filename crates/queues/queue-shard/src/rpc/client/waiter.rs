@@ -14,14 +14,54 @@ use crate::rpc::reply_to::ReplyTo;
 #[derive(Debug)]
 pub enum Waiter {
     None,
-    /// A publish, with its connection and the bytes it counts against the in-flight limit.
-    Publisher {
-        connection: Option<Arc<ConnectionHandle>>,
-        bytes: usize,
-        confirm: ConfirmTarget,
-    },
+    Publisher(PendingPublish),
     /// A command that has a reply. That of a resubscription goes to [`ReplyTo::None`].
     Reply(ReplyTo),
+}
+
+/// A publish that has not been confirmed or nacked yet.
+#[derive(Debug)]
+pub struct PendingPublish {
+    pub(crate) connection: Option<Arc<ConnectionHandle>>,
+    /// What the publish counts against the in-flight limit of its connection.
+    pub(crate) bytes: usize,
+    pub(crate) confirm: ConfirmTarget,
+}
+
+impl PendingPublish {
+    /// Whether a publisher waits for the confirm.
+    pub(super) fn has_confirm(&self) -> bool {
+        matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
+    }
+
+    /// Nacks the publish because its queue is unavailable, or skips the queue if it `is_temporary`.
+    pub(super) fn fail(self, is_temporary: bool) {
+        if is_temporary && self.confirm.may_skip_queue(self.connection.as_deref()) {
+            return self.confirm_dropped(DiscardReason::TemporaryQueueSkipped);
+        }
+        // Dropping the receipt makes the forwarder retry.
+        if !matches!(self.confirm, ConfirmTarget::Forwarder(_)) {
+            nack_refused(self.connection.as_deref(), self.confirm);
+        }
+        if let Some(connection) = self.connection {
+            connection.totals.discards.add(DiscardReason::QueueUnavailable, 1);
+            connection.in_flight.release(self.bytes);
+        }
+    }
+
+    /// Confirms and counts a publish that its queue has not stored.
+    pub(super) fn confirm_dropped(self, reason: DiscardReason) {
+        let Self { connection, bytes, confirm } = self;
+        if let Some(connection) = &connection {
+            connection.totals.discards.add(reason, 1);
+        }
+        let mut confirms = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
+        // Dropping the receipt makes the forwarder route the message again.
+        if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
+            confirms.add(confirm);
+        }
+        confirms.send();
+    }
 }
 
 /// Nacks a publish that the queue has refused.
@@ -36,42 +76,4 @@ pub(super) fn nack_refused(connection: Option<&ConnectionHandle>, confirm: Confi
         ConfirmTarget::Fanout(group) => group.complete_one(false),
         ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
     }
-}
-
-/// Nacks a publish whose queue is unavailable, or skips the queue if it `is_temporary`.
-pub(super) fn fail_publish(
-    connection: Option<Arc<ConnectionHandle>>,
-    bytes: usize,
-    confirm: ConfirmTarget,
-    is_temporary: bool,
-) {
-    if is_temporary && confirm.may_skip_queue(connection.as_deref()) {
-        return confirm_dropped(connection, bytes, confirm, DiscardReason::TemporaryQueueSkipped);
-    }
-    // Dropping the receipt makes the forwarder retry.
-    if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
-        nack_refused(connection.as_deref(), confirm);
-    }
-    if let Some(connection) = connection {
-        connection.totals.discards.add(DiscardReason::QueueUnavailable, 1);
-        connection.in_flight.release(bytes);
-    }
-}
-
-/// Confirms and counts a publish that its queue has not stored.
-pub(super) fn confirm_dropped(
-    connection: Option<Arc<ConnectionHandle>>,
-    bytes: usize,
-    confirm: ConfirmTarget,
-    reason: DiscardReason,
-) {
-    if let Some(connection) = &connection {
-        connection.totals.discards.add(reason, 1);
-    }
-    let mut confirms = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-    // Dropping the receipt makes the forwarder route the message again.
-    if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
-        confirms.add(confirm);
-    }
-    confirms.send();
 }
