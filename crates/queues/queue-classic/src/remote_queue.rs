@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::cancel::CancelReason;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
@@ -30,31 +29,6 @@ impl RemoteQueue {
         self.proxy.spec.placement.journal()
     }
 
-    /// The home node or the active node of the journal pair, if it is connected.
-    fn find_leader(&self) -> Option<Leader> {
-        if let Placement::Home(home) = self.proxy.spec.placement {
-            return Some(Leader { node: home, term: self.transport.boot_of(home)?.boot });
-        }
-        let owner = self.journal()?;
-        let active = owner.active_node?;
-        // A different boot of that node has not activated the journal.
-        let is_connected = self.transport.boot_of(active.node) == Some(active);
-        is_connected.then_some(Leader { node: active.node, term: owner.term })
-    }
-
-    /// Switches to the given active node of the journal pair, or to none, if that is a change.
-    fn fail_over(&mut self, cx: &mut ShardContext, leader: Option<Leader>) {
-        let client = &mut self.proxy.client;
-        if leader == client.leader() {
-            return;
-        }
-        client.fail_requests(&mut cx.outboxes);
-        client.set_leader(cx.now, leader);
-        if leader.is_some() {
-            client.resubscribe(cx.now);
-        }
-    }
-
     fn send_to_journal(&self, batch: Bytes) {
         if let Some(owner) = self.journal() {
             self.transport.send_to_journal(owner.journal, self.proxy.spec.id, batch);
@@ -62,29 +36,36 @@ impl RemoteQueue {
     }
 
     fn on_node_up(&mut self, cx: &mut ShardContext, node: NodeBoot) {
-        match self.proxy.spec.placement {
-            Placement::Paired(owner) if owner.active_node == Some(node) => {
-                self.fail_over(cx, Some(Leader { node: node.node, term: owner.term }));
-            }
-            Placement::Home(home) if home == node.node => {
-                self.proxy.client.set_leader(cx.now, Some(Leader { node: home, term: node.boot }));
-            }
-            _ => {}
-        }
+        let term = match self.proxy.spec.placement {
+            Placement::Paired(owner) if owner.active_node == Some(node) => owner.term,
+            Placement::Home(home) if home == node.node => node.boot,
+            _ => return,
+        };
+        let leader = Leader { node: node.node, term };
+        self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
     }
 
     fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
-        let was_leader = self.proxy.client.leader().is_some_and(|leader| leader.node == node);
-        match self.proxy.spec.placement {
-            // The other node of the pair is expected to take over.
-            Placement::Paired(_) if was_leader => self.fail_over(cx, None),
-            Placement::Home(home) if home == node => {
-                self.proxy.client.set_leader(cx.now, None);
-                self.proxy.client.fail_all(&mut cx.outboxes, CancelReason::QueueUnavailable);
-            }
-            _ => {}
+        let is_lost = match self.proxy.spec.placement {
+            Placement::Home(home) => home == node,
+            _ => self.proxy.client.leader().is_some_and(|leader| leader.node == node),
+        };
+        if is_lost {
+            self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
     }
+}
+
+/// The home node or the active node of the journal pair, if it is connected.
+fn find_leader(placement: &Placement, transport: &dyn QueueTransport) -> Option<Leader> {
+    if let Placement::Home(home) = *placement {
+        return Some(Leader { node: home, term: transport.boot_of(home)?.boot });
+    }
+    let owner = placement.journal()?;
+    let active = owner.active_node?;
+    // A different boot of that node has not activated the journal.
+    let is_connected = transport.boot_of(active.node) == Some(active);
+    is_connected.then_some(Leader { node: active.node, term: owner.term })
 }
 
 impl RpcQueue for RemoteQueue {
@@ -97,10 +78,8 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn open(cx: &ShardContext, transport: Arc<dyn QueueTransport>, spec: QueueSpec) -> Self {
-        let proxy = QueueProxy::new(spec, transport.local_boot(), cx.now);
-        let mut queue = Self { proxy, transport };
-        queue.proxy.client.set_leader(cx.now, queue.find_leader());
-        queue
+        let leader = find_leader(&spec.placement, &*transport);
+        Self { proxy: QueueProxy::new(spec, transport.local_boot(), leader, cx.now), transport }
     }
 
     fn proxy(&mut self) -> &mut QueueProxy {
@@ -112,9 +91,10 @@ impl RpcQueue for RemoteQueue {
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match op {
             QueueOp::Configure(spec) => {
-                self.proxy.spec = *spec;
+                self.proxy.configure(*spec);
                 if self.journal().is_some() {
-                    self.fail_over(cx, self.find_leader());
+                    let leader = find_leader(&self.proxy.spec.placement, &*self.transport);
+                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, leader);
                 }
             }
             QueueOp::RemoteCommands { batch } => self.send_to_journal(batch),
@@ -144,13 +124,7 @@ impl RpcQueue for RemoteQueue {
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
         let has_home = self.journal().is_none();
         let cut_off_at = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
-        match self.journal() {
-            _ if !self.proxy.client.needs_leader() => {}
-            Some(_) => self.proxy.client.fail_requests(&mut cx.outboxes),
-            None => self.proxy.client.fail_all(&mut cx.outboxes, CancelReason::QueueUnavailable),
-        }
-        // A classic queue forgets this node's numbers after a disconnect, restart or failover.
-        self.proxy.client.skip_finished_commands();
+        self.proxy.client.begin_flush(&mut cx.outboxes);
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
                 self.send_to_journal(batch);

@@ -194,7 +194,7 @@ impl QuorumQueue {
     fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         let keyspace = self.replica.as_ref().map(Replica::keyspace);
         let old_group = self.replica_spec().map(|member| member.group);
-        self.proxy.spec = spec;
+        self.proxy.configure(spec);
         let member = self.replica_spec();
         if keyspace != member.as_ref().map(|member| member.keyspace) {
             self.remove_replica(cx);
@@ -217,7 +217,7 @@ impl QuorumQueue {
         self.records = None;
         (self.voters, self.learners) = (Vec::new(), Vec::new());
         if self.proxy.client.leader().is_some_and(|leader| leader.node == local) {
-            self.proxy.client.set_leader(cx.now, None);
+            self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
         self.host.delete_replica(self.proxy.spec.id, replica.keyspace());
     }
@@ -246,7 +246,7 @@ impl QuorumQueue {
     /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
     fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
-            self.proxy.client.set_leader(cx.now, None);
+            self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
     }
 
@@ -318,7 +318,7 @@ impl QuorumQueue {
                 replica.become_leader(term, &self.proxy.spec);
                 replica.request_removal(cx, self.proxy.spec.id);
                 let leader = Leader { node: self.proxy.client.local_boot().node, term };
-                self.proxy.client.set_leader(cx.now, Some(leader));
+                self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
                 self.check_holder_nodes(cx);
                 self.upgrade_machine_version();
                 return Some(leader);
@@ -333,7 +333,7 @@ impl QuorumQueue {
                     current.term < term || (current.term == term && current.node == local)
                 };
                 if self.proxy.client.leader().is_some_and(is_stale) {
-                    self.proxy.client.set_leader(cx.now, None);
+                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
                 }
             }
             RaftEvent::Snapshot(reply_to) => replica.snapshot(reply_to),
@@ -511,8 +511,9 @@ impl RpcQueue for QuorumQueue {
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
+        let leader = host.leader_of(spec.id);
         let mut queue = Self {
-            proxy: QueueProxy::new(spec, host.local_boot(), cx.now),
+            proxy: QueueProxy::new(spec, host.local_boot(), leader, cx.now),
             in_flight: host.send_budget().charge(0),
             admission: None,
             key_usage: KeyUsage::default(),
@@ -526,7 +527,6 @@ impl RpcQueue for QuorumQueue {
             reconnect_deadlines: BTreeMap::new(),
         };
         queue.start_replica(cx);
-        queue.proxy.client.set_leader(cx.now, queue.host.leader_of(queue.proxy.spec.id));
         queue
     }
 
@@ -581,12 +581,12 @@ impl RpcQueue for QuorumQueue {
             }
             (QuorumEvent::LeaderAnnounced { leader }, _) => {
                 if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
-                    self.proxy.client.set_leader(cx.now, Some(leader));
+                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
                 }
             }
             (QuorumEvent::LeaderReplaced { term }, _) => {
                 if self.proxy.client.leader().is_some_and(|current| current.term < term) {
-                    self.proxy.client.set_leader(cx.now, None);
+                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
                 }
             }
             (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
@@ -622,6 +622,7 @@ impl RpcQueue for QuorumQueue {
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
+        self.proxy.client.begin_flush(&mut cx.outboxes);
         if self.proxy.client.needs_leader() {
             self.host.request_leader(self.proxy.spec.id);
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use client_api::request::{ChannelId, CreditRequest, Delivery, Event, Flow, Outcome};
+use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::command::Subscription;
@@ -258,7 +259,8 @@ impl Consumers {
         } else if !cx.cluster.has_current_metadata() {
             self.paused_until.get_or_insert(cx.now + METADATA_TIMEOUT);
         } else if self.paused_until.take().is_some() {
-            proxy.client.revoke_consumers(cx.now, &mut cx.outboxes, |consumer| {
+            let reason = CancelReason::AccessRevoked;
+            proxy.client.cancel_consumers(cx.now, &mut cx.outboxes, reason, |consumer| {
                 !cx.cluster.may_consume(&consumer.user, consumer.user_incarnation, &proxy.spec)
             });
         }

@@ -11,14 +11,12 @@
 //! The client does no I/O. The caller takes batches from it and sends them; results reach
 //! connections through the shard's outboxes and the reply channels of the requests.
 //!
-//! Recovery from the loss of a leader depends on the state of the next one, so the caller chooses:
-//!
-//! | Queue | The next leader knows | Call | Pending commands | Consumers |
-//! |---|---|---|---|---|
-//! | Quorum queue, stream | everything | [`QueueClient::set_leader`] alone | resent | continue |
-//! | In a journal pair | the messages | [`QueueClient::fail_requests`] | publishes resent, others failed | resubscribed |
-//! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
+//! A command stays in `resend_buffer` until the leader reports it as applied. A publish is then
+//! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
+//! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss of
+//! a leader means for the commands and consumers.
 
+pub(super) mod failover;
 pub mod waiter;
 mod window;
 
@@ -30,7 +28,7 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
-use model::time::{Millis, Timestamp};
+use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
@@ -39,6 +37,7 @@ use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
+use crate::rpc::client::failover::Failover;
 use crate::rpc::client::waiter::nack_refused;
 pub use crate::rpc::client::waiter::{PendingPublish, Waiter};
 use crate::rpc::client::window::SendWindow;
@@ -58,15 +57,21 @@ const RESEND_TIMEOUT_MS: u64 = 5000;
 /// How long to wait for a leader to announce itself before using the *hint*, the leader that the
 /// local replica reports.
 const LEADER_HINT_DELAY_MS: u64 = 1000;
-/// How long the consumers of all nodes have to resubscribe after a journal pair failover, before
-/// the requests that depend on them are sent.
-const RESUBSCRIPTION_TIME: Millis = Millis(500);
 
 /// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leader {
     pub node: NodeId,
     pub term: u64,
+}
+
+/// Where the client sends its commands.
+#[derive(Debug, Clone, Copy)]
+enum KnownLeader {
+    None,
+    /// Taken from the hint, and has not responded yet. Until it is ready, it drops commands.
+    Hinted(Leader),
+    Confirmed(Leader),
 }
 
 #[derive(Debug)]
@@ -95,27 +100,15 @@ struct Request {
     reply_to: ReplyTo,
 }
 
-impl Request {
-    /// Whether the request waits for the next active node of a journal pair. A resubscription does
-    /// not, because it is repeated in any case.
-    fn survives_pair_failover(&self) -> bool {
-        matches!(self.command, QueueCommand::Consume(_) | QueueCommand::Count)
-            && !self.reply_to.is_none()
-    }
-}
-
 /// Whether the caller has stopped waiting for a command that is pointless without its reply.
 fn is_abandoned(command: &QueueCommand, reply_to: &ReplyTo) -> bool {
     use QueueCommand::{Cancel, Consume, Move};
     reply_to.is_closed() && !matches!(command, Consume(_) | Cancel { .. } | Move(_))
 }
 
-/// Whether the result of a command depends on the consumers that the queue has.
-fn depends_on_consumers(command: &QueueCommand) -> bool {
-    match command {
-        QueueCommand::Delete(conditions) => conditions.unused,
-        command => matches!(command, QueueCommand::Consume(_)),
-    }
+/// The consumer that a command subscribes.
+fn subscriber(command: &QueueCommand) -> Option<ConsumerId> {
+    if let QueueCommand::Consume(spec) = command { Some(spec.consumer) } else { None }
 }
 
 /// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
@@ -135,18 +128,12 @@ struct AttachState {
 pub struct QueueClient {
     queue: QueueId,
     local_boot: NodeBoot,
-    leader: Option<Leader>,
-    /// The leader reported by the local replica, and when it was first reported.
-    leader_hint: Option<(Leader, Timestamp)>,
-    /// The leader comes from the hint and has not responded yet. Until it is ready, it drops
-    /// commands.
-    is_leader_unconfirmed: bool,
+    leader: KnownLeader,
+    failover: Failover,
     /// The leader may not know the commands before this number, and must skip them.
     skip_to: Option<u64>,
     /// Commands from this number on have never been sent. A rewind does not lower it.
     first_unsent: u64,
-    /// See [`command::CommandRequest::repeats_before`].
-    repeats_before: u64,
     window: SendWindow,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
@@ -158,10 +145,6 @@ pub struct QueueClient {
     attaching: Option<AttachState>,
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
     disk_full_at: Timestamp,
-    /// Requests that wait for the next leader and for `resubscribed_at`.
-    deferred: Vec<Request>,
-    /// When all consumers are assumed to have resubscribed after a journal pair failover.
-    resubscribed_at: Timestamp,
     /// Publishes that reached the queue after its deletion, oldest first. They are answered when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
@@ -174,16 +157,19 @@ pub struct QueueClient {
 
 impl QueueClient {
     /// Creates an idle client. Its first command will be preceded by [`QueueCommand::Hello`].
-    pub fn new(queue: QueueId, local_boot: NodeBoot) -> Self {
+    pub(super) fn new(
+        queue: QueueId,
+        local_boot: NodeBoot,
+        failover: Failover,
+        leader: Option<Leader>,
+    ) -> Self {
         Self {
             queue,
             local_boot,
-            leader: None,
-            leader_hint: None,
-            is_leader_unconfirmed: false,
+            leader: leader.map_or(KnownLeader::None, KnownLeader::Confirmed),
+            failover,
             skip_to: None,
             first_unsent: 0,
-            repeats_before: 0,
             window: SendWindow::default(),
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
@@ -191,8 +177,6 @@ impl QueueClient {
             consumers: BTreeMap::new(),
             attaching: None,
             disk_full_at: Timestamp(0),
-            deferred: Vec::new(),
-            resubscribed_at: Timestamp(0),
             after_deletion: Vec::new(),
             refused: 0,
             max_batch_bytes: command::TARGET_ENTRY_BYTES,
@@ -220,27 +204,40 @@ impl QueueClient {
         !self.consumers.is_empty()
     }
 
+    /// The consumers that are subscribed or subscribing.
+    fn active_consumers(&self) -> impl Iterator<Item = &ConsumerSpec> {
+        self.consumers.values().filter(|state| !state.is_cancelled()).map(|state| &*state.spec)
+    }
+
     /// Cancels the consumers without waiting for a leader. Subscriptions in progress continue.
     pub(super) fn cancel_subscribed(&mut self, now: Timestamp, outboxes: &mut Outboxes) {
-        let active = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
-        let mut subscribed: BTreeSet<_> = active.map(|(consumer, _)| *consumer).collect();
-        if subscribed.is_empty() {
-            return;
-        }
         let pending = self.resend_buffer.pending().map(|pending| &pending.command);
-        for command in pending.chain(self.awaiting_reply.values().map(|it| &it.command)) {
-            if let QueueCommand::Consume(spec) = command {
-                subscribed.remove(&spec.consumer);
-            }
-        }
-        for consumer in subscribed {
-            self.cancel_consumer(outboxes, consumer, CancelReason::Disconnected);
+        let commands = pending.chain(self.awaiting_reply.values().map(|request| &request.command));
+        let subscribing: BTreeSet<_> = commands.filter_map(subscriber).collect();
+        let is_subscribed = |spec: &ConsumerSpec| !subscribing.contains(&spec.consumer);
+        self.cancel_consumers(now, outboxes, CancelReason::Disconnected, is_subscribed);
+    }
+
+    /// Cancels the local consumers that `is_selected` selects, here and on the queue.
+    pub fn cancel_consumers(
+        &mut self,
+        now: Timestamp,
+        outboxes: &mut Outboxes,
+        reason: CancelReason,
+        is_selected: impl Fn(&ConsumerSpec) -> bool,
+    ) {
+        let selected = self.active_consumers().filter(|spec| is_selected(spec));
+        for consumer in selected.map(|spec| spec.consumer).collect::<Vec<_>>() {
+            self.cancel_consumer(outboxes, consumer, reason);
             self.submit(now, QueueCommand::Cancel { consumer }, Waiter::None);
         }
     }
 
     pub fn leader(&self) -> Option<Leader> {
-        self.leader
+        match self.leader {
+            KnownLeader::None => None,
+            KnownLeader::Hinted(leader) | KnownLeader::Confirmed(leader) => Some(leader),
+        }
     }
 
     /// Whether the queue is available and takes publishes.
@@ -250,7 +247,7 @@ impl QueueClient {
 
     /// Whether the queue has a leader, and no command has timed out.
     pub fn is_available(&self, now: Timestamp) -> bool {
-        self.leader.is_some() && !self.is_backlogged(now)
+        self.leader().is_some() && !self.is_backlogged(now)
     }
 
     /// Whether a command has been waiting for longer than the resend timeout.
@@ -274,12 +271,12 @@ impl QueueClient {
 
     /// Whether commands are waiting for a leader.
     pub fn needs_leader(&self) -> bool {
-        self.leader.is_none() && self.resend_buffer.len() > 0
+        self.leader().is_none() && self.resend_buffer.len() > 0
     }
 
     /// Numbers a command and buffers it for the next batch.
     pub fn submit(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
-        if self.resend_buffer.len() == 0 && self.is_unused() {
+        if self.is_unused() {
             self.push(now, QueueCommand::Hello, Waiter::None);
         }
         match &command {
@@ -298,14 +295,7 @@ impl QueueClient {
             }
             _ => {}
         }
-        match waiter {
-            Waiter::Reply(reply_to)
-                if now < self.resubscribed_at && depends_on_consumers(&command) =>
-            {
-                self.deferred.push(Request { command, reply_to });
-            }
-            waiter => _ = self.push(now, command, waiter),
-        }
+        self.push_or_defer(now, command, waiter);
     }
 
     fn on_settled(&mut self, ranges: &[SeqRange]) {
@@ -373,48 +363,42 @@ impl QueueClient {
         }
     }
 
-    /// Records a leader change. All pending commands are resent to the new leader in order,
-    /// followed by an `Attach` that requests the unsettled deliveries of local consumers.
-    pub fn set_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
-        let was_unconfirmed = std::mem::take(&mut self.is_leader_unconfirmed);
-        if leader == self.leader {
-            if was_unconfirmed {
+    /// The part of a leader change that all failover policies share. The pending commands are resent
+    /// to the new leader in order, followed by an `Attach`.
+    fn switch_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
+        let (previous, was_hinted) = (self.leader(), matches!(self.leader, KnownLeader::Hinted(_)));
+        self.leader = leader.map_or(KnownLeader::None, KnownLeader::Confirmed);
+        if leader == previous {
+            if was_hinted {
                 self.resend(now);
             }
-            return;
-        }
-        self.last_progress = now;
-        let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
-        self.leader = leader;
-        self.resend_buffer.rewind();
-        if leader.is_some() {
-            self.drop_abandoned();
-        }
-        if leader.is_some() && needs_attach {
-            // A pending earlier attach would be answered on the basis of outdated ranges.
-            for pending in self.resend_buffer.pending_mut() {
-                if matches!(pending.command, QueueCommand::Attach { .. }) {
-                    pending.command = QueueCommand::Noop;
-                }
+        } else if leader.is_none() {
+            self.last_progress = now;
+            self.resend_buffer.rewind();
+        } else {
+            self.resend(now);
+            if previous.is_some() || !self.is_unused() {
+                self.attach(now);
             }
-            let consumers = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
-            let consumers = consumers.map(|(consumer, _)| *consumer).collect();
-            let unsettled = self.consumers.iter().flat_map(|(consumer, state)| {
-                let holder = Some(*consumer);
-                state.unsettled().map(move |(first, last)| SeqRange { holder, first, last })
-            });
-            let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
-            let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
-            let settled = BTreeSet::new();
-            self.attaching = Some(AttachState { number, started: false, settled });
         }
     }
 
-    /// Records the leader that the local replica reports.
-    pub fn set_leader_hint(&mut self, now: Timestamp, leader: Option<Leader>) {
-        if self.leader_hint.map(|(hinted, _)| hinted) != leader {
-            self.leader_hint = leader.map(|leader| (leader, now));
+    /// Asks the leader to resend the unsettled deliveries that local consumers have not received.
+    fn attach(&mut self, now: Timestamp) {
+        // A pending earlier attach would be answered on the basis of outdated ranges.
+        for pending in self.resend_buffer.pending_mut() {
+            if matches!(pending.command, QueueCommand::Attach { .. }) {
+                pending.command = QueueCommand::Noop;
+            }
         }
+        let consumers = self.active_consumers().map(|spec| spec.consumer).collect();
+        let unsettled = self.consumers.iter().flat_map(|(consumer, state)| {
+            let holder = Some(*consumer);
+            state.unsettled().map(move |(first, last)| SeqRange { holder, first, last })
+        });
+        let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
+        let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
+        self.attaching = Some(AttachState { number, started: false, settled: BTreeSet::new() });
     }
 
     /// When [`Self::tick`] must be called next.
@@ -422,15 +406,11 @@ impl QueueClient {
         self.resend_deadline().into_iter().chain(self.deferral_deadline()).min()
     }
 
-    fn deferral_deadline(&self) -> Option<Timestamp> {
-        (self.leader.is_some() && !self.deferred.is_empty()).then_some(self.resubscribed_at)
-    }
-
     fn resend_deadline(&self) -> Option<Timestamp> {
         if self.resend_buffer.len() == 0 {
             return None;
         }
-        match (self.leader, self.leader_hint) {
+        match (self.leader(), self.failover.hint()) {
             (Some(_), _) => Some(Timestamp(self.last_progress.0 + RESEND_TIMEOUT_MS)),
             (None, Some((_, hinted_at))) => {
                 Some(Timestamp(self.last_progress.0.max(hinted_at.0) + LEADER_HINT_DELAY_MS))
@@ -443,10 +423,9 @@ impl QueueClient {
     /// by resending or by using the leader hint.
     pub fn tick(&mut self, now: Timestamp) {
         if self.deferral_deadline().is_some_and(|deadline| deadline <= now) {
-            for Request { command, reply_to } in std::mem::take(&mut self.deferred) {
+            for Request { command, reply_to } in self.failover.take_deferred() {
                 // The connection may have closed in the meantime.
-                if !matches!(&command, QueueCommand::Consume(spec) if !self.is_active(spec.consumer))
-                {
+                if subscriber(&command).is_none_or(|consumer| self.is_active(consumer)) {
                     self.push(now, command, Waiter::Reply(reply_to));
                 }
             }
@@ -454,10 +433,10 @@ impl QueueClient {
         if self.resend_deadline().is_none_or(|deadline| deadline > now) {
             return;
         }
-        match (self.leader, self.leader_hint) {
+        match (self.leader(), self.failover.hint()) {
             (None, Some((leader, _))) => {
-                self.set_leader(now, Some(leader));
-                self.is_leader_unconfirmed = true;
+                self.switch_leader(now, Some(leader));
+                self.leader = KnownLeader::Hinted(leader);
             }
             _ => self.resend(now),
         }
@@ -488,15 +467,10 @@ impl QueueClient {
         }
     }
 
-    /// Makes the next batch tell the leader to skip the commands that are no longer pending.
-    pub fn skip_finished_commands(&mut self) {
-        self.skip_to = Some(self.resend_buffer.first_number());
-    }
-
     /// Encodes the next batch, as a [`command::CommandRequest`]. Returns `None` if there is nothing
     /// to send or no leader.
     pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
-        let leader = self.leader?;
+        let leader = self.leader()?;
         let max_commands = self.sendable_commands();
         let (first, pending) = self.resend_buffer.take_unsent_within(
             max_commands,
@@ -512,7 +486,7 @@ impl QueueClient {
         }
         let mut out = BytesMut::with_capacity(16 + 2 * command::BATCH_HEADER_LEN + size);
         out.put_u64_le(leader.term);
-        out.put_u64_le(self.repeats_before);
+        out.put_u64_le(self.failover.repeats_before());
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }
@@ -527,11 +501,11 @@ impl QueueClient {
         outboxes: &mut Outboxes,
         response: QueueResponse,
     ) {
-        let is_current = self.leader.is_some_and(|leader| leader.term == response.term);
-        if !is_current || response.boot != self.local_boot.boot {
+        let Some(leader) = self.leader() else { return };
+        if leader.term != response.term || response.boot != self.local_boot.boot {
             return;
         }
-        (self.last_progress, self.is_leader_unconfirmed) = (now, false);
+        (self.last_progress, self.leader) = (now, KnownLeader::Confirmed(leader));
         let QueueResponse { first, up_to, expected, events, .. } = response;
         if up_to > 0 && first <= self.resend_buffer.first_number() {
             self.on_applied(up_to, &events);
@@ -833,90 +807,18 @@ impl QueueClient {
             .map(|pending| pending.submitted_at.max(self.disk_full_at))
     }
 
-    /// Handles the loss of the home node: fails publishes, answers requests with "no queue" and
-    /// cancels consumers.
-    pub fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
+    /// Fails publishes, answers requests with "no queue" and cancels consumers.
+    fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
         for pending in self.resend_buffer.take_all() {
             self.fail(outboxes, pending.command, pending.waiter);
         }
         let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
-        for request in awaiting.chain(std::mem::take(&mut self.deferred)) {
+        for request in awaiting.chain(self.failover.take_deferred()) {
             self.complete(outboxes, request, Reply::NoQueue);
         }
         for consumer in self.consumers.keys().copied().collect::<Vec<_>>() {
             self.cancel_consumer(outboxes, consumer, reason);
             self.remove_consumer(outboxes, consumer);
-        }
-    }
-
-    /// Prepares for a journal pair failover, after which the queue has no record of this node's
-    /// consumers.
-    ///
-    /// Publishes, subscriptions and counts wait for the next leader. A publish that was already sent
-    /// may then be stored twice, so it is dropped if it has no confirm. Other requests are answered
-    /// with "no queue".
-    pub fn fail_requests(&mut self, outboxes: &mut Outboxes) {
-        let failed =
-            self.awaiting_reply.extract_if(.., |_, request| !request.survives_pair_failover());
-        let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
-        failed.append(&mut self.deferred);
-        self.repeats_before = self.first_unsent;
-        let numbers = self.resend_buffer.first_number()..;
-        for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
-            let is_kept = match &pending.waiter {
-                Waiter::Publisher(publish) => publish.has_confirm() || number >= self.first_unsent,
-                // Keep `Hello`, so that the queue recognizes the new boot.
-                _ => matches!(pending.command, QueueCommand::Count | QueueCommand::Hello),
-            };
-            if is_kept {
-                continue;
-            }
-            match pending.withdraw() {
-                (_, Waiter::None) => {}
-                (_, Waiter::Publisher(publish)) => publish.fail(self.is_temporary),
-                (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
-            }
-        }
-        for request in failed {
-            if request.survives_pair_failover() {
-                // Subscriptions follow the attach, which resets this node's state on the queue.
-                self.deferred.push(request);
-            } else if !request.reply_to.is_none() {
-                self.complete(outboxes, request, Reply::NoQueue);
-            }
-        }
-        self.attaching = None;
-    }
-
-    /// Resubscribes the local consumers with the new leader. New subscriptions and deletions of an
-    /// unused queue follow after `RESUBSCRIPTION_TIME`, so that they find those of all nodes.
-    pub fn resubscribe(&mut self, now: Timestamp) {
-        self.resubscribed_at = now + RESUBSCRIPTION_TIME;
-        let requested = self.deferred.iter().filter_map(|request| match &request.command {
-            QueueCommand::Consume(spec) => Some(spec.consumer),
-            _ => None,
-        });
-        let requested: BTreeSet<ConsumerId> = requested.collect();
-        let others = self.consumers.iter();
-        let others = others.filter(|(id, state)| !state.is_cancelled() && !requested.contains(*id));
-        for spec in others.map(|(_, state)| state.spec.clone()).collect::<Vec<_>>() {
-            self.push(now, QueueCommand::Consume(spec), Waiter::Reply(ReplyTo::None));
-        }
-    }
-
-    /// Cancels the local consumers that `is_forbidden` selects.
-    pub fn revoke_consumers(
-        &mut self,
-        now: Timestamp,
-        outboxes: &mut Outboxes,
-        is_forbidden: impl Fn(&ConsumerSpec) -> bool,
-    ) {
-        let forbidden = self.consumers.iter();
-        let forbidden =
-            forbidden.filter(|(_, state)| !state.is_cancelled() && is_forbidden(&state.spec));
-        for consumer in forbidden.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.cancel_consumer(outboxes, consumer, CancelReason::AccessRevoked);
-            self.submit(now, QueueCommand::Cancel { consumer }, Waiter::None);
         }
     }
 

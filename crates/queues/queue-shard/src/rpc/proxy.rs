@@ -6,7 +6,8 @@ use queue_core::command::MAX_CUT_OFF_TIME;
 
 use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
-use crate::rpc::client::{QueueClient, Waiter};
+use crate::rpc::client::failover::Failover;
+use crate::rpc::client::{Leader, QueueClient, Waiter};
 use crate::rpc::command::{self, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::transport::QueueTransport;
@@ -58,9 +59,10 @@ pub struct QueueProxy {
 }
 
 impl QueueProxy {
-    /// Creates a proxy without a leader.
-    pub fn new(spec: QueueSpec, local: NodeBoot, now: Timestamp) -> Self {
-        let mut client = QueueClient::new(spec.id, local);
+    /// Creates a proxy with the failover policy that suits the queue's placement.
+    pub fn new(spec: QueueSpec, local: NodeBoot, leader: Option<Leader>, now: Timestamp) -> Self {
+        let failover = Failover::for_placement(&spec.placement);
+        let mut client = QueueClient::new(spec.id, local, failover, leader);
         client.max_batch_bytes = command::target_entry_bytes(&spec.settings);
         client.is_temporary = !spec.durable;
         Self {
@@ -75,6 +77,12 @@ impl QueueProxy {
             next_discard_at: now,
             warnings: RefusalWarnings::default(),
         }
+    }
+
+    /// Replaces the queue's settings and placement.
+    pub fn configure(&mut self, spec: QueueSpec) {
+        self.client.set_failover(Failover::for_placement(&spec.placement));
+        self.spec = spec;
     }
 
     /// Keeps the publishes that wait for an unavailable queue from reducing the windows of other

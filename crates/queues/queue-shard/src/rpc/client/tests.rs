@@ -8,6 +8,7 @@ use model::message::Message;
 use runtime::memory::Pool;
 use tokio::sync::oneshot;
 
+use super::failover::{PairFailover, RESUBSCRIPTION_TIME};
 use super::*;
 use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
 use crate::connection_handle::InFlightBytes;
@@ -31,6 +32,10 @@ fn next_leader_response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
     QueueResponse { term: NEXT_LEADER.term, ..response(up_to, events) }
 }
 
+fn new_client() -> QueueClient {
+    QueueClient::new(QueueId(9), LOCAL, Failover::Resend { hint: None }, Some(LEADER))
+}
+
 /// A client and the mailbox of one connection.
 struct Fixture {
     client: QueueClient,
@@ -49,9 +54,7 @@ impl Fixture {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
         });
-        let mut client = QueueClient::new(QueueId(9), LOCAL);
-        client.set_leader(NOW, Some(LEADER));
-        Self { client, outboxes: Outboxes::default(), connection, mailbox }
+        Self { client: new_client(), outboxes: Outboxes::default(), connection, mailbox }
     }
 
     /// Creates a fixture with a `basic.get` in flight as command 2.
@@ -88,6 +91,16 @@ impl Fixture {
         fixture.client.add_consumer(&mut fixture.outboxes, &fixture.connection, spec, credit);
         fixture.client.submit(NOW, QueueCommand::Count, Waiter::None);
         fixture
+    }
+
+    /// Moves the queue into a journal pair.
+    fn paired(mut self) -> Self {
+        self.client.set_failover(Failover::Resubscribe(PairFailover::default()));
+        self
+    }
+
+    fn set_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
+        self.client.set_leader(now, &mut self.outboxes, leader);
     }
 
     fn request(&mut self, command: QueueCommand) -> oneshot::Receiver<Reply> {
@@ -197,7 +210,7 @@ async fn requests_do_not_wait_for_publish_blocked_on_disk() {
     // A reply cannot confirm a publish.
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
     assert_eq!(fixture.confirmed().await, []);
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let commands =
         fixture.client.resend_buffer.pending().map(|pending| format!("{:?}", pending.command));
     let commands: Vec<_> = commands.collect();
@@ -224,7 +237,7 @@ async fn publishes_do_not_expire_while_disk_is_full() {
 fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     let at = |ms: u64| Timestamp(NOW.0 + ms);
     let (mut fixture, _got) = Fixture::with_pending_get();
-    fixture.client.set_leader(at(0), None);
+    fixture.set_leader(at(0), None);
     fixture.client.set_leader_hint(at(20_000), Some(NEXT_LEADER));
     fixture.client.set_leader_hint(at(20_900), Some(NEXT_LEADER));
     // The delay counts from when the local replica reported the leader, however long the command
@@ -236,16 +249,16 @@ fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     let sent = fixture.client.next_batch().expect("a batch is sent to the hinted leader");
     assert_eq!(sent.0, NEXT_LEADER);
     assert_eq!(fixture.client.next_batch(), None);
-    fixture.client.set_leader(at(21_300), Some(NEXT_LEADER));
+    fixture.set_leader(at(21_300), Some(NEXT_LEADER));
     assert_eq!(fixture.client.next_batch(), Some(sent), "resent after the announcement");
-    fixture.client.set_leader(at(21_400), Some(NEXT_LEADER));
+    fixture.set_leader(at(21_400), Some(NEXT_LEADER));
     assert_eq!(fixture.client.next_batch(), None, "resent only once");
     // A response proves that the leader was ready, so nothing is resent.
-    fixture.client.set_leader(at(21_500), None);
+    fixture.set_leader(at(21_500), None);
     fixture.client.tick(at(21_500 + LEADER_HINT_DELAY_MS));
     assert!(fixture.client.next_batch().is_some());
     fixture.receive(next_leader_response(1, Vec::new()));
-    fixture.client.set_leader(at(22_600), Some(NEXT_LEADER));
+    fixture.set_leader(at(22_600), Some(NEXT_LEADER));
     assert_eq!(fixture.client.next_batch(), None);
 }
 
@@ -255,7 +268,7 @@ fn abandoned_get_is_not_retried() {
     let (mut fixture, get_result) = Fixture::with_pending_get();
     fixture.receive(response(2, Vec::new()));
     drop(get_result);
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     fixture.receive(next_leader_response(
         3,
         vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
@@ -268,7 +281,7 @@ fn abandoned_get_is_not_retried() {
 fn get_is_retried_after_lost_reply() {
     let (mut fixture, mut get_result) = Fixture::with_pending_get();
     fixture.receive(response(2, Vec::new()));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     fixture.receive(next_leader_response(
         3,
         vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
@@ -295,7 +308,7 @@ async fn lost_grants_are_returned_after_attach() {
     let grant = |count| QueueCommand::Grant { consumer: CONSUMER, count };
     fixture.client.submit(NOW, grant(5), Waiter::None);
     fixture.receive(response(3, vec![deliver(1, false)]));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
     fixture.client.submit(NOW, grant(7), Waiter::None);
     let resent =
@@ -317,7 +330,7 @@ fn delete_is_retried_after_lost_reply() {
     let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
     let mut deleted = fixture.request(QueueCommand::Delete(conditions));
     fixture.receive(response(2, Vec::new()));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     fixture.receive(next_leader_response(
         3,
         vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
@@ -337,7 +350,7 @@ async fn response_to_later_commands_does_not_confirm_publishes() {
     fixture.publish(1);
     fixture.publish(2);
     assert!(fixture.client.next_batch().is_some());
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     assert!(fixture.client.next_batch().is_some());
     // The previous leader's last proposal is applied.
     fixture.receive(QueueResponse { first: 3, ..next_leader_response(3, Vec::new()) });
@@ -354,7 +367,7 @@ fn consume_and_count_complete_after_lost_replies() {
     let mut consumed = fixture.request(QueueCommand::Consume(spec));
     let mut counted = fixture.request(QueueCommand::Count);
     fixture.receive(response(4, Vec::new()));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
     fixture.receive(next_leader_response(
         number,
@@ -389,9 +402,9 @@ async fn deliveries_before_attach_are_skipped() {
     fixture.receive(response(0, vec![deliver(1, false), deliver(2, false)]));
     assert_eq!(fixture.delivered().await, [1, 2]);
     // The link to the leader reconnects while message 3 is in transit.
-    fixture.client.set_leader(NOW, None);
+    fixture.set_leader(NOW, None);
     fixture.receive(response(0, vec![deliver(3, false)]));
-    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.set_leader(NOW, Some(LEADER));
     fixture.receive(response(0, vec![deliver(4, false)]));
     assert_eq!(fixture.delivered().await, [0; 0], "3 would come after 4");
     let (number, _) = fixture.last_command();
@@ -407,8 +420,8 @@ async fn deliveries_before_attach_are_skipped() {
 #[tokio::test]
 async fn untracked_deliveries_are_never_skipped() {
     let mut fixture = Fixture::with_consumer(AckMode::Untracked);
-    fixture.client.set_leader(NOW, None);
-    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.set_leader(NOW, None);
+    fixture.set_leader(NOW, Some(LEADER));
     fixture.receive(response(0, vec![deliver(4, false)]));
     assert_eq!(fixture.delivered().await, [4], "an untracked delivery is never resent");
 }
@@ -428,7 +441,7 @@ async fn node_acknowledges_no_ack_deliveries() {
     });
     assert_eq!(settled, format!("Settle {{ ranges: {ranges:?}, outcome: AutoAck }}"));
     // Message 5 was in transit when the leader failed.
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, attach) = fixture.last_command();
     assert_eq!(attach, format!("Attach {{ consumers: [{CONSUMER:?}], received: [] }}"));
     fixture
@@ -454,7 +467,7 @@ async fn message_settled_during_attach_is_not_redelivered() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
     fixture.receive(response(0, (1..=4).map(|seq| deliver(seq, false)).collect()));
     assert_eq!(fixture.delivered().await, [1, 2, 3, 4]);
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
     fixture.settle(2..=2);
     // The session has acknowledged 3, but the queue client has not seen that yet.
@@ -484,7 +497,7 @@ async fn undelivered_message_of_cancelled_consumer_is_requeued() {
     let reply = QueueEvent::Reply { number, reply: Reply::Cancelled(false) };
     fixture.receive(response(number, vec![reply]));
     assert!(matches!(cancelled.try_recv(), Ok(Reply::Cancelled(false))));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, attach) = fixture.last_command();
     let prefix = "Attach { consumers: [], received: [SeqRange";
     assert!(attach.starts_with(prefix), "the cancelled consumer still holds message 1: {attach}");
@@ -504,7 +517,7 @@ async fn undelivered_message_of_cancelled_consumer_is_requeued() {
 #[test]
 fn publish_timeout_does_not_expire_requests() {
     let mut fixture = Fixture::new();
-    fixture.client.set_leader(NOW, None);
+    fixture.set_leader(NOW, None);
     let mut counted = fixture.request(QueueCommand::Count);
     let publish = PendingPublish { connection: None, bytes: 0, confirm: ConfirmTarget::None };
     fixture.client.submit(NOW, QueueCommand::Noop, Waiter::Publisher(publish));
@@ -514,7 +527,7 @@ fn publish_timeout_does_not_expire_requests() {
         0,
         "a publish expires only once"
     );
-    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.set_leader(NOW, Some(LEADER));
     let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false, is_forwarding: false };
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
@@ -539,8 +552,7 @@ async fn queue_deletion_completes_all_pending_commands() {
     let mut get_result = fixture.request(get());
     let Fixture { client, mut outboxes, connection, mailbox } = fixture;
     client.close(&mut outboxes);
-    let mut fixture =
-        Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, connection, mailbox };
+    let mut fixture = Fixture { client: new_client(), outboxes, connection, mailbox };
     assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);
     assert!(matches!(get_result.try_recv(), Ok(Reply::NoQueue)));
 }
@@ -552,12 +564,12 @@ fn abandoned_requests_are_not_sent_to_next_leader() {
     // The leader fails before it replies.
     let abandoned = fixture.request(get());
     assert!(fixture.client.next_batch().is_some());
-    fixture.client.set_leader(NOW, None);
+    fixture.set_leader(NOW, None);
     let purge = fixture.request(QueueCommand::Purge);
     let _waiting = fixture.request(get());
     fixture.publish(1);
     drop((abandoned, purge));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let commands: Vec<String> = fixture
         .client
         .resend_buffer
@@ -589,8 +601,7 @@ async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
         if !in_time {
             fixture.client.expire_publishes(Timestamp(NOW.0 + 1));
         }
-        std::mem::replace(&mut fixture.client, QueueClient::new(QueueId(9), LOCAL))
-            .close(&mut fixture.outboxes);
+        std::mem::replace(&mut fixture.client, new_client()).close(&mut fixture.outboxes);
         assert_eq!(fixture.confirmed().await, [(number, accepted)]);
     }
 }
@@ -605,7 +616,7 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
             QueueEvent::Cancelled { consumer: CONSUMER, reason: CancelReason::Disconnected },
         ],
     ));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
     fixture
         .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(1, true)]));
@@ -616,27 +627,22 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
 fn cancellation_during_a_pair_failover_ends_the_consumer() {
     let pool = Pool::new(1 << 20);
     let credit = BaseCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
-    let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit);
+    let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit).paired();
     fixture.receive(response(0, vec![deliver(1, false)]));
     let mut reply = fixture.request(QueueCommand::Cancel { consumer: CONSUMER });
 
-    fixture.client.fail_requests(&mut fixture.outboxes);
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     assert!(matches!(reply.try_recv(), Ok(Reply::NoQueue)));
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
-    let attach = fixture.last_command();
-    fixture.client.resubscribe(NOW);
-    assert_eq!(fixture.last_command(), attach, "the consumer was subscribed again");
+    assert!(fixture.last_command().1.starts_with("Attach"), "the consumer was subscribed again");
     fixture.settle(1..=1);
     assert_eq!(pool.used(), 0);
 }
 
 #[test]
 fn resubscription_ends_the_consumer_only_if_it_is_refused() {
-    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    let mut fixture = Fixture::with_consumer(AckMode::Client).paired();
     for leader in [NEXT_LEADER, LEADER] {
-        fixture.client.fail_requests(&mut fixture.outboxes);
-        fixture.client.set_leader(NOW, Some(leader));
-        fixture.client.resubscribe(NOW);
+        fixture.set_leader(NOW, Some(leader));
     }
     assert!(fixture.client.is_active(CONSUMER), "a second failover is not a refusal");
     let (number, _) = fixture.last_command();
@@ -663,7 +669,7 @@ async fn other_commands_overtake_held_publishes() {
     let mut fixture = Fixture::new();
     (1..=2).for_each(|number| fixture.publish(number));
     fixture.client.submit(NOW, QueueCommand::Purge, Waiter::None);
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     fixture.client.set_send_window(0);
     assert!(fixture.client.next_batch().is_some());
     assert_eq!(fixture.client.first_unsent, 4, "the hello, the purge and the attach");
@@ -678,10 +684,8 @@ async fn other_commands_overtake_held_publishes() {
 
 #[test]
 fn requests_that_depend_on_consumers_wait_for_resubscriptions() {
-    let mut fixture = Fixture::with_consumer(AckMode::Client);
-    fixture.client.fail_requests(&mut fixture.outboxes);
-    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
-    fixture.client.resubscribe(NOW);
+    let mut fixture = Fixture::with_consumer(AckMode::Client).paired();
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
     let _deleted = fixture.request(QueueCommand::Delete(DeleteConditions::UNUSED));
     assert!(fixture.last_command().1.starts_with("Consume"));
     assert_eq!(fixture.client.deadline(), Some(NOW + RESUBSCRIPTION_TIME));

@@ -1,0 +1,202 @@
+//! What the client does with its pending commands and consumers when it loses its leader.
+//!
+//! That depends on what the next leader knows:
+//!
+//! | [`Failover`] | Queue | The next leader knows | Pending commands | Consumers |
+//! |---|---|---|---|---|
+//! | `Resend` | Quorum queue, stream | everything | resent | continue |
+//! | `Resubscribe` | In a journal pair | the messages | publishes resent, most others failed | resubscribed |
+//! | `Fail` | On a home node | there is none | failed | cancelled |
+
+use std::collections::BTreeSet;
+use std::mem::discriminant;
+
+use model::cancel::CancelReason;
+use model::time::{Millis, Timestamp};
+
+use super::{Leader, QueueClient, Request, Waiter, subscriber};
+use crate::outboxes::Outboxes;
+use crate::rpc::command::QueueCommand;
+use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::response::Reply;
+use crate::spec::Placement;
+
+/// How long the consumers of all nodes have to resubscribe after a journal pair failover, before
+/// the requests that depend on them are sent.
+pub(super) const RESUBSCRIPTION_TIME: Millis = Millis(500);
+
+/// A failover policy, with the state that only this policy needs.
+#[derive(Debug)]
+pub(crate) enum Failover {
+    /// `hint` is the leader that the local replica reports, and when it was first reported.
+    Resend {
+        hint: Option<(Leader, Timestamp)>,
+    },
+    Resubscribe(PairFailover),
+    Fail,
+}
+
+/// What the last failover of a journal pair has left.
+#[derive(Debug, Default)]
+pub(crate) struct PairFailover {
+    /// Requests that wait for the next leader and for `resubscribed_at`. They have no number.
+    deferred: Vec<Request>,
+    /// When the consumers of all nodes are assumed to have resubscribed.
+    resubscribed_at: Timestamp,
+    /// See [`crate::rpc::command::CommandRequest::repeats_before`].
+    repeats_before: u64,
+}
+
+impl Failover {
+    pub(crate) fn for_placement(placement: &Placement) -> Self {
+        match placement {
+            Placement::Quorum { .. } => Self::Resend { hint: None },
+            Placement::Paired(_) => Self::Resubscribe(PairFailover::default()),
+            Placement::Home(_) => Self::Fail,
+        }
+    }
+
+    pub(super) fn hint(&self) -> Option<(Leader, Timestamp)> {
+        if let Self::Resend { hint } = self { *hint } else { None }
+    }
+
+    pub(super) fn repeats_before(&self) -> u64 {
+        if let Self::Resubscribe(pair) = self { pair.repeats_before } else { 0 }
+    }
+
+    pub(super) fn take_deferred(&mut self) -> Vec<Request> {
+        if let Self::Resubscribe(pair) = self { std::mem::take(&mut pair.deferred) } else { vec![] }
+    }
+}
+
+impl QueueClient {
+    /// Changes the policy, for a queue that has moved into a journal pair. An unchanged policy keeps
+    /// its state.
+    pub(crate) fn set_failover(&mut self, failover: Failover) {
+        if discriminant(&failover) != discriminant(&self.failover) {
+            self.failover = failover;
+        }
+    }
+
+    /// Records the current leader, or that there is none, and applies the failover policy.
+    pub fn set_leader(&mut self, now: Timestamp, outboxes: &mut Outboxes, leader: Option<Leader>) {
+        match self.failover {
+            Failover::Resubscribe(_) if leader != self.leader() => {
+                self.fail_requests(outboxes);
+                // Subscriptions must follow the attach, which resets this node's state on the queue.
+                self.switch_leader(now, leader);
+                if leader.is_some() {
+                    self.resubscribe(now);
+                }
+            }
+            Failover::Fail if leader.is_none() => {
+                self.switch_leader(now, None);
+                self.fail_all(outboxes, CancelReason::QueueUnavailable);
+            }
+            _ => self.switch_leader(now, leader),
+        }
+    }
+
+    /// Applies the failover policy to the commands that were submitted without a leader. Call once
+    /// per flush, before [`Self::next_batch`].
+    pub fn begin_flush(&mut self, outboxes: &mut Outboxes) {
+        match self.failover {
+            Failover::Resend { .. } => return,
+            _ if !self.needs_leader() => {}
+            Failover::Resubscribe(_) => self.fail_requests(outboxes),
+            Failover::Fail => self.fail_all(outboxes, CancelReason::QueueUnavailable),
+        }
+        // A classic queue forgets this node's numbers after a disconnect, restart or failover.
+        self.skip_to = Some(self.resend_buffer.first_number());
+    }
+
+    /// Records the leader that the local replica of a Raft group reports.
+    pub fn set_leader_hint(&mut self, now: Timestamp, leader: Option<Leader>) {
+        if let Failover::Resend { hint } = &mut self.failover
+            && hint.map(|(hinted, _)| hinted) != leader
+        {
+            *hint = leader.map(|leader| (leader, now));
+        }
+    }
+
+    /// Prepares for the next active node of a journal pair, which has no record of this node's
+    /// consumers.
+    ///
+    /// Publishes, subscriptions and counts wait for that node. A publish that was already sent may
+    /// then be stored twice, so it is dropped if it has no confirm. Other requests are answered
+    /// with "no queue".
+    fn fail_requests(&mut self, outboxes: &mut Outboxes) {
+        let Failover::Resubscribe(pair) = &mut self.failover else { return };
+        let failed = self.awaiting_reply.extract_if(.., |_, request| !survives_failover(request));
+        let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
+        failed.append(&mut pair.deferred);
+        pair.repeats_before = self.first_unsent;
+        let numbers = self.resend_buffer.first_number()..;
+        for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
+            let is_kept = match &pending.waiter {
+                Waiter::Publisher(publish) => publish.has_confirm() || number >= self.first_unsent,
+                // Keep `Hello`, so that the queue recognizes the new boot.
+                _ => matches!(pending.command, QueueCommand::Count | QueueCommand::Hello),
+            };
+            if is_kept {
+                continue;
+            }
+            match pending.withdraw() {
+                (_, Waiter::None) => {}
+                (_, Waiter::Publisher(publish)) => publish.fail(self.is_temporary),
+                (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
+            }
+        }
+        pair.deferred.extend(failed.extract_if(.., |request| survives_failover(request)));
+        for request in failed.into_iter().filter(|request| !request.reply_to.is_none()) {
+            self.complete(outboxes, request, Reply::NoQueue);
+        }
+        self.attaching = None;
+    }
+
+    /// Resubscribes the local consumers with the new active node. New subscriptions and deletions
+    /// of an unused queue follow after `RESUBSCRIPTION_TIME`, so that they find those of all nodes.
+    fn resubscribe(&mut self, now: Timestamp) {
+        let Failover::Resubscribe(pair) = &mut self.failover else { return };
+        pair.resubscribed_at = now + RESUBSCRIPTION_TIME;
+        let requested: BTreeSet<_> =
+            pair.deferred.iter().filter_map(|request| subscriber(&request.command)).collect();
+        let others = self.active_consumers().filter(|spec| !requested.contains(&spec.consumer));
+        for spec in others.cloned().collect::<Vec<_>>() {
+            self.push(now, QueueCommand::Consume(Box::new(spec)), Waiter::Reply(ReplyTo::None));
+        }
+    }
+
+    /// Buffers a command, or defers it if its result depends on consumers that may still
+    /// resubscribe.
+    pub(super) fn push_or_defer(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
+        match (waiter, &mut self.failover) {
+            (Waiter::Reply(reply_to), Failover::Resubscribe(pair))
+                if now < pair.resubscribed_at && depends_on_consumers(&command) =>
+            {
+                pair.deferred.push(Request { command, reply_to });
+            }
+            (waiter, _) => _ = self.push(now, command, waiter),
+        }
+    }
+
+    /// When the deferred requests are due.
+    pub(super) fn deferral_deadline(&self) -> Option<Timestamp> {
+        let Failover::Resubscribe(pair) = &self.failover else { return None };
+        (self.leader().is_some() && !pair.deferred.is_empty()).then_some(pair.resubscribed_at)
+    }
+}
+
+/// Whether a request waits for the next active node of a journal pair. A resubscription does not,
+/// because it is repeated in any case.
+fn survives_failover(Request { command, reply_to }: &Request) -> bool {
+    matches!(command, QueueCommand::Consume(_) | QueueCommand::Count) && !reply_to.is_none()
+}
+
+/// Whether the result of a command depends on the consumers that the queue has.
+fn depends_on_consumers(command: &QueueCommand) -> bool {
+    match command {
+        QueueCommand::Delete(conditions) => conditions.unused,
+        command => matches!(command, QueueCommand::Consume(_)),
+    }
+}
