@@ -1,10 +1,11 @@
 //! A replicated queue on one node: the proxy for local connections and, on a member, the replica.
 
+mod send_limit;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use client_api::request::Flow;
 use metadata::objects::member::{Member, initial_members};
 use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use model::sequencing::NodeBoot;
@@ -12,9 +13,8 @@ use model::time::{Millis, Timestamp};
 use queue_core::queue::Queue;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
-use queue_shard::command::{Batch, Command, InternalEvent, QueueOp, ShardEvent};
+use queue_shard::command::{InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
-use queue_shard::forwarder::Admission;
 use queue_shard::rpc::client::{Leader, Waiter};
 use queue_shard::rpc::command::{CommandRequest, QueueCommand};
 use queue_shard::rpc::proxy::QueueProxy;
@@ -22,21 +22,21 @@ use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
 use queue_shard::settings::TypeSettings;
 use queue_shard::spec::{Placement, QueueSpec};
-use queue_shard::view::{ConsumerView, QueueView};
+use queue_shard::view::QueueView;
 use raft::api::{BodyRecords, CommittedEntry, Role, UnreadableRecord};
 use raft::group::GroupId;
 use raft::records::GroupRecords;
-use runtime::memory::Reservation;
 use stream_core::log::StreamLog;
 use tokio::sync::oneshot;
 
+use self::send_limit::SendLimit;
 use crate::body_fetch::FetchedBody;
 use crate::key_quota::{self, KeyUsage};
 use crate::raft_adapter::RaftAdapter;
-use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
 use crate::replica::read::ReadResult;
 use crate::replica::stream::{StreamRead, StreamSelection};
+use crate::replica::{Group, Replica};
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::stream::StreamEvent;
 
@@ -93,29 +93,17 @@ pub enum RaftEvent {
     Failed(String),
 }
 
-/// Delay before an entry that the Raft host did not accept is proposed again.
-const PROPOSE_RETRY_DELAY: Millis = Millis(5);
-
 /// How often the queue checks for the disk space that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
-/// A queue may always have this fraction of the node's send budget in flight.
-const MIN_WINDOW_DIVISOR: u64 = 128;
-/// On a full journal, forwarded messages may use this fraction of the send budget.
-const FULL_JOURNAL_WINDOW_DIVISOR: u64 = 8;
 
 /// Connects the client and the optional local replica of a queue to their shard.
 #[derive(Debug)]
 pub struct QuorumQueue {
     proxy: QueueProxy,
     host: Arc<dyn ReplicaHost>,
-    /// This queue's part of [`ReplicaHost::send_budget`].
-    in_flight: Reservation,
-    /// Paces forwarded messages while a member has a full journal.
-    admission: Option<Box<Admission>>,
+    send_limit: SendLimit,
+    /// `None` if this node is not a member.
     replica: Option<Replica>,
-    records: Option<GroupRecords>,
-    voters: Vec<NodeId>,
-    learners: Vec<NodeId>,
     capacity: ConsumerCapacity,
     key_usage: KeyUsage,
     /// Nodes that exceeded their grace period and have not reconnected.
@@ -214,12 +202,15 @@ impl QuorumQueue {
         let Some(mut replica) = self.replica.take() else { return };
         let local = self.proxy.client.local_boot().node;
         replica.close(cx);
-        self.records = None;
-        (self.voters, self.learners) = (Vec::new(), Vec::new());
-        if self.proxy.client.leader().is_some_and(|leader| leader.node == local) {
+        self.forget_leader_if(cx, |leader| leader.node == local);
+        self.host.delete_replica(self.proxy.spec.id, replica.keyspace());
+    }
+
+    /// Makes commands wait for the next leader if the current one `is_gone`.
+    fn forget_leader_if(&mut self, cx: &mut ShardContext, is_gone: impl FnOnce(Leader) -> bool) {
+        if self.proxy.client.leader().is_some_and(is_gone) {
             self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
         }
-        self.host.delete_replica(self.proxy.spec.id, replica.keyspace());
     }
 
     /// Handles command batches addressed to this node as the leader. Their term does not matter,
@@ -239,14 +230,7 @@ impl QuorumQueue {
         self.reconnect_deadlines.remove(&node.node);
         if let Some(replica) = &mut self.replica {
             replica.on_node_up(node);
-        }
-        self.upgrade_machine_version();
-    }
-
-    /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
-    fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
-        if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
-            self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
+            replica.upgrade_to_common_version(&*self.host);
         }
     }
 
@@ -259,10 +243,14 @@ impl QuorumQueue {
         }
     }
 
-    /// After an election, checks whether nodes with consumers or unsettled messages have restarted
-    /// or disconnected.
-    fn check_holder_nodes(&mut self, cx: &ShardContext) {
+    /// Takes over after an election. Checks whether nodes with consumers or unsettled messages have
+    /// restarted or disconnected, and then announces this node to the others.
+    fn become_leader(&mut self, cx: &mut ShardContext, term: u64) {
         let Some(replica) = &mut self.replica else { return };
+        replica.become_leader(term, &self.proxy.spec);
+        replica.request_removal(cx, self.proxy.spec.id);
+        let leader = Leader { node: self.proxy.client.local_boot().node, term };
+        self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
         self.reconnect_deadlines.clear();
         for node in replica.machine().nodes() {
             match self.host.boot_of(node) {
@@ -276,214 +264,140 @@ impl QuorumQueue {
                 }
             }
         }
+        replica.upgrade_to_common_version(&*self.host);
+        self.host.announce_leader(self.proxy.spec.id, leader);
     }
 
-    /// On the leader, upgrades to the newest state machine version that all members support.
-    fn upgrade_machine_version(&mut self) {
-        if self.leader_term().is_none() {
-            return;
-        }
-        let members = self.voters.iter().chain(&self.learners);
-        // `None`, for a member that has not announced a version, is the minimum.
-        let lowest = members.map(|node| self.host.max_machine_version(*node)).min();
-        if let Some(replica) = &mut self.replica {
-            replica.upgrade_machine_version(lowest.flatten().unwrap_or_default());
-        }
-    }
-
-    /// Handles an event from the Raft host. If this node has just become leader, returns the leader
-    /// to announce to all nodes.
-    ///
-    /// Events for an earlier replica, identified by `keyspace`, are ignored.
-    fn on_raft_event(
-        &mut self,
-        cx: &mut ShardContext,
-        keyspace: KeyspaceId,
-        event: RaftEvent,
-    ) -> Option<Leader> {
-        let replica = self.replica.as_mut().filter(|replica| replica.keyspace() == keyspace)?;
+    /// Handles an event from the Raft host. Those for an earlier replica, which had another
+    /// `keyspace`, are ignored.
+    fn on_raft_event(&mut self, cx: &mut ShardContext, keyspace: KeyspaceId, event: RaftEvent) {
+        let current = self.replica.as_mut().filter(|replica| replica.keyspace() == keyspace);
+        let Some(replica) = current else { return };
+        let (host, spec) = (&*self.host, &self.proxy.spec);
         match event {
-            RaftEvent::Started(records) => self.records = Some(records),
+            RaftEvent::Started(records) => replica.group.records = Some(records),
             RaftEvent::Committed(entries) => {
-                if replica.stop_reason().is_none()
-                    && let Err(error) = replica.on_committed(cx, &self.proxy.spec, entries)
-                {
-                    self.report_format_error(error);
+                if let Err(error) = replica.on_committed(cx, spec, entries) {
+                    report_format_error(spec, &replica.group, error);
                     // The state is now stale, so the replica must neither lead nor produce
                     // snapshots.
-                    self.host.halt_replica(self.proxy.spec.id);
+                    host.halt_replica(spec.id);
                 }
             }
-            RaftEvent::Role(Role::Leader { term }) => {
-                replica.become_leader(term, &self.proxy.spec);
-                replica.request_removal(cx, self.proxy.spec.id);
-                let leader = Leader { node: self.proxy.client.local_boot().node, term };
-                self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
-                self.check_holder_nodes(cx);
-                self.upgrade_machine_version();
-                return Some(leader);
-            }
+            RaftEvent::Role(Role::Leader { term }) => self.become_leader(cx, term),
             RaftEvent::Role(Role::Follower { term, leader }) => {
                 replica.step_down();
                 // A leader announces itself when it is ready. Raft's view of the leader is a
                 // fallback in case that message is lost.
                 self.proxy.client.set_leader_hint(cx.now, leader.map(|node| Leader { node, term }));
                 let local = self.proxy.client.local_boot().node;
-                let is_stale = |current: Leader| {
+                self.forget_leader_if(cx, |current| {
                     current.term < term || (current.term == term && current.node == local)
-                };
-                if self.proxy.client.leader().is_some_and(is_stale) {
-                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
-                }
+                });
             }
             RaftEvent::Snapshot(reply_to) => replica.snapshot(reply_to),
             RaftEvent::InstallSnapshot { state, records, done } => {
                 match replica.install_snapshot(cx, state, &records) {
                     Ok(()) => queue_shard::command::send_reply(done, ()),
                     // Dropping the reply channel stops the group.
-                    Err(error) => self.report_format_error(error),
+                    Err(error) => report_format_error(spec, &replica.group, error),
                 }
             }
             RaftEvent::FetchBodies { record, reply_to } => {
                 replica.fetch_for_transfer(&record, reply_to);
             }
             RaftEvent::BodiesRestored(records) => replica.on_bodies_restored(&records),
-            RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),
+            RaftEvent::Purged(index) => replica.on_purged(cx, spec.id, index),
             RaftEvent::Compacted { compaction, positions } => {
-                replica.on_compaction_stored(cx, self.proxy.spec.id, &compaction, &positions);
+                replica.on_compaction_stored(cx, spec.id, &compaction, &positions);
             }
             RaftEvent::Members { voters, learners } => {
-                self.voters = voters;
-                self.learners = learners;
-                self.upgrade_machine_version();
+                (replica.group.voters, replica.group.learners) = (voters, learners);
+                replica.upgrade_to_common_version(host);
             }
             RaftEvent::Failed(error) => {
-                tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, error,
+                tracing::error!(queue = %spec.name, vhost = %spec.vhost, error,
                     "quorum queue replica failed");
                 replica.step_down();
             }
         }
-        None
     }
 
-    /// Must precede the stop of the Raft group, which would otherwise request a replacement.
-    fn report_format_error(&self, error: FormatError) {
-        let spec = &self.proxy.spec;
-        if let (FormatError::UnsupportedVersion { .. }, Some(records)) = (error, &self.records) {
-            records.mark_needs_upgrade();
-            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
-                "halting the local quorum queue member, which keeps its data and is not replaced; \
-                 upgrade this node");
-        } else {
-            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
-                "failed to decode replicated state; stopping the replica");
+    /// Sends the client's batches to the leader. Returns whether there were any.
+    fn send_batches(&mut self, cx: &ShardContext) -> bool {
+        // The window comes first, because a publish that has been sent can no longer be held.
+        if self.proxy.client.has_unsent_commands() {
+            self.send_limit.apply(cx, &*self.host, &mut self.proxy);
         }
-    }
-
-    fn on_bodies(
-        &mut self,
-        cx: &mut ShardContext,
-        keyspace: KeyspaceId,
-        bodies: Vec<(Seq, ReadResult)>,
-        for_compaction: bool,
-    ) {
-        let current = self.replica.as_mut().filter(|replica| replica.keyspace() == keyspace);
-        let Some(replica) = current else { return };
-        if !for_compaction {
-            replica.on_read(cx, &*self.host, &self.proxy.spec, bodies);
-        } else if let Some(records) = &self.records
-            && let Some((compaction, payloads)) =
-                replica.on_compaction_read(&self.proxy.spec, bodies)
-        {
-            let (queue, inbox) = (self.proxy.spec.id, Arc::clone(&cx.inbox));
-            records.relocate(payloads, move |positions| {
-                let input = RaftEvent::Compacted { compaction, positions };
-                let event = QuorumEvent::Raft { keyspace, input };
-                inbox.post(Batch::single(Command::internal(queue, event)));
-            });
+        let mut has_sent = false;
+        while let Some((leader, batch)) = self.proxy.client.next_batch() {
+            has_sent = true;
+            if leader.node == self.proxy.client.local_boot().node {
+                self.on_commands(batch);
+            } else {
+                self.host.send_commands(leader.node, self.proxy.spec.id, batch);
+            }
         }
+        has_sent
     }
 
-    /// Whether a member that a publish would reach, or that it needs for a majority, has a full
-    /// journal.
-    fn lacks_space(&self) -> bool {
-        let full = self.host.full_journals();
-        let Placement::Quorum { members, .. } = &self.proxy.spec.placement else { return false };
-        let is_connected = |member: &&Member| self.host.boot_of(member.node).is_some();
-        let mut full_members = members.iter().filter(|member| full.contains(&member.node));
-        full_members.clone().next().is_some()
-            && (full_members.any(|member| is_connected(&member))
-                || members.iter().filter(is_connected).count() * 2 <= members.len())
-    }
-
-    /// Limits the publishes in flight, so that they still fit if a journal becomes full.
-    fn update_send_window(&mut self, cx: &ShardContext) {
-        let window = if self.lacks_space() {
-            self.restart_publish_timeout(cx);
-            self.window_on_full_journal(cx)
-        } else {
-            self.admission = None;
-            // Taking half of what the others leave gives busy queues equal shares.
-            let budget = self.host.send_budget();
-            let others = budget.used().saturating_sub(self.in_flight.bytes());
-            let share = budget.capacity().saturating_sub(others) / 2;
-            share.max(budget.capacity() / MIN_WINDOW_DIVISOR)
-        };
-        self.proxy.client.set_send_window(usize::try_from(window).unwrap_or(usize::MAX));
-    }
-
-    /// Publishes wait for disk space as long as their publishers are blocked.
-    fn restart_publish_timeout(&mut self, cx: &ShardContext) {
-        if cx.cluster.has_alarm() && self.lacks_space() {
-            self.proxy.client.on_disk_full(cx.now);
+    /// On the leader, proposes the waiting commands and sends the responses. Returns whether there
+    /// were any responses.
+    fn propose_and_respond(&mut self, cx: &mut ShardContext) -> bool {
+        let Some(replica) = &mut self.replica else { return false };
+        while let Some(entry) = replica.next_proposal(cx.now) {
+            if !self.host.propose(self.proxy.spec.id, entry.clone()) {
+                replica.on_proposal_rejected(entry);
+                break;
+            }
         }
+        let responses = replica.take_responses(cx.now);
+        let has_responses = !responses.is_empty();
+        for (sender, response) in responses {
+            if sender == self.proxy.client.local_boot() {
+                self.proxy.client.on_response(cx.now, &mut cx.outboxes, response);
+            } else {
+                self.host.send_response(sender.node, &response);
+            }
+        }
+        has_responses
     }
 
-    /// Holds all publishes, unless the queue's consumers are waiting for forwarded messages. Only
-    /// by receiving those can they free the space that the source queue takes.
-    fn window_on_full_journal(&mut self, cx: &ShardContext) -> u64 {
-        if !self.proxy.client.has_unsent_forwarded_message() {
-            return 0;
+    /// Releases journal records, and reports the queue's statistics and use of memory to the node.
+    /// These steps are independent of each other.
+    fn report_usage(&mut self, cx: &mut ShardContext) {
+        self.send_limit.charge(cx, &self.proxy);
+        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
+        if let Some(replica) = self.replica.as_mut().filter(|it| it.group.records.is_some()) {
+            let machine = replica.machine();
+            let waiting = machine.queue().map_or(0, Queue::ready_count);
+            self.capacity.observe(cx.now, machine.subscriptions().len(), waiting);
+            replica.release_records();
+            replica.report_stats(cx);
         }
-        let budget = self.host.send_budget();
-        let window = budget.capacity() / FULL_JOURNAL_WINDOW_DIVISOR;
-        let admission = self.admission.get_or_insert_default();
-        let admitted =
-            admission.admit(cx, &[self.proxy.spec.id], u64::MAX, budget.used() >= window);
-        if admitted.is_ok() { window } else { 0 }
+        let keys = self.replica.as_ref().map_or(0, |replica| replica.machine().window_key_count());
+        self.key_usage.report(cx, self.proxy.spec.id, keys);
     }
 
     /// When [`Self::tick`] must be called next.
     fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
-        let machine = self.replica.as_ref().and_then(Replica::deadline);
-        let refused = self.replica.as_ref().filter(|replica| replica.has_rejected_entry());
-        let proposal_retry =
-            refused.map(|_| Timestamp(self.proxy.used_at.0 + PROPOSE_RETRY_DELAY.0));
-        let reconnect_deadlines = self.reconnect_deadlines.values().copied();
-        let client = self.proxy.next_deadline(cx);
-        let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
-        let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
+        let replica = self.replica.as_ref().and_then(|it| it.next_deadline(self.proxy.used_at));
         let poll = self.proxy.client.is_holding_publishes().then(|| cx.now + POLL_INTERVAL);
-        let deadlines = [machine, replica_retry, proposal_retry, flush, client, poll];
-        deadlines.into_iter().flatten().chain(reconnect_deadlines).min()
+        let deadlines = [replica, self.proxy.next_deadline(cx), poll];
+        deadlines.into_iter().flatten().chain(self.reconnect_deadlines.values().copied()).min()
     }
 
     /// Runs the timers that are due.
     fn tick(&mut self, cx: &ShardContext) {
-        let now = cx.now;
         if let Some(replica) = &mut self.replica {
-            if replica.deadline().is_some_and(|deadline| deadline <= now) {
-                replica.tick();
-            }
-            replica.expire_retry_timers(now);
+            replica.run_timers(cx.now);
         }
-        while let Some((&node, _)) =
-            self.reconnect_deadlines.iter().find(|(_, deadline)| **deadline <= now)
-        {
-            self.reconnect_deadlines.remove(&node);
+        let expired = self.reconnect_deadlines.extract_if(.., |_, deadline| *deadline <= cx.now);
+        for (node, _) in expired.collect::<Vec<_>>() {
             self.on_node_timed_out(node);
         }
-        self.restart_publish_timeout(cx);
+        // This comes first, so that publishes that wait for disk space do not time out.
+        send_limit::restart_publish_timeout(cx, &*self.host, &mut self.proxy);
         self.proxy.tick(cx, &*self.host);
     }
 
@@ -514,14 +428,10 @@ impl RpcQueue for QuorumQueue {
         let leader = host.leader_of(spec.id);
         let mut queue = Self {
             proxy: QueueProxy::new(spec, host.local_boot(), leader, cx.now),
-            in_flight: host.send_budget().charge(0),
-            admission: None,
+            send_limit: SendLimit::new(&*host),
             key_usage: KeyUsage::default(),
             host,
             replica: None,
-            records: None,
-            voters: Vec::new(),
-            learners: Vec::new(),
             capacity: ConsumerCapacity::default(),
             lost_nodes: BTreeSet::new(),
             reconnect_deadlines: BTreeMap::new(),
@@ -574,27 +484,25 @@ impl RpcQueue for QuorumQueue {
     fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
         let spec = &self.proxy.spec;
         match (event, &mut self.replica) {
-            (QuorumEvent::Raft { keyspace, input }, _) => {
-                if let Some(leader) = self.on_raft_event(cx, keyspace, input) {
-                    self.host.announce_leader(self.proxy.spec.id, leader);
-                }
-            }
+            (QuorumEvent::Raft { keyspace, input }, _) => self.on_raft_event(cx, keyspace, input),
             (QuorumEvent::LeaderAnnounced { leader }, _) => {
                 if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
                     self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
                 }
             }
             (QuorumEvent::LeaderReplaced { term }, _) => {
-                if self.proxy.client.leader().is_some_and(|current| current.term < term) {
-                    self.proxy.client.set_leader(cx.now, &mut cx.outboxes, None);
-                }
+                self.forget_leader_if(cx, |current| current.term < term);
             }
             (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
                 key_quota::shrink_window(cx, &mut self.proxy, keep);
             }
-            (QuorumEvent::BodiesRead { keyspace, bodies, compact }, _) => {
+            (QuorumEvent::BodiesRead { keyspace, bodies, compact }, replica) => {
                 cx.bodies_loaded = true;
-                self.on_bodies(cx, keyspace, bodies, compact);
+                match replica.as_mut().filter(|replica| replica.keyspace() == keyspace) {
+                    Some(replica) if compact => replica.on_compaction_read(cx, spec, bodies),
+                    Some(replica) => replica.on_read(cx, &*self.host, spec, bodies),
+                    None => {}
+                }
             }
             (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
                 replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
@@ -602,21 +510,19 @@ impl RpcQueue for QuorumQueue {
             (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
                 replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
             }
-            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
-                if let Some(replica) = replica {
-                    replica.fetch_for_browse(request, batch);
-                }
+            (QuorumEvent::BrowseIncomplete { request, batch }, Some(replica)) => {
+                replica.fetch_for_browse(request, batch);
             }
             // Do not report requested bodies as missing: a replica may still start.
             (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None)
-            | (QuorumEvent::Stream(_), _) => {}
+            | (QuorumEvent::BrowseIncomplete { .. } | QuorumEvent::Stream(_), _) => {}
         }
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(node),
-            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeDisconnected(node) => self.forget_leader_if(cx, |it| it.node == node),
             ShardEvent::NodeTimedOut(node) => self.on_node_timed_out(node),
         }
     }
@@ -626,63 +532,24 @@ impl RpcQueue for QuorumQueue {
         if self.proxy.client.needs_leader() {
             self.host.request_leader(self.proxy.spec.id);
         }
-        let local = self.proxy.client.local_boot();
+        // Polling produces deliveries and commands, which must be sent in this flush.
         if let Some(replica) = &mut self.replica {
             replica.poll(cx, &*self.host, &self.proxy.spec);
         }
+        // On the leader, the client and the replica feed each other: a response can open the send
+        // window or cause acknowledgements. No later event would flush those.
         loop {
-            let mut progressed = false;
-            if self.proxy.client.has_unsent_commands() {
-                self.update_send_window(cx);
-            }
-            while let Some((leader, batch)) = self.proxy.client.next_batch() {
-                progressed = true;
-                if leader.node == local.node {
-                    self.on_commands(batch);
-                } else {
-                    self.host.send_commands(leader.node, self.proxy.spec.id, batch);
-                }
-            }
-            if let Some(replica) = &mut self.replica {
-                while let Some(entry) = replica.next_proposal(cx.now) {
-                    if !self.host.propose(self.proxy.spec.id, entry.clone()) {
-                        replica.on_proposal_rejected(entry);
-                        break;
-                    }
-                }
-                for (sender, response) in replica.take_responses(cx.now) {
-                    progressed = true;
-                    if sender == local {
-                        self.proxy.client.on_response(cx.now, &mut cx.outboxes, response);
-                    } else {
-                        self.host.send_response(sender.node, &response);
-                    }
-                }
-            }
-            if !progressed {
+            let has_sent = self.send_batches(cx);
+            let has_responded = self.propose_and_respond(cx);
+            if !has_sent && !has_responded {
                 break;
             }
         }
         // A local leader steps down by itself when it loses its majority.
         let (timeout, is_leader) = (self.host.node_loss_timeout(), self.leader_term().is_some());
         let cut_off_at = self.proxy.cancel_if_cut_off(cx, timeout, is_leader);
-        // An unavailable queue must not slow down the others.
-        let client = &self.proxy.client;
-        let is_available = client.is_available(cx.now);
-        self.in_flight.resize(if is_available { client.in_flight_bytes() as u64 } else { 0 });
-        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
-        if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
-            let machine = replica.machine();
-            let waiting = machine.queue().map_or(0, Queue::ready_count);
-            self.capacity.observe(cx.now, machine.subscriptions().len(), waiting);
-            let free = replica.take_free();
-            if !free.is_empty() {
-                records.release(&free);
-            }
-            replica.report_stats(cx);
-        }
-        let keys = self.replica.as_ref().map_or(0, |replica| replica.machine().window_key_count());
-        self.key_usage.report(cx, self.proxy.spec.id, keys);
+        // Usage and deadlines come last, because the steps above change them.
+        self.report_usage(cx);
         self.next_deadline(cx).into_iter().chain(cut_off_at).min()
     }
 
@@ -708,42 +575,26 @@ impl RpcQueue for QuorumQueue {
     }
 
     fn view(&self) -> QueueView {
-        let Some(replica) = &self.replica else {
-            return self.proxy.view();
-        };
-        let machine = replica.machine();
-        let (in_memory, in_memory_bytes) = replica.in_memory();
-        let spec = &self.proxy.spec;
-        let default_timeout = spec.settings.consumer_timeout();
-        let consumers = machine.subscriptions().values().map(|subscription| ConsumerView {
-            id: subscription.consumer,
-            connection: subscription.connection,
-            channel: subscription.channel,
-            tag: subscription.tag.clone(),
-            no_ack: subscription.acks.no_ack(),
-            exclusive: subscription.exclusive,
-            prefetch: match subscription.flow {
-                Flow::Prefetch(count) => count,
-                Flow::Granted => 0,
-            },
-            arguments: Arc::clone(&subscription.arguments),
-            user: subscription.user.as_str().into(),
-            timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
-        });
+        let Some(replica) = &self.replica else { return self.proxy.view() };
         QueueView {
-            in_memory,
-            in_memory_bytes,
             capacity: self.capacity,
             is_leaderless: self.is_leaderless(),
-            forwarding_stalled_at: replica.forwarding_stalled_since().map(|at| at.0),
-            commit_latency: replica.commit_latency(),
-            term: self.leader_term(),
-            voters: self.voters.clone(),
-            learners: self.learners.clone(),
-            counters: replica.counters(),
-            last_used_at: self.proxy.used_at.max(machine.timestamp()).0,
-            ..machine.view(spec, consumers.collect())
+            last_used_at: self.proxy.used_at.max(replica.machine().timestamp()).0,
+            ..replica.view(&self.proxy.spec)
         }
+    }
+}
+
+/// Must precede the stop of the Raft group, which would otherwise request a replacement.
+fn report_format_error(spec: &QueueSpec, group: &Group, error: FormatError) {
+    if let (FormatError::UnsupportedVersion { .. }, Some(records)) = (error, &group.records) {
+        records.mark_needs_upgrade();
+        tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+            "halting the local quorum queue member, which keeps its data and is not replaced; \
+             upgrade this node");
+    } else {
+        tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+            "failed to decode replicated state; stopping the replica");
     }
 }
 

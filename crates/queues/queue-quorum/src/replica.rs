@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
-use client_api::request::Error;
+use client_api::request::{Error, Flow};
 use model::DecodeError;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
@@ -54,7 +54,9 @@ use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_shard::rpc::version::{self, FormatError};
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
+use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::CommittedEntry;
+use raft::records::GroupRecords;
 use tokio::time::Instant;
 
 use self::deferral::Deferral;
@@ -67,6 +69,8 @@ use crate::state_machine::{GetDelivery, Output, QueueStateMachine};
 const MAX_IN_FLIGHT_ENTRIES: usize = 2;
 /// Delay before retrying the read of a record that was not yet durable.
 const DURABILITY_DELAY_MS: u64 = 20;
+/// Delay before an entry that the Raft host did not accept is proposed again.
+const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 const MAX_READ_MESSAGES: usize = 512;
 
 /// An event that waits for its body to be read, or for an earlier event.
@@ -96,6 +100,7 @@ struct LeaderState {
     target_entry_bytes: usize,
     /// When each uncommitted entry was proposed.
     in_flight: VecDeque<Instant>,
+    /// Time from proposal to commit of the last entry.
     commit_latency: Option<Duration>,
     /// An entry that the Raft host did not accept and that must be proposed again.
     rejected_entry: Option<Bytes>,
@@ -147,11 +152,21 @@ impl LeaderState {
     }
 }
 
+/// What the Raft host has reported about a replica's group.
+#[derive(Debug, Default)]
+pub(crate) struct Group {
+    /// `None` until the group has started on this node.
+    pub(crate) records: Option<GroupRecords>,
+    pub(crate) voters: Vec<NodeId>,
+    pub(crate) learners: Vec<NodeId>,
+}
+
 /// Applies committed entries and, on the leader, builds proposals and sends deliveries.
 #[derive(Debug)]
 pub(crate) struct Replica {
     /// The keyspace that holds the replica's records.
     keyspace: KeyspaceId,
+    pub(crate) group: Group,
     machine: QueueStateMachine,
     body_index: Arc<Mutex<BodyIndex>>,
     bodies: BodyCache,
@@ -189,6 +204,7 @@ impl Replica {
     pub(crate) fn new(keyspace: KeyspaceId, body_index: Arc<Mutex<BodyIndex>>) -> Self {
         Self {
             keyspace,
+            group: Group::default(),
             machine: QueueStateMachine::new(version::LATEST),
             body_index,
             bodies: BodyCache::default(),
@@ -242,23 +258,41 @@ impl Replica {
         self.leader.as_ref().map(|leader| leader.term)
     }
 
-    /// The error that stopped the replica and made it read-only, if any.
-    pub(crate) fn stop_reason(&self) -> Option<&str> {
-        self.stop_reason.as_deref()
-    }
-
     pub(crate) fn counters(&self) -> Counters {
         self.machine.stats().merge(&self.counters)
     }
 
-    /// Time from proposal to commit of this leader's last entry.
-    pub(crate) fn commit_latency(&self) -> Option<Duration> {
-        self.leader.as_ref()?.commit_latency
-    }
-
-    /// Number and total size in bytes of the cached bodies.
-    pub(crate) fn in_memory(&self) -> (u64, u64) {
-        (self.bodies.len() as u64, self.bodies.bytes())
+    /// The statistics that the replica knows.
+    pub(crate) fn view(&self, spec: &QueueSpec) -> QueueView {
+        let default_timeout = spec.settings.consumer_timeout();
+        let consumers = self.machine.subscriptions().values().map(|subscription| ConsumerView {
+            id: subscription.consumer,
+            connection: subscription.connection,
+            channel: subscription.channel,
+            tag: subscription.tag.clone(),
+            no_ack: subscription.acks.no_ack(),
+            exclusive: subscription.exclusive,
+            prefetch: match subscription.flow {
+                Flow::Prefetch(count) => count,
+                Flow::Granted => 0,
+            },
+            arguments: Arc::clone(&subscription.arguments),
+            user: subscription.user.as_str().into(),
+            timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
+        });
+        let leader = self.leader.as_ref();
+        let stalled_since = leader.and_then(|leader| leader.forwarder.stalled_since());
+        QueueView {
+            in_memory: self.bodies.len() as u64,
+            in_memory_bytes: self.bodies.bytes(),
+            forwarding_stalled_at: stalled_since.map(|at| at.0),
+            commit_latency: leader.and_then(|leader| leader.commit_latency),
+            term: self.leader_term(),
+            voters: self.group.voters.clone(),
+            learners: self.group.learners.clone(),
+            counters: self.counters(),
+            ..self.machine.view(spec, consumers.collect())
+        }
     }
 
     /// Takes over as leader for `term`.
@@ -366,6 +400,16 @@ impl Replica {
         }
     }
 
+    /// On the leader, upgrades to the newest state machine version that all members support.
+    pub(crate) fn upgrade_to_common_version(&mut self, host: &dyn ReplicaHost) {
+        if self.leader.is_some() {
+            let members = self.group.voters.iter().chain(&self.group.learners);
+            // `None`, for a member that has not announced a version, is the minimum.
+            let lowest = members.map(|node| host.max_machine_version(*node)).min();
+            self.upgrade_machine_version(lowest.flatten().unwrap_or_default());
+        }
+    }
+
     /// On the leader, schedules an upgrade to `common_version`, which all members support. Replaces
     /// an upgrade that is not proposed yet, since a member may have been added or downgraded.
     pub(crate) fn upgrade_machine_version(&mut self, common_version: u8) {
@@ -445,12 +489,27 @@ impl Replica {
         }
     }
 
-    /// Whether an entry must be proposed again.
-    pub(crate) fn has_rejected_entry(&self) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.rejected_entry.is_some())
+    /// When the earliest timer of the leader is due. The delay of a rejected entry counts from
+    /// `used_at`, the last use of the queue.
+    pub(crate) fn next_deadline(&self, used_at: Timestamp) -> Option<Timestamp> {
+        let leader = self.leader.as_ref()?;
+        let proposal = leader.rejected_entry.is_some().then(|| used_at + PROPOSE_RETRY_DELAY);
+        let retries =
+            [proposal, self.read_retry_at, leader.forwarder.deadline(), self.fetch.deadline()];
+        retries.into_iter().chain([self.deadline(), self.flush_deadline()]).flatten().min()
     }
 
-    /// Applies committed entries and executes their outputs.
+    /// Submits a tick if one is due, and clears the retry timers that are due. [`Self::poll`] then
+    /// performs the retries.
+    pub(crate) fn run_timers(&mut self, now: Timestamp) {
+        if self.deadline().is_some_and(|deadline| deadline <= now) {
+            self.tick();
+        }
+        self.read_retry_at.take_if(|due| *due <= now);
+        self.expire_fetch_timer(now);
+    }
+
+    /// Applies committed entries and executes their outputs. Does nothing on a stopped replica.
     ///
     /// # Errors
     /// Returns an error and stops the replica if an entry needs a newer version.
@@ -460,6 +519,9 @@ impl Replica {
         spec: &QueueSpec,
         entries: Vec<CommittedEntry>,
     ) -> Result<(), FormatError> {
+        if self.stop_reason.is_some() {
+            return Ok(());
+        }
         for CommittedEntry { index, term, position, payload } in entries {
             let first = self.machine.last_seq().next();
             if payload.is_empty() {
@@ -1017,9 +1079,13 @@ impl Replica {
         self.body_index.lock().release(first, last);
     }
 
-    /// Takes the positions of the journal records that can be released.
-    pub(crate) fn take_free(&mut self) -> Vec<Seq> {
-        self.body_index.lock().take_free()
+    /// Releases the journal records that no message needs any more.
+    pub(crate) fn release_records(&self) {
+        let Some(records) = &self.group.records else { return };
+        let free = self.body_index.lock().take_free();
+        if !free.is_empty() {
+            records.release(&free);
+        }
     }
 
     /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.

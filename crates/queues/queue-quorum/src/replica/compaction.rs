@@ -12,10 +12,12 @@
 //! container but never revives or moves any.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use journal::op::Payload;
 use model::id::{QueueId, Seq};
 use model::message::Message;
+use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
 use queue_shard::spec::QueueSpec;
@@ -23,6 +25,7 @@ use queue_shard::spec::QueueSpec;
 use super::read::{MAX_READ_BYTES, ReadResult};
 use super::{LeaderState, Replica};
 use crate::body_index::{BodyLocation, encode_body_key};
+use crate::queue::{QuorumEvent, RaftEvent};
 
 /// Messages being relocated from a container to single-message records.
 #[derive(Debug)]
@@ -62,14 +65,15 @@ impl Replica {
         self.machine.is_live(seq) || self.leader.as_ref().is_some_and(is_deferred)
     }
 
-    /// Handles the bodies read from a container. Returns the state for
-    /// [`Replica::on_compaction_stored`] and the keyed payloads to store.
+    /// Stores the bodies read from a container in records of their own.
+    /// [`Replica::on_compaction_stored`] follows when they are durable.
     pub(crate) fn on_compaction_read(
         &mut self,
+        cx: &ShardContext,
         spec: &QueueSpec,
         bodies: Vec<(Seq, ReadResult)>,
-    ) -> Option<(Compaction, Vec<(u64, Payload)>)> {
-        let first = self.compacting?;
+    ) {
+        let (Some(records), Some(first)) = (&self.group.records, self.compacting) else { return };
         let mut messages: BTreeMap<Seq, Message> =
             bodies.into_iter().filter_map(|(seq, message)| Some((seq, message.ok()?))).collect();
         messages.retain(|seq, _| self.is_live(*seq));
@@ -82,11 +86,16 @@ impl Replica {
                 "failed to read a quorum queue record; skipping its compaction");
             self.body_index.lock().mark_unreadable(first);
             self.compacting = None;
-            return None;
+            return;
         }
         let compaction = Compaction { first, messages: messages.keys().copied().collect() };
         let payload = |(seq, message)| (encode_body_key(seq, false), Payload::Message(message));
-        Some((compaction, messages.into_iter().map(payload).collect()))
+        let (queue, keyspace, inbox) = (spec.id, self.keyspace, Arc::clone(&cx.inbox));
+        records.relocate(messages.into_iter().map(payload).collect(), move |positions| {
+            let input = RaftEvent::Compacted { compaction, positions };
+            let event = QuorumEvent::Raft { keyspace, input };
+            inbox.post(Batch::single(Command::internal(queue, event)));
+        });
     }
 
     /// Updates the index once the relocated bodies are durable.

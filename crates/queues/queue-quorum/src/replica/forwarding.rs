@@ -5,7 +5,6 @@
 //! stopped.
 
 use model::id::Seq;
-use model::time::Timestamp;
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{Cause, ForwardResult, Forwarder, SourceQueue};
@@ -16,26 +15,6 @@ use super::{LeaderState, Replica};
 use crate::replica_host::ReplicaHost;
 
 impl Replica {
-    /// When the next read, body fetch or dead letter is due for a retry.
-    pub(crate) fn retry_deadline(&self) -> Option<Timestamp> {
-        let leader = self.leader.as_ref()?;
-        let forward_deadline = leader.forwarder.deadline();
-        self.read_retry_at.into_iter().chain(forward_deadline).chain(self.fetch.deadline()).min()
-    }
-
-    /// See [`Forwarder::stalled_since`].
-    pub(crate) fn forwarding_stalled_since(&self) -> Option<Timestamp> {
-        self.leader.as_ref()?.forwarder.stalled_since()
-    }
-
-    /// Clears the retry timers that are due. [`Replica::poll`] then performs the retries.
-    pub(crate) fn expire_retry_timers(&mut self, now: Timestamp) {
-        if self.read_retry_at.is_some_and(|due| due <= now) {
-            self.read_retry_at = None;
-        }
-        self.expire_fetch_timer(now);
-    }
-
     /// Advances body fetches, deliveries and dead-lettering.
     pub(crate) fn poll(&mut self, cx: &mut ShardContext, host: &dyn ReplicaHost, spec: &QueueSpec) {
         self.poll_fetch(cx, host, spec);

@@ -1,0 +1,92 @@
+//! Limits the publishes that a queue has in flight, so that they still fit if a journal becomes full.
+
+use metadata::objects::member::Member;
+use queue_shard::context::ShardContext;
+use queue_shard::forwarder::Admission;
+use queue_shard::rpc::proxy::QueueProxy;
+use runtime::memory::Reservation;
+
+use crate::replica_host::ReplicaHost;
+
+/// A queue may always have this fraction of the node's send budget in flight.
+const MIN_WINDOW_DIVISOR: u64 = 128;
+/// On a full journal, forwarded messages may use this fraction of the send budget.
+const FULL_JOURNAL_WINDOW_DIVISOR: u64 = 8;
+
+/// Derives the send window of a queue's client from [`ReplicaHost::send_budget`] and from the disk
+/// space of the members.
+#[derive(Debug)]
+pub(super) struct SendLimit {
+    /// This queue's part of the send budget.
+    in_flight: Reservation,
+    /// Paces forwarded messages while a member has a full journal.
+    admission: Option<Box<Admission>>,
+}
+
+impl SendLimit {
+    pub(super) fn new(host: &dyn ReplicaHost) -> Self {
+        Self { in_flight: host.send_budget().charge(0), admission: None }
+    }
+
+    /// Sets the window for the commands that have never been sent.
+    pub(super) fn apply(
+        &mut self,
+        cx: &ShardContext,
+        host: &dyn ReplicaHost,
+        proxy: &mut QueueProxy,
+    ) {
+        let window = if lacks_space(host, proxy.spec.placement.members()) {
+            restart_publish_timeout(cx, host, proxy);
+            self.window_on_full_journal(cx, proxy)
+        } else {
+            self.admission = None;
+            // Taking half of what the others leave gives busy queues equal shares.
+            let budget = self.in_flight.pool();
+            let others = budget.used().saturating_sub(self.in_flight.bytes());
+            let share = budget.capacity().saturating_sub(others) / 2;
+            share.max(budget.capacity() / MIN_WINDOW_DIVISOR)
+        };
+        proxy.client.set_send_window(usize::try_from(window).unwrap_or(usize::MAX));
+    }
+
+    /// Holds all publishes, unless the queue's consumers are waiting for forwarded messages. Only
+    /// by receiving those can they free the space that the source queue takes.
+    fn window_on_full_journal(&mut self, cx: &ShardContext, proxy: &QueueProxy) -> u64 {
+        if !proxy.client.has_unsent_forwarded_message() {
+            return 0;
+        }
+        let budget = self.in_flight.pool();
+        let window = budget.capacity() / FULL_JOURNAL_WINDOW_DIVISOR;
+        let admission = self.admission.get_or_insert_default();
+        let admitted = admission.admit(cx, &[proxy.spec.id], u64::MAX, budget.used() >= window);
+        if admitted.is_ok() { window } else { 0 }
+    }
+
+    /// Charges the batches in flight to the send budget. An unavailable queue is not charged, so
+    /// that it does not slow down the others.
+    pub(super) fn charge(&mut self, cx: &ShardContext, proxy: &QueueProxy) {
+        let is_available = proxy.client.is_available(cx.now);
+        self.in_flight.resize(if is_available { proxy.client.in_flight_bytes() as u64 } else { 0 });
+    }
+}
+
+/// Lets publishes wait for disk space as long as their publishers are blocked.
+pub(super) fn restart_publish_timeout(
+    cx: &ShardContext,
+    host: &dyn ReplicaHost,
+    proxy: &mut QueueProxy,
+) {
+    if cx.cluster.has_alarm() && lacks_space(host, proxy.spec.placement.members()) {
+        proxy.client.on_disk_full(cx.now);
+    }
+}
+
+/// Whether a member that a publish would reach, or that it needs for a majority, has a full journal.
+fn lacks_space(host: &dyn ReplicaHost, members: &[Member]) -> bool {
+    let full = host.full_journals();
+    let is_connected = |member: &&Member| host.boot_of(member.node).is_some();
+    let mut full_members = members.iter().filter(|member| full.contains(&member.node));
+    full_members.clone().next().is_some()
+        && (full_members.any(|member| is_connected(&member))
+            || members.iter().filter(is_connected).count() * 2 <= members.len())
+}
