@@ -86,8 +86,6 @@ impl RpcQueue for RemoteQueue {
         &mut self.proxy
     }
 
-    fn on_forward_deferred(&mut self, _: Timestamp) {}
-
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match op {
             QueueOp::Configure(spec) => {

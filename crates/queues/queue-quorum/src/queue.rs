@@ -15,8 +15,8 @@ use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
-use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::{CommandRequest, QueueCommand};
+use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::command::CommandRequest;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
@@ -442,13 +442,6 @@ impl RpcQueue for QuorumQueue {
 
     fn proxy(&mut self) -> &mut QueueProxy {
         &mut self.proxy
-    }
-
-    fn on_forward_deferred(&mut self, now: Timestamp) {
-        // Wakes a hibernating group, which elects a leader only for a pending command.
-        if self.proxy.client.leader().is_none() && !self.proxy.client.needs_leader() {
-            self.proxy.client.submit(now, QueueCommand::Noop, Waiter::None);
-        }
     }
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {

@@ -175,10 +175,6 @@ impl RpcQueue for StreamQueue {
         self.group.proxy()
     }
 
-    fn on_forward_deferred(&mut self, now: Timestamp) {
-        self.group.on_forward_deferred(now);
-    }
-
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
         match op {

@@ -28,7 +28,7 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
@@ -45,6 +45,7 @@ use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::rpc::local_consumer::LocalConsumer;
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::{QueueEvent, QueueResponse, Reply};
+use crate::spec::QueueSpec;
 
 const MAX_BATCH_COMMANDS: usize = 4096;
 
@@ -53,10 +54,10 @@ const MAX_BATCH_COMMANDS: usize = 4096;
 const MAX_RECEIVED_RANGES: usize = 1 << 16;
 
 /// In-flight commands are resent after this long without a response.
-const RESEND_TIMEOUT_MS: u64 = 5000;
+const RESEND_TIMEOUT: Millis = Millis(5000);
 /// How long to wait for a leader to announce itself before using the *hint*, the leader that the
 /// local replica reports.
-const LEADER_HINT_DELAY_MS: u64 = 1000;
+const LEADER_HINT_DELAY: Millis = Millis(1000);
 
 /// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,23 +151,19 @@ pub struct QueueClient {
     after_deletion: Vec<PendingCommand>,
     refused: u64,
     /// Only a single command may exceed this size.
-    pub(crate) max_batch_bytes: usize,
+    max_batch_bytes: usize,
     /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
-    pub(crate) is_temporary: bool,
+    is_temporary: bool,
 }
 
 impl QueueClient {
-    /// Creates an idle client. Its first command will be preceded by [`QueueCommand::Hello`].
-    pub(super) fn new(
-        queue: QueueId,
-        local_boot: NodeBoot,
-        failover: Failover,
-        leader: Option<Leader>,
-    ) -> Self {
+    /// Creates an idle client without a leader. Its first command will be preceded by
+    /// [`QueueCommand::Hello`].
+    pub(super) fn new(spec: &QueueSpec, local_boot: NodeBoot, failover: Failover) -> Self {
         Self {
-            queue,
+            queue: spec.id,
             local_boot,
-            leader: leader.map_or(KnownLeader::None, KnownLeader::Confirmed),
+            leader: KnownLeader::None,
             failover,
             skip_to: None,
             first_unsent: 0,
@@ -179,8 +176,8 @@ impl QueueClient {
             disk_full_at: Timestamp(0),
             after_deletion: Vec::new(),
             refused: 0,
-            max_batch_bytes: command::TARGET_ENTRY_BYTES,
-            is_temporary: false,
+            max_batch_bytes: command::target_entry_bytes(&spec.settings),
+            is_temporary: !spec.durable,
         }
     }
 
@@ -253,7 +250,7 @@ impl QueueClient {
     /// Whether a command has been waiting for longer than the resend timeout.
     pub fn is_backlogged(&self, now: Timestamp) -> bool {
         let oldest = self.resend_buffer.pending().next();
-        oldest.is_some_and(|pending| now.0 >= pending.submitted_at.0 + RESEND_TIMEOUT_MS)
+        oldest.is_some_and(|pending| now >= pending.submitted_at + RESEND_TIMEOUT)
     }
 
     /// The connection of each pending publish.
@@ -365,7 +362,7 @@ impl QueueClient {
 
     /// The part of a leader change that all failover policies share. The pending commands are resent
     /// to the new leader in order, followed by an `Attach`.
-    fn switch_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
+    pub(super) fn switch_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
         let (previous, was_hinted) = (self.leader(), matches!(self.leader, KnownLeader::Hinted(_)));
         self.leader = leader.map_or(KnownLeader::None, KnownLeader::Confirmed);
         if leader == previous {
@@ -410,13 +407,11 @@ impl QueueClient {
         if self.resend_buffer.len() == 0 {
             return None;
         }
-        match (self.leader(), self.failover.hint()) {
-            (Some(_), _) => Some(Timestamp(self.last_progress.0 + RESEND_TIMEOUT_MS)),
-            (None, Some((_, hinted_at))) => {
-                Some(Timestamp(self.last_progress.0.max(hinted_at.0) + LEADER_HINT_DELAY_MS))
-            }
-            (None, None) => None,
+        if self.leader().is_some() {
+            return Some(self.last_progress + RESEND_TIMEOUT);
         }
+        let (_, hinted_at) = self.failover.hint()?;
+        Some(self.last_progress.max(hinted_at) + LEADER_HINT_DELAY)
     }
 
     /// Submits the deferred requests that are due. Recovers from lost messages after the deadline,

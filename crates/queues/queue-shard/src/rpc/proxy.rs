@@ -8,7 +8,7 @@ use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
 use crate::rpc::client::failover::Failover;
 use crate::rpc::client::{Leader, QueueClient, Waiter};
-use crate::rpc::command::{self, QueueCommand};
+use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::transport::QueueTransport;
 use crate::spec::QueueSpec;
@@ -61,10 +61,9 @@ pub struct QueueProxy {
 impl QueueProxy {
     /// Creates a proxy with the failover policy that suits the queue's placement.
     pub fn new(spec: QueueSpec, local: NodeBoot, leader: Option<Leader>, now: Timestamp) -> Self {
-        let failover = Failover::for_placement(&spec.placement);
-        let mut client = QueueClient::new(spec.id, local, failover, leader);
-        client.max_batch_bytes = command::target_entry_bytes(&spec.settings);
-        client.is_temporary = !spec.durable;
+        let mut client = QueueClient::new(&spec, local, Failover::for_placement(&spec.placement));
+        // The first leader is not the result of a failover.
+        client.switch_leader(now, leader);
         Self {
             spec,
             client,

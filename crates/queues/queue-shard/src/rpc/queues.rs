@@ -35,9 +35,6 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The proxy through which local connections use the queue.
     fn proxy(&mut self) -> &mut QueueProxy;
 
-    /// Called when a forwarded message stays in its source queue because this queue is unresponsive.
-    fn on_forward_deferred(&mut self, now: Timestamp);
-
     /// Applies an operation, passing those of clients to [`QueueProxy::handle`].
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp);
 
@@ -109,7 +106,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         proxy.used_at = cx.now;
         if enqueue.is_forwarded() && !proxy.client.is_responsive(cx.now) {
             // Leave the message on disk in its source queue instead of buffering it here.
-            queue.on_forward_deferred(cx.now);
+            proxy.client.prompt_election(cx.now);
             return Enqueued::Deferred { bytes };
         }
         if let Some(connection) = publisher.connection.filter(|_| !proxy.was_available) {

@@ -119,6 +119,14 @@ impl QueueClient {
         }
     }
 
+    /// Wakes a hibernating Raft group, which elects a leader only for a pending command.
+    pub(crate) fn prompt_election(&mut self, now: Timestamp) {
+        let is_idle = self.leader().is_none() && self.resend_buffer.len() == 0;
+        if is_idle && matches!(self.failover, Failover::Resend { .. }) {
+            self.submit(now, QueueCommand::Noop, Waiter::None);
+        }
+    }
+
     /// Prepares for the next active node of a journal pair, which has no record of this node's
     /// consumers.
     ///

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use client_api::mailbox::Mailbox;
 use client_api::request::Flow;
 use model::message::Message;
+use queue_core::settings::{Semantics, Settings};
 use runtime::memory::Pool;
 use tokio::sync::oneshot;
 
@@ -14,6 +15,7 @@ use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
 use crate::rpc::command::PublishedMessage;
+use crate::spec::Placement;
 
 const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const LEADER: Leader = Leader { node: NodeId(2), term: 3 };
@@ -33,7 +35,18 @@ fn next_leader_response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
 }
 
 fn new_client() -> QueueClient {
-    QueueClient::new(QueueId(9), LOCAL, Failover::Resend { hint: None }, Some(LEADER))
+    let spec = QueueSpec {
+        id: QueueId(9),
+        vhost: "/".into(),
+        name: "q".into(),
+        durable: true,
+        settings: Settings::new(Semantics::Quorum).into(),
+        dead_letter: None,
+        placement: Placement::Quorum { members: Vec::new(), initial_leader: None },
+    };
+    let mut client = QueueClient::new(&spec, LOCAL, Failover::for_placement(&spec.placement));
+    client.switch_leader(NOW, Some(LEADER));
+    client
 }
 
 /// A client and the mailbox of one connection.
@@ -255,7 +268,7 @@ fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     assert_eq!(fixture.client.next_batch(), None, "resent only once");
     // A response proves that the leader was ready, so nothing is resent.
     fixture.set_leader(at(21_500), None);
-    fixture.client.tick(at(21_500 + LEADER_HINT_DELAY_MS));
+    fixture.client.tick(at(21_500 + LEADER_HINT_DELAY.0));
     assert!(fixture.client.next_batch().is_some());
     fixture.receive(next_leader_response(1, Vec::new()));
     fixture.set_leader(at(22_600), Some(NEXT_LEADER));
