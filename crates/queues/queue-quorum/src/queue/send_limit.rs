@@ -1,4 +1,4 @@
-//! Limits the publishes that a queue has in flight, so that they still fit if a journal becomes full.
+//! Limits the publishes in flight, so that they still fit if a journal becomes full.
 
 use metadata::objects::member::Member;
 use queue_shard::context::ShardContext;
@@ -81,7 +81,8 @@ pub(super) fn restart_publish_timeout(
     }
 }
 
-/// Whether a member that a publish would reach, or that it needs for a majority, has a full journal.
+/// Whether a member that a publish would reach, or that it needs for a majority, has a full
+/// journal.
 fn lacks_space(host: &dyn ReplicaHost, members: &[Member]) -> bool {
     let full = host.full_journals();
     let is_connected = |member: &&Member| host.boot_of(member.node).is_some();

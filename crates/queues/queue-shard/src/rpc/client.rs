@@ -13,8 +13,8 @@
 //!
 //! A command stays in `resend_buffer` until the leader reports it as applied. A publish is then
 //! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
-//! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss of
-//! a leader means for the commands and consumers.
+//! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss
+//! of a leader means for the commands and consumers.
 
 pub(super) mod failover;
 pub mod waiter;
@@ -360,8 +360,8 @@ impl QueueClient {
         }
     }
 
-    /// The part of a leader change that all failover policies share. The pending commands are resent
-    /// to the new leader in order, followed by an `Attach`.
+    /// The part of a leader change that all failover policies share. The pending commands are
+    /// resent to the new leader in order, followed by an `Attach`.
     pub(super) fn switch_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
         let (previous, was_hinted) = (self.leader(), matches!(self.leader, KnownLeader::Hinted(_)));
         self.leader = leader.map_or(KnownLeader::None, KnownLeader::Confirmed);

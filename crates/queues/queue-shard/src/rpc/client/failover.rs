@@ -28,11 +28,11 @@ pub(super) const RESUBSCRIPTION_TIME: Millis = Millis(500);
 /// A failover policy, with the state that only this policy needs.
 #[derive(Debug)]
 pub(crate) enum Failover {
-    /// `hint` is the leader that the local replica reports, and when it was first reported.
-    Resend {
-        hint: Option<(Leader, Timestamp)>,
-    },
+    /// For a Raft group. `hint` is the leader that the local replica reports, and since when.
+    Resend { hint: Option<(Leader, Timestamp)> },
+    /// For a journal pair.
     Resubscribe(PairFailover),
+    /// For a queue that only its home node stores.
     Fail,
 }
 
@@ -70,8 +70,8 @@ impl Failover {
 }
 
 impl QueueClient {
-    /// Changes the policy, for a queue that has moved into a journal pair. An unchanged policy keeps
-    /// its state.
+    /// Changes the policy, for a queue that has moved into a journal pair. An unchanged policy
+    /// keeps its state.
     pub(crate) fn set_failover(&mut self, failover: Failover) {
         if discriminant(&failover) != discriminant(&self.failover) {
             self.failover = failover;
@@ -83,7 +83,7 @@ impl QueueClient {
         match self.failover {
             Failover::Resubscribe(_) if leader != self.leader() => {
                 self.fail_requests(outboxes);
-                // Subscriptions must follow the attach, which resets this node's state on the queue.
+                // Subscriptions must follow the attach, which removes this node's consumers.
                 self.switch_leader(now, leader);
                 if leader.is_some() {
                     self.resubscribe(now);
