@@ -24,12 +24,19 @@
 //! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
 //! publishers. One that replaces a member on its own node is kept: it takes the space that its
 //! predecessor frees.
+//!
+//! The `group_view` module names the states of a member and chooses the steps. This one performs
+//! them: `Health` says which voters count, and every wait goes through `poll_until`.
+
+mod group_view;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
+use admin_api::view::raft::RaftRole;
+use futures_util::future::join_all;
 use metadata::command::{Command, MemberRef};
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::node::NodeRole;
@@ -44,9 +51,10 @@ use raft::status::GroupStatus;
 use reconciler_planner::desired::DesiredState;
 use reconciler_planner::plan::plan;
 use reconciler_planner::step::{Action, Step};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use crate::membership_backend::MembershipBackend;
+use self::group_view::{Addition, BeforeRemoval, GroupView, Standing, check_quorum, is_majority};
+use crate::membership_backend::{MembershipBackend, POLL_TIMEOUT};
 use crate::observer::observe;
 
 /// Timeout for committing a Raft membership change.
@@ -56,13 +64,16 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
 /// Timeout for a node to report the replica of a new member.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for asking a node whether its replica is lost or failed. A running node responds
-/// quickly; without a response the replica is assumed to be healthy.
+/// Timeout for asking a node about its replica. A running node responds quickly; without a response
+/// the replica is assumed to be healthy.
 const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long healthy voters may take to reach the commit index.
 const MATCH_TIMEOUT: Duration = Duration::from_secs(2);
 const DAMAGE_ADVICE: &str = "add a member or consume the queue first, or accept the loss of \
                              messages with `leveretctl delete_member --force`";
+
+/// The result of a check or step within a change.
+type StepResult<T = ()> = Result<T, MemberError>;
 
 /// Runs membership changes for locally led queues, one at a time per queue.
 #[derive(Debug)]
@@ -77,6 +88,38 @@ pub struct ChangeExecutor<S> {
 pub enum MemberChange {
     Add,
     Delete { force: bool },
+}
+
+/// Whether a member can vote.
+///
+/// | Decision | Needs | Reason |
+/// |---|---|---|
+/// | Add or remove any member | A connected majority | Rejects a change that cannot commit, without sending probes. |
+/// | Promote or remove a voter | A `Voting` majority afterwards | The new quorum must be able to commit. |
+/// | Refuse a forced shrink | A `Voting` majority | Those members can repair the queue without losing messages. |
+/// | Discard a member without verifying other copies | `Stopped` | Any other member may have the only intact copy of a record. |
+///
+/// Damage is not a level, because a node reports it independently: a member with unreadable records
+/// or a full disk keeps voting. [`ChangeExecutor::needs_replacement`] asks for it, to replace the
+/// member or to avoid it as the next leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Health {
+    /// The member is recorded as lost, or its node reports that the replica is lost or has failed.
+    Stopped,
+    /// The node is not connected. It can return with its data.
+    Disconnected,
+    /// The node is connected and has not reported a stopped replica. This includes the local node,
+    /// which is not asked, and a node that does not respond in time.
+    Voting,
+}
+
+/// The result of one check in [`ChangeExecutor::poll_until`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Done,
+    Pending,
+    /// Pending, and the group must be woken, because a hibernating leader does not replicate.
+    NeedsWake,
 }
 
 /// Exclusive right to change the membership of a queue. Released on drop.
@@ -94,27 +137,19 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Checks the preconditions that depend only on the local metadata.
-    pub(crate) fn validate(
-        &self,
-        id: QueueId,
-        node: NodeId,
-        change: MemberChange,
-    ) -> Result<(), MemberError> {
+    pub(crate) fn validate(&self, id: QueueId, node: NodeId, change: MemberChange) -> StepResult {
         let state = self.backend.state();
         let queue = state.queue_by_id(id).ok_or(MemberError::NotFound)?;
         if !queue.kind.capabilities().raft_group {
             return Err(MemberError::NotQuorumQueue);
         }
-        match (state.node(node), change) {
-            (Some(record), MemberChange::Add) if record.role != NodeRole::Full => {
-                Err(MemberError::Witness)
-            }
-            (None, MemberChange::Add) => Err(MemberError::UnknownNode),
-            (Some(record), MemberChange::Add) if record.lost => Err(MemberError::UnknownNode),
-            (Some(record), MemberChange::Add) if record.maintenance => {
-                Err(MemberError::Maintenance)
-            }
-            _ => Ok(()),
+        match state.node(node) {
+            _ if change != MemberChange::Add => Ok(()),
+            Some(record) if record.role != NodeRole::Full => Err(MemberError::Witness),
+            Some(record) if record.lost => Err(MemberError::UnknownNode),
+            Some(record) if record.maintenance => Err(MemberError::Maintenance),
+            Some(_) => Ok(()),
+            None => Err(MemberError::UnknownNode),
         }
     }
 
@@ -170,7 +205,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         self.delete_member(queue, from, false).await
     }
 
-    fn begin_change(&self, queue: QueueId) -> Result<ChangeGuard<'_>, MemberError> {
+    fn begin_change(&self, queue: QueueId) -> StepResult<ChangeGuard<'_>> {
         let guard = self.try_lock(queue).ok_or(MemberError::ChangeInProgress)?;
         let record = self.queue(queue)?;
         if record.members.iter().any(|member| member.stage == MemberStage::SoleSurvivor) {
@@ -214,13 +249,12 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let queue = self.queue(id)?;
         let newer = self.backend.find_newer_replica(&queue).await;
         if let Ok(Some(node)) | Err(node) = newer {
-            let name = self.backend.state().node(node).map(|node| node.name.to_string());
+            let name = self.backend.state().node_name(node);
             let reason = if newer.is_ok() {
                 "has a more recent log, whose messages would be lost; shrink the queue to that member"
             } else {
                 "has not responded, and may have a more recent log; try again, or stop that node"
             };
-            let name = name.unwrap_or_else(|| node.to_string());
             return Err(MemberError::Failed(format!("the member on node '{name}' {reason}")));
         }
         let (last, committed) =
@@ -233,29 +267,23 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Returns the local member if a forced shrink is allowed, or `None` if it is unnecessary.
-    async fn check_survivor(&self, id: QueueId) -> Result<Option<Member>, MemberError> {
-        let local_id = self.backend.local_id();
+    async fn check_survivor(&self, id: QueueId) -> StepResult<Option<Member>> {
         let queue = self.queue(id)?;
         if self.backend.can_salvage(id) {
             return self.check_lost_survivor(&queue).await.map(Some);
         }
+        let status = self.backend.status(id).ok_or(MemberError::NoLocalMember)?;
+        let view = GroupView { queue, status };
         // The log shows whether the member has data, because its start is recorded only afterwards.
-        let member = queue.member(local_id).filter(|member| member.stage != MemberStage::Lost);
-        let member = member.copied();
-        let status = self.backend.status(id);
-        let (Some(member), Some(status)) = (member, status) else {
+        let Standing::Voter(member) = view.standing(self.backend.local_id()) else {
             return Err(MemberError::NoLocalMember);
         };
-        let view = GroupView { queue, status };
-        let voters: BTreeSet<NodeId> = view.voters().collect();
-        if !voters.contains(&local_id) {
-            return Err(MemberError::NoLocalMember);
-        }
+        let voters = view.voters();
         if voters.len() == 1 && view.queue.members.len() == 1 {
             return Ok(None);
         }
-        let running = self.count_healthy(&view, &voters).await;
-        if running * 2 > voters.len() && !self.is_blocked_by_damage(&view).await {
+        let running = self.count_voting(&view, &voters).await;
+        if is_majority(running, voters.len()) && !self.is_blocked_by_damage(&view).await {
             return Err(MemberError::HasQuorum { running, voters: voters.len() });
         }
         Ok(Some(member))
@@ -265,43 +293,35 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// log to a majority. Match indexes cannot be used, because an elected member reports them only
     /// after its first commit.
     async fn is_blocked_by_damage(&self, view: &GroupView) -> bool {
-        let (id, local_id) = (view.queue.id, self.backend.local_id());
-        let deadline = Instant::now() + MATCH_TIMEOUT;
-        let voters: BTreeSet<NodeId> = view.voters().collect();
-        loop {
+        let (id, voters, last) = (view.queue.id, view.voters(), view.status.last.unwrap_or(0));
+        let is_available = || async {
             let mut current = voters.clone();
             for &node in &voters {
-                if self.backend.is_replica_behind(id, node, view.status.last.unwrap_or(0)).await {
+                let replica = timeout(POLL_TIMEOUT, self.backend.fetch_replica(id, node)).await;
+                if replica.ok().flatten().is_some_and(|replica| replica.last_index < last) {
                     current.remove(&node);
                 }
             }
             let leader = self.backend.status(id).and_then(|status| status.leader);
-            if leader.is_some_and(|leader| leader != local_id)
-                || self.count_healthy(view, &current).await * 2 > voters.len()
-            {
-                return false;
-            }
-            if Instant::now() > deadline {
-                return self.backend.verify_replica(id).await.is_err();
-            }
-            self.backend.wake(id).await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+            let can_commit = leader.is_some_and(|leader| leader != self.backend.local_id())
+                || is_majority(self.count_voting(view, &current).await, voters.len());
+            Ok(if can_commit { Progress::Done } else { Progress::NeedsWake })
+        };
+        self.poll_until(id, Some(MATCH_TIMEOUT), is_available).await.is_err()
+            && self.backend.verify_replica(id).await.is_err()
     }
 
-    async fn check_lost_survivor(&self, queue: &Queue) -> Result<Member, MemberError> {
+    /// Returns the local member, whose replica is lost, unless the others are a voting majority.
+    async fn check_lost_survivor(&self, queue: &Queue) -> StepResult<Member> {
         let local = queue.member(self.backend.local_id()).ok_or(MemberError::NoLocalMember)?;
-        let (mut running, mut voters) = (0, 0);
-        for node in self.voters(queue).await {
-            let is_running = node != local.node
-                && queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost)
-                && self.backend.is_up(node)
-                && !self.backend.is_replica_unhealthy(queue.id, node).await;
-            running += usize::from(is_running);
-            voters += 1;
+        let (voters, mut running) = (self.voters(queue).await, 0);
+        for &node in &voters {
+            if node != local.node && queue.member(node).is_some() {
+                running += usize::from(self.health(queue, node).await == Health::Voting);
+            }
         }
-        if running * 2 > voters {
-            return Err(MemberError::HasQuorum { running, voters });
+        if is_majority(running, voters.len()) {
+            return Err(MemberError::HasQuorum { running, voters: voters.len() });
         }
         Ok(*local)
     }
@@ -320,16 +340,15 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
         let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while !self.leader_status(id).is_ok_and(|status| status.members.len() == 1) {
-            if Instant::now() > deadline {
-                return Err(MemberError::TimedOut);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        let is_shrunk = || async {
+            let leads_alone = self.leader_status(id).is_ok_and(|status| status.members.len() == 1);
+            Ok(if leads_alone { Progress::Done } else { Progress::Pending })
+        };
+        self.poll_until(id, Some(CHANGE_TIMEOUT), is_shrunk).await?;
         Ok(MemberChangeOutcome { changed: true, size: 1 })
     }
 
+    /// Gives `node` a working voter. In a relocation, `outgoing` is the node that it replaces.
     async fn add_member(
         &self,
         id: QueueId,
@@ -338,22 +357,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     ) -> MemberChangeResult {
         self.validate(id, node, MemberChange::Add)?;
         let view = self.leader_view(id)?;
-        let lost = self.find_lost_member(&view, node).await;
-        let is_recorded = view.queue.member(node).is_some();
-        if view.is_voter(node) && is_recorded && lost.is_none() {
+        let is_damaged = view.has_log(node) && self.needs_replacement(id, node).await;
+        let addition = view.plan_addition(node, is_damaged);
+        if addition == Addition::Unneeded {
             return Ok(MemberChangeOutcome { changed: false, size: view.queue.members.len() });
         }
-        if !self.backend.is_up(node) {
-            return Err(MemberError::NodeNotRunning);
-        }
-        self.check_majority(&view)?;
-        if view.status.is_changing {
-            return Err(MemberError::ChangeInProgress);
-        }
-        if lost.is_some_and(|member| member.stage != MemberStage::Lost)
-            && !self.backend.is_replica_unhealthy(id, node).await
+        self.check_up(node)?;
+        view.check_connected(|voter| self.backend.is_up(voter))?;
+        view.check_settled()?;
+        if matches!(addition, Addition::ReplaceDamaged(_))
+            && self.health(&view.queue, node).await != Health::Stopped
         {
-            // A damaged member that still runs may have the only intact copy of other records.
             self.wait_for_other_voters(id, node).await?;
             self.backend.verify_replica(id).await.map_err(|error| {
                 MemberError::Failed(format!("failed to read the leader's replica: {error}"))
@@ -361,101 +375,54 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             // Reading a long queue takes time.
             self.wait_for_other_voters(id, node).await?;
         }
-        let previous = self.previous_incarnations(&view, node);
-        for replaced in previous.iter().copied().chain(lost.map(|_| node)) {
+        let previous = view.previous_incarnations(&self.backend.state(), node);
+        for &replaced in &previous {
             self.check_removal(&view, replaced, false).await?;
         }
-        if let Some(lost) = lost {
+        if let Addition::ReplaceLost(lost) | Addition::ReplaceDamaged(lost) = addition {
+            self.check_removal(&view, node, false).await?;
             // Record the loss first so that the next leader knows a replacement is needed.
             let command = Command::MemberLost(MemberRef::new(id, &lost));
             self.backend.submit(command).await.map_err(unavailable_error)?;
         }
+        // The record may just have changed.
+        let view = GroupView { queue: self.queue(id)?, status: view.status };
         let (member, is_new) = self.ensure_record(&view, node, outgoing).await?;
-        let result = match self.delete_members(id, &previous).await {
-            Ok(()) => self.promote(id, &member).await,
-            Err(error) => Err(error),
-        };
-        match result {
-            Ok(()) => {
-                let queue = self.queue(id)?;
-                tracing::info!(
-                    queue = %queue.name, vhost = %queue.vhost,
-                    node = %self.backend.state().node_name(node), members = queue.members.len(),
-                    "added quorum queue member"
-                );
-                Ok(MemberChangeOutcome { changed: true, size: queue.members.len() })
+        if let Err(error) = self.promote(id, &member, &previous).await {
+            // After a timeout the change may still commit, so it is left to the reconciler. That
+            // also retries an addition that it has resumed, unless it does not fit.
+            let may_roll_back = error != MemberError::TimedOut && member.is_addition;
+            if may_roll_back && (is_new || self.backend.has_disk_alarm(node)) {
+                self.roll_back_add(id, &member).await;
             }
-            // The change may still commit, so leave it to the reconciler.
-            Err(MemberError::TimedOut) => Err(MemberError::TimedOut),
-            Err(error) => {
-                // The reconciler retries an addition that it has resumed, unless it does not fit.
-                if member.is_addition && (is_new || self.backend.has_disk_alarm(node)) {
-                    self.roll_back_add(id, &member).await;
-                }
-                Err(error)
-            }
+            return Err(error);
         }
+        let queue = self.queue(id)?;
+        tracing::info!(
+            queue = %queue.name, vhost = %queue.vhost,
+            node = %self.backend.state().node_name(node), members = queue.members.len(),
+            "added quorum queue member"
+        );
+        Ok(MemberChangeOutcome { changed: true, size: queue.members.len() })
     }
 
     /// Waits until a majority of the voters, not counting `node`, has every committed entry. Fails
     /// while another member is being added or replaced.
-    async fn wait_for_other_voters(&self, id: QueueId, node: NodeId) -> Result<(), MemberError> {
-        let (local_id, committed) = (self.backend.local_id(), self.leader_status(id)?.committed);
+    async fn wait_for_other_voters(&self, id: QueueId, node: NodeId) -> StepResult {
+        let committed = self.leader_status(id)?.committed;
+        // No probes are sent after the deadline, so it is checked here.
         let deadline = Instant::now() + MATCH_TIMEOUT;
-        loop {
+        let has_majority = || async {
             let view = self.leader_view(id)?;
-            let is_pending = |member: &Member| {
-                member.stage == MemberStage::Lost
-                    || member.stage == MemberStage::Unstarted && !view.is_voter(member.node)
-            };
-            if view.queue.members.iter().any(is_pending) || Instant::now() > deadline {
+            if view.has_pending_member() || Instant::now() > deadline {
                 return Err(MemberError::NotStable);
             }
-            let current: BTreeSet<NodeId> = view
-                .status
-                .members
-                .iter()
-                .filter(|peer| peer.is_voter && peer.node != node)
-                .filter(|peer| peer.node == local_id || peer.matched >= committed)
-                .map(|peer| peer.node)
-                .collect();
-            let running = self.count_healthy(&view, &current).await;
-            if running * 2 > view.voters().count() {
-                return Ok(());
-            }
-            self.backend.wake(id).await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns the member on `node` if it must be replaced. A member of a new queue votes and has
-    /// records before it is recorded as started, which never happens if it cannot catch up.
-    async fn find_lost_member(&self, view: &GroupView, node: NodeId) -> Option<Member> {
-        let member = view.queue.member(node).copied()?;
-        let has_records = match member.stage {
-            MemberStage::Lost => return Some(member),
-            MemberStage::Started | MemberStage::Initial => view.contains(node),
-            MemberStage::Unstarted => view.is_voter(node),
-            MemberStage::SoleSurvivor => false,
+            let mut others = view.voters_with(committed);
+            others.remove(&node);
+            let is_safe = is_majority(self.count_voting(&view, &others).await, view.voters().len());
+            Ok(if is_safe { Progress::Done } else { Progress::NeedsWake })
         };
-        (has_records && self.backend.is_replica_lost(view.queue.id, node).await).then_some(member)
-    }
-
-    /// Returns the members that belong to previous incarnations of `node`.
-    fn previous_incarnations(&self, view: &GroupView, node: NodeId) -> Vec<NodeId> {
-        let state = self.backend.state();
-        let name = state.node(node).map(|node| &node.name);
-        let is_previous = |member: &NodeId| {
-            state.node(*member).is_some_and(|record| record.lost && Some(&record.name) == name)
-        };
-        view.queue.nodes().filter(is_previous).collect()
-    }
-
-    async fn delete_members(&self, id: QueueId, previous: &[NodeId]) -> Result<(), MemberError> {
-        for member in previous {
-            self.delete_member(id, *member, false).await?;
-        }
-        Ok(())
+        self.poll_until(id, None, has_majority).await
     }
 
     /// Records an unstarted member on `node` unless a usable record exists. Returns the record and
@@ -465,24 +432,18 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         view: &GroupView,
         node: NodeId,
         outgoing: Option<NodeId>,
-    ) -> Result<(Member, bool), MemberError> {
+    ) -> StepResult<(Member, bool)> {
         let id = view.queue.id;
-        // Reload the queue: the caller may just have recorded the member as lost.
-        let queue = self.queue(id)?;
-        match queue.member(node) {
+        match view.standing(node) {
+            Standing::Recorded(member) | Standing::Learner(member) | Standing::Voter(member) => {
+                return Ok((member, false));
+            }
             // The new member must not start while the group contains the old member on this node.
-            Some(member) if member.stage == MemberStage::Lost && view.contains(node) => {
+            Standing::Lost(_) | Standing::Unrecorded if view.contains(node) => {
                 self.remove_from_group(id, node).await?;
             }
-            Some(member) if member.stage == MemberStage::Lost => {}
-            Some(member) if member.stage != MemberStage::Started || view.contains(node) => {
-                return Ok((*member, false));
-            }
-            // Stale record of a member that was already removed from the group.
-            Some(member) => self.remove_record(id, member).await?,
-            // The record was removed, but the member is still in the group.
-            None if view.contains(node) => self.remove_from_group(id, node).await?,
-            None => {}
+            Standing::Removed(member) => self.remove_record(id, &member).await?,
+            Standing::Lost(_) | Standing::Unrecorded | Standing::Absent => {}
         }
         let add = match outgoing {
             None => Command::AddMember { queue: id, node: node.0 },
@@ -493,9 +454,13 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         member.map(|member| (member, true)).ok_or(MemberError::NotFound)
     }
 
-    /// Adds a recorded member as a learner, waits for it to catch up, records it as started and
-    /// promotes it. An addition fails if its node has a disk alarm during the copy.
-    async fn promote(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
+    /// Takes a recorded member to [`Standing::Voter`]: deletes the members of its node's `previous`
+    /// incarnations, adds it as a learner, waits for it to catch up, records it as started and
+    /// promotes it.
+    async fn promote(&self, id: QueueId, member: &Member, previous: &[NodeId]) -> StepResult {
+        for &replaced in previous {
+            self.delete_member(id, replaced, false).await?;
+        }
         let node = member.node;
         self.wait_for_replica(id, member, 0).await?;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
@@ -503,7 +468,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         // Includes the entry that added the learner, so that an empty replica never qualifies.
         let target_index = self.leader_status(id)?.last;
-        self.wait_for_catch_up(id, node, target_index, member.is_addition).await?;
+        self.wait_for_catch_up(id, member, target_index).await?;
         // The match index does not show which replica acknowledged the entries: the node may have
         // restarted with outdated metadata, or another leader may have added the learner.
         self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;
@@ -524,82 +489,99 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Err(MemberError::ChangeInProgress);
         }
         // Check again after the wait: an unavailable voter would only increase the quorum size.
-        if !self.backend.is_up(node) {
-            return Err(MemberError::NodeNotRunning);
-        }
+        self.check_up(node)?;
         let view = self.leader_view(id)?;
-        let voters: BTreeSet<NodeId> = view.voters().chain([node]).collect();
-        let running = self.count_healthy(&view, &voters).await;
-        if running * 2 <= voters.len() {
-            return Err(MemberError::NoQuorum { running, voters: voters.len() });
-        }
+        let mut voters = view.voters();
+        voters.insert(node);
+        check_quorum(self.count_voting(&view, &voters).await, voters.len())?;
         self.commit_change(id, MembershipChange::Promote(node)).await
     }
 
     /// Waits until the node of `member` reports that it runs this member's replica, with a log that
     /// reaches `index`. On timeout the learner is removed, so that the next attempt does not rely on
     /// what another replica acknowledged.
-    async fn wait_for_replica(
-        &self,
-        id: QueueId,
-        member: &Member,
-        index: u64,
-    ) -> Result<(), MemberError> {
+    async fn wait_for_replica(&self, id: QueueId, member: &Member, index: u64) -> StepResult {
         let node = member.node;
-        let deadline = Instant::now() + REPLICA_TIMEOUT;
-        while self.backend.fetch_last_index(id, member).await.is_none_or(|last| last < index) {
-            let view = self.leader_view(id)?;
-            if !self.backend.is_up(node) {
-                return Err(MemberError::NodeNotRunning);
+        let has_replica = || async {
+            let replica = self.backend.fetch_replica(id, node).await;
+            let replica = replica.filter(|replica| replica.keyspace == Some(member.keyspace.0));
+            if replica.is_some_and(|replica| replica.last_index >= index) {
+                return Ok(Progress::Done);
             }
-            if Instant::now() > deadline {
-                if view.contains(node) && !view.is_voter(node) {
-                    self.remove_from_group(id, node).await?;
-                }
-                return Err(MemberError::Failed(format!(
-                    "node {} does not run the new member; check that it is ready and try again",
-                    self.backend.state().node_name(node)
-                )));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Give up if this node no longer leads.
+            self.leader_view(id)?;
+            self.check_up(node)?;
+            Ok(Progress::Pending)
+        };
+        let result = self.poll_until(id, Some(REPLICA_TIMEOUT), has_replica).await;
+        if result != Err(MemberError::TimedOut) {
+            return result;
         }
-        Ok(())
+        let view = self.leader_view(id)?;
+        if view.contains(node) && !view.is_voter(node) {
+            self.remove_from_group(id, node).await?;
+        }
+        Err(MemberError::Failed(format!(
+            "node {} does not run the new member; check that it is ready and try again",
+            self.backend.state().node_name(node)
+        )))
     }
 
+    /// Waits until the learner has acknowledged the entries up to `index`. An addition fails if its
+    /// node has a disk alarm meanwhile.
     async fn wait_for_catch_up(
         &self,
         id: QueueId,
-        node: NodeId,
-        target_index: Option<u64>,
-        needs_space: bool,
-    ) -> Result<(), MemberError> {
-        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-        loop {
+        member: &Member,
+        index: Option<u64>,
+    ) -> StepResult {
+        let node = member.node;
+        let is_caught_up = || async {
             let status = self.leader_status(id)?;
-            let member = status.members.iter().find(|peer| peer.node == node);
+            let learner = status.members.iter().find(|peer| peer.node == node);
             // The learner may have been removed concurrently.
-            let member = member.ok_or(MemberError::ChangeInProgress)?;
+            let matched = learner.ok_or(MemberError::ChangeInProgress)?.matched;
             if self.queue(id)?.member(node).is_some_and(|record| record.stage == MemberStage::Lost)
             {
                 return Err(MemberError::Failed("the new member has lost its data".into()));
             }
-            if needs_space && self.backend.has_disk_alarm(node) {
+            if member.is_addition && self.backend.has_disk_alarm(node) {
                 return Err(MemberError::Failed(format!(
                     "node {} has a disk alarm; free disk space there or choose another node",
                     self.backend.state().node_name(node)
                 )));
             }
-            if member.matched.is_some() && member.matched >= target_index {
+            if matched.is_some() && matched >= index {
+                return Ok(Progress::Done);
+            }
+            self.check_up(node)?;
+            // Learners do not probe for a leader, so nothing else would wake it.
+            Ok(if status.is_hibernating { Progress::NeedsWake } else { Progress::Pending })
+        };
+        self.poll_until(id, Some(CATCH_UP_TIMEOUT), is_caught_up).await
+    }
+
+    /// Repeats `check` until it is done or fails. Leadership, the group and its nodes can change
+    /// between the calls, so each call must observe them again.
+    ///
+    /// Fails with `TimedOut` if a check ends after `limit` without being done. Without a limit,
+    /// `check` must end the wait itself.
+    async fn poll_until<F: Future<Output = StepResult<Progress>>>(
+        &self,
+        id: QueueId,
+        limit: Option<Duration>,
+        check: impl Fn() -> F,
+    ) -> StepResult {
+        let deadline = limit.map(|limit| Instant::now() + limit);
+        loop {
+            let progress = check().await?;
+            if progress == Progress::Done {
                 return Ok(());
             }
-            if !self.backend.is_up(node) {
-                return Err(MemberError::NodeNotRunning);
-            }
-            if Instant::now() > deadline {
+            if deadline.is_some_and(|deadline| Instant::now() > deadline) {
                 return Err(MemberError::TimedOut);
             }
-            if status.is_hibernating {
-                // A hibernating leader does not replicate, and learners do not probe for a leader.
+            if progress == Progress::NeedsWake {
                 self.backend.wake(id).await;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -628,6 +610,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
+    /// Takes the member on `node` to [`Standing::Absent`].
     async fn delete_member(&self, id: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
         self.validate(id, node, MemberChange::Delete { force })?;
         let view = self.leader_view(id)?;
@@ -635,14 +618,15 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let is_member = view.contains(node);
         if is_member {
             self.check_removal(&view, node, force).await?;
-            if view.status.is_changing {
-                return Err(MemberError::ChangeInProgress);
-            }
-            if node == self.backend.local_id() && view.is_voter(node) {
+            view.check_settled()?;
+            let step = view.plan_removal(&self.backend.state(), node, force);
+            if step == BeforeRemoval::TransferLeadership {
                 self.transfer_leadership(&view, force).await?;
                 return Err(MemberError::NotLeader);
             }
-            if !force && self.may_have_intact_copy(&view, node).await {
+            if step == BeforeRemoval::VerifyLeader
+                && self.prompt_health(&view.queue, node).await != Health::Stopped
+            {
                 self.backend.verify_replica(id).await.map_err(|error| {
                     MemberError::Failed(format!(
                         "the member may have the only intact copy of some messages, because the \
@@ -683,70 +667,70 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         Ok(MemberChangeOutcome { changed, size: queue.members.len() })
     }
 
-    /// Returns whether `node` is a voter that is not known to be lost or failed. A stopped node
-    /// counts, because it can return.
-    async fn may_have_intact_copy(&self, view: &GroupView, node: NodeId) -> bool {
-        let is_recorded = self.backend.state().node(node).is_some_and(|record| !record.lost)
-            && view.queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost);
-        if !is_recorded || !view.is_voter(node) {
-            return false;
-        }
-        !self.backend.is_up(node) || self.count_healthy(view, &BTreeSet::from([node])).await > 0
-    }
-
-    /// Returns whether `node` promptly reports that its replica needs to be replaced.
-    pub(crate) async fn is_known_damaged(&self, id: QueueId, node: NodeId) -> bool {
-        let probe = self.backend.is_replica_lost(id, node);
-        tokio::time::timeout(HEALTH_PROBE_TIMEOUT, probe).await == Ok(true)
-    }
-
-    /// Checks that a majority of the voters is reachable.
-    fn check_majority(&self, view: &GroupView) -> Result<(), MemberError> {
-        let voters = view.voters().count();
-        let running = view.voters().filter(|voter| self.backend.is_up(*voter)).count();
-        if running * 2 > voters { Ok(()) } else { Err(MemberError::NoQuorum { running, voters }) }
-    }
-
     /// Checks that the group stays available without the member on `node`.
-    async fn check_removal(
-        &self,
-        view: &GroupView,
-        node: NodeId,
-        force: bool,
-    ) -> Result<(), MemberError> {
-        let remaining: BTreeSet<NodeId> = view.voters().filter(|voter| *voter != node).collect();
+    async fn check_removal(&self, view: &GroupView, node: NodeId, force: bool) -> StepResult {
+        let mut remaining = view.voters();
+        let is_voter = remaining.remove(&node);
         if remaining.is_empty() {
             return Err(MemberError::LastMember);
         }
-        self.check_majority(view)?;
-        if !view.is_voter(node) || force {
+        view.check_connected(|voter| self.backend.is_up(voter))?;
+        if !is_voter || force {
             return Ok(());
         }
-        let running = self.count_healthy(view, &remaining).await;
-        if running * 2 <= remaining.len() {
+        let running = self.count_voting(view, &remaining).await;
+        if !is_majority(running, remaining.len()) {
             return Err(MemberError::WouldLoseQuorum { running, voters: remaining.len() });
         }
         Ok(())
     }
 
-    /// Counts the `voters` that can vote: the node is reachable and its replica is neither lost nor
-    /// failed.
-    async fn count_healthy(&self, view: &GroupView, voters: &BTreeSet<NodeId>) -> usize {
-        let id = view.queue.id;
-        let is_recorded_lost = |node: NodeId| {
-            let member = view.queue.member(node);
-            member.is_some_and(|member| member.stage == MemberStage::Lost)
-        };
-        let up = voters.iter().copied().filter(|node| self.backend.is_up(*node));
-        let probes = up.filter(|node| !is_recorded_lost(*node)).map(|node| {
-            tokio::time::timeout(HEALTH_PROBE_TIMEOUT, self.backend.is_replica_unhealthy(id, node))
-        });
-        let results = futures_util::future::join_all(probes).await;
-        results.into_iter().filter(|unhealthy| !matches!(unhealthy, Ok(true))).count()
+    fn check_up(&self, node: NodeId) -> StepResult {
+        if self.backend.is_up(node) { Ok(()) } else { Err(MemberError::NodeNotRunning) }
+    }
+
+    /// Returns the health of the member on `node`. Asks that node unless the answer is known.
+    async fn health(&self, queue: &Queue, node: NodeId) -> Health {
+        if queue.member(node).is_some_and(|member| member.stage == MemberStage::Lost) {
+            return Health::Stopped;
+        }
+        if !self.backend.is_up(node) {
+            return Health::Disconnected;
+        }
+        match self.backend.fetch_replica(queue.id, node).await.map(|replica| replica.role) {
+            Some(RaftRole::Lost | RaftRole::Failed) => Health::Stopped,
+            Some(RaftRole::Leader | RaftRole::Follower | RaftRole::Learner) | None => {
+                Health::Voting
+            }
+        }
+    }
+
+    /// Like [`Self::health`], but waits at most [`HEALTH_PROBE_TIMEOUT`].
+    async fn prompt_health(&self, queue: &Queue, node: NodeId) -> Health {
+        timeout(HEALTH_PROBE_TIMEOUT, self.health(queue, node)).await.unwrap_or(Health::Voting)
+    }
+
+    /// Counts the `nodes` that are [`Health::Voting`]. Asks them concurrently.
+    async fn count_voting(&self, view: &GroupView, nodes: &BTreeSet<NodeId>) -> usize {
+        let probes = nodes.iter().copied().map(|node| self.prompt_health(&view.queue, node));
+        let results = join_all(probes).await;
+        results.into_iter().filter(|health| *health == Health::Voting).count()
+    }
+
+    /// Returns whether `node` reports that its replica must be replaced, because it has lost data
+    /// or cannot catch up on a full disk.
+    async fn needs_replacement(&self, id: QueueId, node: NodeId) -> bool {
+        let replica = self.backend.fetch_replica(id, node).await;
+        replica.is_some_and(|replica| replica.needs_replacement())
+    }
+
+    /// Like [`Self::needs_replacement`], but waits at most [`HEALTH_PROBE_TIMEOUT`].
+    pub(crate) async fn is_known_damaged(&self, id: QueueId, node: NodeId) -> bool {
+        timeout(HEALTH_PROBE_TIMEOUT, self.needs_replacement(id, node)).await == Ok(true)
     }
 
     /// Removes a member from the Raft group if that is safe. The member record is not changed.
-    async fn remove_from_group(&self, id: QueueId, node: NodeId) -> Result<(), MemberError> {
+    async fn remove_from_group(&self, id: QueueId, node: NodeId) -> StepResult {
         let view = self.leader_view(id)?;
         self.check_removal(&view, node, false).await?;
         self.commit_change(id, MembershipChange::Remove(node)).await
@@ -755,11 +739,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// Transfers leadership to the reachable voter with the longest log, preferring nodes that are
     /// not in maintenance mode. A damaged voter would hand leadership back, so it is chosen only
     /// with `force`, and only if there is no other.
-    pub async fn transfer_leadership(
-        &self,
-        view: &GroupView,
-        force: bool,
-    ) -> Result<(), MemberError> {
+    pub(crate) async fn transfer_leadership(&self, view: &GroupView, force: bool) -> StepResult {
         let state = self.backend.state();
         let local_id = self.backend.local_id();
         let mut candidates = Vec::new();
@@ -786,13 +766,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         transfer.await.map_err(|error| MemberError::Failed(error.to_string().replace(&id, &name)))
     }
 
-    async fn commit_change(
-        &self,
-        id: QueueId,
-        change: MembershipChange,
-    ) -> Result<(), MemberError> {
+    async fn commit_change(&self, id: QueueId, change: MembershipChange) -> StepResult {
         let commit = self.backend.change_membership(id, change);
-        match tokio::time::timeout(CHANGE_TIMEOUT, commit).await {
+        match timeout(CHANGE_TIMEOUT, commit).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(GroupError::NotStarted(_))) => Err(MemberError::NotLeader),
             Ok(Err(GroupError::Interrupted)) | Err(_) => Err(MemberError::TimedOut),
@@ -809,7 +785,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// This node may have been deposed without knowing it. A newer leader may have promoted an
     /// unstarted member, so that record is removed only if it is still unstarted. A started member
     /// may be in a newer leader's group, so leadership is confirmed first.
-    async fn remove_record(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
+    async fn remove_record(&self, id: QueueId, member: &Member) -> StepResult {
         let key = MemberRef::new(id, member);
         let remove = match member.stage {
             MemberStage::Initial | MemberStage::Unstarted => Command::WithdrawMember(key),
@@ -828,40 +804,19 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Returns the metadata and Raft status of a queue, or an error if this node does not lead it.
-    pub fn leader_view(&self, id: QueueId) -> Result<GroupView, MemberError> {
+    pub(crate) fn leader_view(&self, id: QueueId) -> StepResult<GroupView> {
         Ok(GroupView { queue: self.queue(id)?, status: self.leader_status(id)? })
     }
 
-    fn queue(&self, id: QueueId) -> Result<Arc<Queue>, MemberError> {
+    fn queue(&self, id: QueueId) -> StepResult<Arc<Queue>> {
         self.backend.state().queue_by_id(id).map(Arc::clone).ok_or(MemberError::NotFound)
     }
 
     /// Returns the Raft status of a queue, or an error if this node does not lead it.
-    fn leader_status(&self, id: QueueId) -> Result<GroupStatus, MemberError> {
+    fn leader_status(&self, id: QueueId) -> StepResult<GroupStatus> {
         let status = self.backend.status(id);
         let is_leader = |status: &GroupStatus| matches!(status.role, Role::Leader { .. });
         status.filter(is_leader).ok_or(MemberError::NotLeader)
-    }
-}
-
-/// A queue's metadata record together with the status of its local Raft replica.
-pub struct GroupView {
-    queue: Arc<Queue>,
-    status: GroupStatus,
-}
-
-impl GroupView {
-    fn voters(&self) -> impl Iterator<Item = NodeId> + '_ {
-        self.status.members.iter().filter(|member| member.is_voter).map(|member| member.node)
-    }
-
-    /// Returns whether `node` is a voter or a learner.
-    fn contains(&self, node: NodeId) -> bool {
-        self.status.members.iter().any(|member| member.node == node)
-    }
-
-    fn is_voter(&self, node: NodeId) -> bool {
-        self.voters().any(|voter| voter == node)
     }
 }
 

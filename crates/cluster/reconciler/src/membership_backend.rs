@@ -13,7 +13,7 @@ use admin_api::view::raft::{RaftMember, RaftRole};
 use cluster::metadata_store::MetadataStore;
 use cluster::{Cluster, channel};
 use metadata::command::Command;
-use metadata::objects::member::{Member, MemberStage};
+use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
@@ -30,7 +30,7 @@ use raft::status::GroupStatus;
 /// Timeout for fetching the status of a peer's replica.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for several peers. Short enough for use within an admin request.
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Access to the metadata, the local Raft replicas and the peers.
 pub trait MembershipBackend: Send + Sync + 'static {
@@ -75,14 +75,10 @@ pub trait MembershipBackend: Send + Sync + 'static {
     fn submit(&self, command: Command) -> impl Future<Output = Result<Outcome, Refusal>> + Send;
 
     /// Returns whether the local replica of a queue is lost but has records to salvage.
-    fn can_salvage(&self, _queue: QueueId) -> bool {
-        false
-    }
+    fn can_salvage(&self, queue: QueueId) -> bool;
 
     /// Copies the records that the local replica cannot read from the other reachable members.
-    fn restore_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
-        std::future::ready(Ok(()))
-    }
+    fn restore_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Returns the reachable member with the most recent log that a forced shrink can use, if that
     /// log is more recent than the local one.
@@ -97,32 +93,13 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Reads the whole local replica of a queue.
     fn verify_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Asks `node` whether its replica of `queue` must be replaced, because it has lost data or
-    /// cannot catch up on a full disk.
-    fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
-
-    /// Asks `node` whether the log of its replica of `queue` ends before `index`.
-    fn is_replica_behind(
+    /// Asks `node` for the status of its replica of `queue`. Returns `None` if the request fails,
+    /// there is no replica, or `node` is the local node.
+    fn fetch_replica(
         &self,
         queue: QueueId,
         node: NodeId,
-        index: u64,
-    ) -> impl Future<Output = bool> + Send;
-
-    /// Asks the node of `member` for the last log index of its replica, which is 0 for an empty
-    /// log. Returns `None` unless the node responds that it runs the replica with that keyspace.
-    fn fetch_last_index(
-        &self,
-        queue: QueueId,
-        member: &Member,
-    ) -> impl Future<Output = Option<u64>> + Send;
-
-    /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed.
-    fn is_replica_unhealthy(
-        &self,
-        queue: QueueId,
-        node: NodeId,
-    ) -> impl Future<Output = bool> + Send;
+    ) -> impl Future<Output = Option<RaftMember>> + Send;
 }
 
 /// The [`MembershipBackend`] of a running node.
@@ -238,24 +215,8 @@ impl MembershipBackend for NodeBackend {
         host.verify_replica(GroupId::from(queue)).await
     }
 
-    async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
-        let member = fetch_member(&self.cluster, queue, node).await;
-        member.is_some_and(|member| member.needs_replacement())
-    }
-
-    async fn is_replica_behind(&self, queue: QueueId, node: NodeId, index: u64) -> bool {
-        let members = fetch_members(&self.cluster, queue, vec![node]).await;
-        members.get(&node).is_some_and(|member| member.last_index < index)
-    }
-
-    async fn fetch_last_index(&self, queue: QueueId, member: &Member) -> Option<u64> {
-        let replica = fetch_member(&self.cluster, queue, member.node).await?;
-        (replica.keyspace == Some(member.keyspace.0)).then_some(replica.last_index)
-    }
-
-    async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
-        let member = fetch_member(&self.cluster, queue, node).await;
-        member.is_some_and(|member| matches!(member.role, RaftRole::Lost | RaftRole::Failed))
+    async fn fetch_replica(&self, queue: QueueId, node: NodeId) -> Option<RaftMember> {
+        fetch_member(&self.cluster, queue, node).await
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin_api::view::raft::RaftMember;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{DeclareQueue, PutNode};
 use metadata::objects::user::HashingAlgorithm;
@@ -307,31 +308,39 @@ impl MembershipBackend for FakeBackend {
         }
     }
 
-    async fn is_replica_lost(&self, _: QueueId, node: NodeId) -> bool {
+    async fn fetch_replica(&self, queue: QueueId, node: NodeId) -> Option<RaftMember> {
         let fixture = self.fixture.lock();
-        let member = fixture.queue().member(node);
-        fixture.damaged.contains(&node)
-            || member.is_some_and(|member| fixture.lost_keyspaces.contains(&member.keyspace.0))
-    }
-
-    async fn is_replica_behind(&self, _: QueueId, node: NodeId, _: u64) -> bool {
-        self.fixture.lock().lagging == Some(node)
-    }
-
-    async fn fetch_last_index(&self, _: QueueId, member: &Member) -> Option<u64> {
-        let (fixture, node) = (self.fixture.lock(), member.node);
-        let has_log = fixture.group.contains_key(&node) && fixture.empty != Some(node);
-        (fixture.has_data(node) && fixture.outdated != Some(node)).then_some(if has_log {
-            7
+        let keyspace = fixture.queue().member(node).map(|member| member.keyspace.0);
+        let is_lost = keyspace.is_some_and(|keyspace| fixture.lost_keyspaces.contains(&keyspace));
+        let is_damaged = fixture.damaged.contains(&node);
+        let role = if fixture.failed.contains(&node) {
+            RaftRole::Failed
+        } else if is_lost && !is_damaged {
+            RaftRole::Lost
         } else {
-            0
+            RaftRole::Follower
+        };
+        let has_log = fixture.group.contains_key(&node)
+            && fixture.empty != Some(node)
+            && fixture.lagging != Some(node);
+        Some(RaftMember {
+            queue,
+            role,
+            has_leader: true,
+            term: 3,
+            last_index: if has_log { 7 } else { 0 },
+            last_term: 3,
+            commit_index: 0,
+            applied_index: 0,
+            snapshot_index: 0,
+            log_bytes: 0,
+            body_bytes: 0,
+            hibernated: false,
+            damaged: is_damaged || is_lost,
+            blocked: false,
+            machine_version: None,
+            keyspace: keyspace.filter(|_| fixture.has_data(node) && fixture.outdated != Some(node)),
         })
-    }
-
-    async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
-        let is_lost = self.is_replica_lost(queue, node).await;
-        let fixture = self.fixture.lock();
-        fixture.failed.contains(&node) || (is_lost && !fixture.damaged.contains(&node))
     }
 }
 
