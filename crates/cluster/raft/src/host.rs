@@ -38,6 +38,7 @@ use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
 use crate::supervisor::{self, ElectionState, Wakeup};
 use crate::types::{AppendRequest, Types, VoteRequest, VoteResponse, log_id, vote};
+use crate::vote_guard::ContactSource::{self, Session, Sessionless};
 use crate::vote_guard::{LeaderContact, VoteGuard};
 use crate::watermark::Watermark;
 use crate::{bootstrap, log_budget};
@@ -344,7 +345,7 @@ impl Host {
         if let Some(bootstrap) = bootstrap.as_ref().filter(|bootstrap| bootstrap.has_leader)
             && let Some(leader) = bootstrap.initial_leader().filter(|leader| *leader != local_id)
         {
-            shared.on_leader_contact(&group, leader, bootstrap::INITIAL_TERM, 0);
+            shared.on_leader_contact(&group, leader, bootstrap::INITIAL_TERM, Sessionless);
             group.state_machine.on_leader(bootstrap::INITIAL_TERM, leader);
         }
         if let Err(error) = shared.add(&group) {
@@ -532,7 +533,7 @@ impl Host {
                         // suffices.
                         if seq == 0 {
                             let term = request.vote.leader_id.term;
-                            self.shared.on_leader_contact(&group, from, term, session);
+                            self.shared.on_leader_contact(&group, from, term, Session(session));
                             // A reconnected follower already knows the term, so it saves no new
                             // vote from which it would learn the leader.
                             group.state_machine.on_leader(term, from);
@@ -705,19 +706,26 @@ impl HostShared {
         started
     }
 
-    /// Records that `leader` asserted leadership of `term`. `session` is 0 if not through an
-    /// append.
-    pub(crate) fn on_leader_contact(&self, group: &Group, leader: NodeId, term: u64, session: u64) {
+    /// Records that `leader` asserted leadership of `term`.
+    pub(crate) fn on_leader_contact(
+        &self,
+        group: &Group,
+        leader: NodeId,
+        term: u64,
+        source: ContactSource,
+    ) {
         let Some(link) = self.links.generation(leader) else { return };
         // Each heartbeat has its own session, so the contact must outlive the session.
-        let session = if group.detection == FailureDetection::Heartbeats { 0 } else { session };
+        let source =
+            if group.detection == FailureDetection::Heartbeats { Sessionless } else { source };
         let mut contact = group.contact.lock();
         // A probe reply must not overwrite an open session, whose end is reported separately.
         let is_known = |contact: LeaderContact| {
-            session == 0 && (contact.leader, contact.term, contact.link) == (leader, term, link)
+            source == Sessionless
+                && (contact.leader, contact.term, contact.link) == (leader, term, link)
         };
         if contact.is_none_or(|contact| contact.term <= term && !is_known(contact)) {
-            *contact = Some(LeaderContact { leader, term, link, session });
+            *contact = Some(LeaderContact { leader, term, link, source });
         }
     }
 
@@ -732,23 +740,6 @@ impl HostShared {
         if !self.has_majority(group) {
             group.state_machine.stop_proposing();
             group.election.lock().quorum_lost_term = Some(term);
-        }
-    }
-
-    /// Clears the leader contact when its session closes. The leader may open another session, be
-    /// transferring leadership or have stopped, so the supervisor probes.
-    fn on_session_closed(&self, group: &Group, leader: NodeId, session: u64) {
-        if group.detection == FailureDetection::Heartbeats {
-            return;
-        }
-        group.election.lock().session_closed = true;
-        let is_same_session = |contact: &mut LeaderContact| {
-            contact.leader == leader && (contact.session == session || contact.session == 0)
-        };
-        let closed = group.contact.lock().take_if(is_same_session);
-        if closed.is_some() {
-            group.election.lock().unverified_leader = Some(leader);
-            self.wakeup.check_group(group.id);
         }
     }
 
@@ -862,7 +853,7 @@ impl Group {
         if let Some(contact) = contact.as_mut()
             && (contact.leader, contact.term) == (leader, term)
         {
-            contact.session = 0;
+            contact.source = Sessionless;
         }
         drop(contact);
         self.mark_idle();

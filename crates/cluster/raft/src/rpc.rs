@@ -22,7 +22,8 @@ pub(crate) enum Message {
     AppendResponse { group: GroupId, session: u64, seq: u64, result: AppendResult },
     /// The follower accepts no more appends in this session.
     FollowerClosed { group: GroupId, session: u64 },
-    /// The leader ended the session.
+    /// The leader ended the session. A replica that stops also sends this with 0, which is the ID
+    /// of no session, so that members that follow it without one look for a new leader.
     LeaderClosed { group: GroupId, session: u64 },
     /// The leader ended the session to hibernate and remains the leader of `term`.
     LeaderHibernated { group: GroupId, session: u64, term: u64 },

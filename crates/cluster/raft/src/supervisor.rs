@@ -33,6 +33,7 @@ use crate::host::{FailureDetection, Group, HostShared};
 use crate::rpc::Request;
 use crate::supervisor::plan::{ElectionPlanner, LeaderProbeReply, Plan};
 use crate::types::{LogId, Types};
+use crate::vote_guard::ContactSource::{Session, Sessionless};
 
 pub(crate) mod ballot;
 pub(crate) mod plan;
@@ -99,12 +100,48 @@ pub(crate) struct ElectionState {
     last_decision: Option<DecisionInputs>,
     /// The term in which this node lost its majority as leader.
     pub(crate) quorum_lost_term: Option<u64>,
-    /// Whether a leader has closed an append session since the last probe was sent.
-    pub(crate) session_closed: bool,
-    /// The leader that has closed its session, until a probe has shown whether it still leads.
-    pub(crate) unverified_leader: Option<NodeId>,
+    probe: ProbeValidity,
+    doubt: LeaderDoubt,
     /// Whether this node must not campaign.
     pub(crate) is_paused: bool,
+}
+
+/// Tracks the race between a probe reply and the end of an append session.
+///
+/// A leader can reply that it leads and then stop, and the end of its session can arrive before
+/// that reply. A contact made from the reply would last forever, because nothing reports the stop
+/// again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum ProbeValidity {
+    /// No session has closed since the last probe was sent.
+    #[default]
+    Current,
+    /// A session has closed, so a reply may be outdated. It makes no contact, and the next round
+    /// probes again.
+    Overtaken,
+}
+
+/// Tracks the race between a peer's probe and a leader that replaces its append session.
+///
+/// Between the two sessions this node has no contact with the leader. If it replied that it has no
+/// leader, a voter that cannot reach the leader would campaign and depose it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum LeaderDoubt {
+    /// The contact, or its absence, can be reported.
+    #[default]
+    Resolved,
+    /// This leader has closed its session and may still lead, so probes get no definite reply.
+    /// Lasts until the next round has decided, or until this leader sends a probe itself.
+    Unverified(NodeId),
+}
+
+impl LeaderDoubt {
+    /// Resolves the doubt if it concerns `node`.
+    fn resolve(&mut self, node: NodeId) {
+        if *self == Self::Unverified(node) {
+            *self = Self::Resolved;
+        }
+    }
 }
 
 /// The inputs of an election decision. While they are unchanged, a peer's probe need not trigger
@@ -190,7 +227,7 @@ async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>
         if !is_leaderless {
             let mut election = group.election.lock();
             (election.deferred_since, election.last_decision) = (None, None);
-            election.unverified_leader = None;
+            election.doubt = LeaderDoubt::Resolved;
         }
         is_leaderless
     });
@@ -234,7 +271,7 @@ async fn probe_and_elect(shared: &Arc<HostShared>, groups: &[Arc<Group>]) {
     let voters: Vec<Vec<NodeId>> = groups.iter().map(|group| group.voters()).collect();
     let votes: Vec<_> = groups.iter().map(|group| group.log.vote()).collect();
     for group in groups {
-        group.election.lock().session_closed = false;
+        group.election.lock().probe = ProbeValidity::Current;
     }
     let all_replies = probe_voters(shared, groups, &voters).await;
     let mut elections = Vec::new();
@@ -306,15 +343,14 @@ fn apply_probe_replies(
     let (id, local_id, last) = (group.id, shared.options.local_id, group.log.last());
     let planner = ElectionPlanner { group: id, local_id, term, last, voters, deferred_for };
     let plan = planner.decide(replies);
-    let mut unverified_leader = None;
+    let mut doubt = LeaderDoubt::Resolved;
     if let Plan::Follow { leader, term } = plan {
-        shared.on_leader_contact(group, leader, term, 0);
+        shared.on_leader_contact(group, leader, term, Sessionless);
         group.state_machine.on_leader(term, leader);
-        // The leader may have stopped after it replied. Nothing would report that again, so drop
-        // the contact; the next round probes once more.
-        if group.election.lock().session_closed {
-            let dropped = group.contact.lock().take_if(|contact| contact.session == 0);
-            unverified_leader = dropped.map(|contact| contact.leader);
+        // Checked after the contact is recorded, so that a session that closes later finds it.
+        if group.election.lock().probe == ProbeValidity::Overtaken {
+            let dropped = group.contact.lock().take_if(|contact| contact.source == Sessionless);
+            doubt = dropped.map_or(doubt, |contact| LeaderDoubt::Unverified(contact.leader));
         }
     }
     let is_leaderless = |reply: &&(NodeId, LeaderProbeReply)| {
@@ -322,7 +358,7 @@ fn apply_probe_replies(
     };
     let leaderless_peers = replies.iter().filter(is_leaderless).map(|(node, _)| *node).collect();
     let mut election = group.election.lock();
-    election.unverified_leader = unverified_leader;
+    election.doubt = doubt;
     election.last_decision = Some(DecisionInputs { term, last, leaderless_peers });
     match plan {
         Plan::Defer => _ = election.deferred_since.get_or_insert_with(Types::now),
@@ -414,6 +450,24 @@ impl HostShared {
         self.vote_guard(group, &[]).live_leader(|node| self.links.generation(node))
     }
 
+    /// Clears the leader contact when its session closes. The leader may open another session, be
+    /// transferring leadership or have stopped, so the supervisor probes.
+    pub(crate) fn on_session_closed(&self, group: &Group, leader: NodeId, session: u64) {
+        if group.detection == FailureDetection::Heartbeats {
+            return;
+        }
+        // Set before the contact is cleared: `apply_probe_replies` uses the opposite order, so one
+        // of the two drops a contact that it records concurrently.
+        group.election.lock().probe = ProbeValidity::Overtaken;
+        let closed = group.contact.lock().take_if(|contact| {
+            contact.leader == leader && [Session(session), Sessionless].contains(&contact.source)
+        });
+        if closed.is_some() {
+            group.election.lock().doubt = LeaderDoubt::Unverified(leader);
+            self.wakeup.check_group(group.id);
+        }
+    }
+
     /// Describes this node's view of the group's leader.
     pub(crate) fn probe_reply(&self, group: &Group) -> LeaderProbeReply {
         if group.state_machine.has_failed() {
@@ -428,11 +482,10 @@ impl HostShared {
             return LeaderProbeReply::Following { leader, term };
         }
         let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
-        // Leaders replace their sessions. A voter that cannot reach the leader must not depose it then.
         // An election that has begun, as in a leadership transfer, must be reported.
-        let unverified_leader = group.election.lock().unverified_leader;
+        let doubt = group.election.lock().doubt;
         let is_following = !is_candidate && group.log.vote().is_some_and(|vote| vote.committed);
-        if is_following && unverified_leader.is_some_and(|leader| self.is_up(leader)) {
+        if is_following && matches!(doubt, LeaderDoubt::Unverified(leader) if self.is_up(leader)) {
             return LeaderProbeReply::Unknown;
         }
         LeaderProbeReply::Leaderless { term, last, is_candidate }
@@ -449,10 +502,9 @@ impl HostShared {
         let mut reply_for = |(id, term, applied): &(GroupId, u64, Option<LogId>)| {
             let Some(group) = self.group_by_address(*id) else { return LeaderProbeReply::Unknown };
             // A leader does not send probes, so stop treating the sender as the leader. An open
-            // append session is better evidence: it can overtake a probe sent before the election,
-            // and its end is reported separately.
-            group.contact.lock().take_if(|contact| contact.leader == from && contact.session == 0);
-            group.election.lock().unverified_leader.take_if(|leader| *leader == from);
+            // append session is better evidence: it can overtake a probe sent before the election.
+            group.contact.lock().take_if(|it| it.leader == from && it.source == Sessionless);
+            group.election.lock().doubt.resolve(from);
             // A hibernating leader sends nothing, so only this tells it of a later term.
             let elected_term = group.state_machine.elected_term();
             if elected_term.is_some_and(|elected| elected < *term) && group.voters().contains(&from)

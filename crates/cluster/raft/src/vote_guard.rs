@@ -29,8 +29,22 @@ pub(crate) struct LeaderContact {
     pub(crate) term: u64,
     /// Generation of the connection.
     pub(crate) link: u64,
-    /// ID of the append session, or 0 if there is none (for example after a probe reply).
-    pub(crate) session: u64,
+    pub(crate) source: ContactSource,
+}
+
+/// What a contact rests on, which decides what ends it.
+///
+/// Probes and appends travel separately and can overtake each other. A probe or probe reply may
+/// therefore be older than an append session that is already open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ContactSource {
+    /// The open append session with this ID. The leader reports its end, so neither a probe from
+    /// the leader, nor a probe reply, nor the end of another session affects the contact.
+    Session(u64),
+    /// A probe reply, the initial membership, a heartbeat, or a session that ended in hibernation.
+    /// No particular message will end the contact, so any sign that the leader has stopped does: a
+    /// probe from it, or the end of any of its sessions in a group without heartbeats.
+    Sessionless,
 }
 
 /// The reason for rejecting a vote request.
@@ -94,7 +108,8 @@ mod tests {
 
     fn follower() -> VoteGuard<'static> {
         let vote = Some(vote(5, LEADER.0, true));
-        let contact = Some(LeaderContact { leader: LEADER, term: 5, link: 7, session: 1 });
+        let source = ContactSource::Session(1);
+        let contact = Some(LeaderContact { leader: LEADER, term: 5, link: 7, source });
         VoteGuard { local_id: LOCAL, vote, is_leader: false, voters: VOTERS, contact }
     }
 
@@ -135,7 +150,8 @@ mod tests {
 
     #[test]
     fn contact_on_previous_connection_is_ignored() {
-        let stale = Some(LeaderContact { leader: LEADER, term: 5, link: 6, session: 1 });
+        let source = ContactSource::Session(1);
+        let stale = Some(LeaderContact { leader: LEADER, term: 5, link: 6, source });
         check(&VoteGuard { contact: stale, ..follower() }, &[LEADER, CANDIDATE], Ok(()));
         check(&VoteGuard { contact: None, ..follower() }, &[LEADER, CANDIDATE], Ok(()));
     }
