@@ -67,7 +67,7 @@ check: build-deps $(console_packages) $(console_test_packages) ## check formatti
 fix: deps ## apply lint fixes, format the code, and regenerate config/leveret.toml and the types of the console
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
-	UPDATE=1 cargo test -p broker -p features --lib config::tests
+	UPDATE=1 cargo test -p config -p features --tests reference_file
 	UPDATE=1 cargo test -p management -p features --test api typescript
 
 test: deps console $(console_test_packages) ## run all tests, or some: make test CRATE=e2e ARGS=failover

@@ -7,8 +7,8 @@
 
 use std::path::PathBuf;
 
-use broker::config::error::Origin;
-use broker::config::{Config, sources};
+use config::error::Origin;
+use config::{Config, sources};
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| check(&String::from_utf8_lossy(data)));
 

@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::task::ready;
 use std::time::Duration;
 
-use broker::config::Config;
 use broker::reload::Reloader;
 use broker::run::{Signals, run_node};
+use config::Config;
 use futures_util::future::LocalBoxFuture;
 use journal::sim::SimDisk;
 use model::time::{Millis, Timestamp};

@@ -1,7 +1,7 @@
 //! The parameters of a run. Each seed enables a different subset of faults and workloads, which
 //! reaches deeper states than enabling everything at once (swarm testing).
 
-use broker::config::{Config, sources};
+use config::{Config, sources};
 use journal::sim::SimRng;
 use rand::seq::IteratorRandom;
 

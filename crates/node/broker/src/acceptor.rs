@@ -9,6 +9,8 @@ use client_api::mailbox::Mailbox;
 use client_api::mqtt::SessionExpiry;
 use client_api::session::BoxFuture;
 use client_api::status::{ClientProtocol, SaslMechanism};
+use config::transport::ClientListener;
+use config::{Config, Limits};
 use connection_driver::driver::{CloseSummary, Connection};
 use connection_driver::listener::{ConnectionHandler, PeerInfo};
 use connection_driver::login::ImplicitLogin;
@@ -21,8 +23,6 @@ use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
-use crate::config::transport::ClientListener;
-use crate::config::{Config, Limits};
 use crate::node::Node;
 
 /// Registers each accepted connection and creates its session and its [`Gateway`]. There is one

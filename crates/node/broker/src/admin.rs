@@ -456,7 +456,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     fn allows_replica_operations(&self) -> bool {
-        self.node.config.quorum_queues.replica_operations
+        self.node.config.replica_operations
     }
 
     fn running_nodes(&self) -> Vec<NodeId> {

@@ -4,13 +4,12 @@
 //! Entries have the log target `audit` and are written by the node that received the request.
 
 use admin_api::request::{AdminRequest, SetConfig};
+use config::keys;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::policy::Policy;
 use metadata::refusal::{Refusal, RefusalKind};
 use metadata::state::State;
-
-use crate::config::keys;
 
 /// A change in progress. It is logged on drop, because the change still happens if the client
 /// disconnects and its request is cancelled.

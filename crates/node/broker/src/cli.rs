@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
+use config::error::ConfigError;
+use config::rabbitmq::{self, Translation};
+use config::{Config, EffectiveConfig, convert, files, sources};
 
-use crate::config::error::ConfigError;
-use crate::config::rabbitmq::{self, Translation};
-use crate::config::{Config, EffectiveConfig, convert, files, sources};
 use crate::definitions::DefinitionFiles;
+use crate::platform::current_host;
 use crate::start::recover::{self, RecoverOutcome};
 use crate::start::reincarnate::{self, ReincarnateOutcome};
 
@@ -127,7 +128,7 @@ impl ConfigSources {
     /// # Errors
     /// Returns all errors found, including a failure to read the file.
     pub fn load(&self) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
-        let host = files::current_host();
+        let host = current_host();
         let Translation { mut entries, mut notices, mut errors } =
             files::read(self.config.as_deref(), &host);
         let translated = rabbitmq::translate_environment(&host);
@@ -180,7 +181,7 @@ fn check_files(config: &Config) -> Vec<String> {
 
 /// Runs `leveret config convert`: prints the settings of `path` as TOML, and any errors.
 pub fn convert_config(path: &Path) -> ExitCode {
-    let (toml, errors) = convert::to_toml(files::read(Some(path), &files::current_host()));
+    let (toml, errors) = convert::to_toml(files::read(Some(path), &current_host()));
     print_line(toml.trim_end());
     if errors.is_empty() { ExitCode::SUCCESS } else { report_config_errors(&errors) }
 }

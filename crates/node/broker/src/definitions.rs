@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::body::definitions::SkippedDefinition;
+use config::{Config, files};
 use management::api::definitions::plan_import;
 use management::http::body::JsonObject;
 use management::http::error::ApiResult;
@@ -17,7 +18,6 @@ use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
 use crate::admin::AdminBackend;
-use crate::config::{Config, files};
 use crate::node::Node;
 
 /// The global parameter that holds the hash of the last import. RabbitMQ uses the same name.

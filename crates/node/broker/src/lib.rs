@@ -7,7 +7,8 @@
 //!  management ─► admin ─► gateway, cluster, reconciler, journal-pair
 //! ```
 //!
-//! - [`cli`] and [`config`] parse and validate the settings. Subsystems receive plain structs.
+//! - [`cli`] loads the settings, which the [`config`] crate validates. Subsystems receive plain
+//!   structs, some of which `subsystem_config` builds.
 //! - [`run`] handles signals, `listeners` opens the listeners and the control socket, and
 //!   [`reload`] changes settings at runtime.
 //! - `start` opens the data directory, recovers the queues, wires the subsystems together and stops
@@ -20,7 +21,6 @@ mod acceptor;
 mod admin;
 mod audit;
 pub mod cli;
-pub mod config;
 mod definitions;
 pub mod limits;
 mod listeners;
@@ -33,6 +33,7 @@ pub mod reload;
 pub mod rocksdb_store;
 pub mod run;
 mod start;
+mod subsystem_config;
 mod wiring;
 
 #[cfg(test)]

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fmt, io};
 
+use config::value::DisplaySize;
+use config::{Config, MemoryLimit};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -24,8 +26,6 @@ use cluster::alarms::Alarms;
 use memory::AvailableMemory;
 use usage::Usage;
 
-use crate::config::value::DisplaySize;
-use crate::config::{Config, MemoryLimit};
 use crate::platform::Platform;
 
 /// The resources that this node may use. Only the memory and disk limits change after startup.

@@ -3,6 +3,8 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
+use config::Config;
+use config::transport::ListenerTls;
 use management::server;
 use management::session::SessionKey;
 use model::address::Address;
@@ -16,8 +18,6 @@ use tokio::task::JoinHandle;
 
 use crate::acceptor::Acceptor;
 use crate::admin::AdminBackend;
-use crate::config::Config;
-use crate::config::transport::ListenerTls;
 use crate::node::{BoundListener, Node};
 use crate::platform::Platform;
 
@@ -294,8 +294,9 @@ async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
 
 #[cfg(test)]
 mod tests {
+    use config::sources;
+
     use super::*;
-    use crate::config::sources;
 
     #[test]
     fn tls_file_errors_name_the_key_once() {

@@ -8,6 +8,7 @@ use std::io::{self, IsTerminal, Write};
 use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 
+use config::{Log, LogFormat};
 use parking_lot::{Condvar, Mutex};
 use tracing::callsite::Identifier;
 use tracing::{Level, Metadata};
@@ -19,7 +20,6 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::rate_limit::{REPORT_INTERVAL, RateLimit};
-use crate::config::{Log, LogFormat};
 
 /// Limit for the lines that wait for standard error, in bytes.
 const BUFFER_BYTES: usize = 4 << 20;
@@ -210,7 +210,8 @@ impl Write for &LogBuffer {
     }
 }
 
-/// Changes the filter of the global logger. `level` must have passed [`check_filter`].
+/// Changes the filter of the global logger. `level` must be the `log.level` of a validated
+/// configuration.
 pub(crate) fn set_level(level: &str) {
     if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(build_filter(level))) {
         tracing::error!(%error, "failed to change the log level");
@@ -242,19 +243,6 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
             }
         })
     }
-}
-
-/// Checks that `log.level` is a level or a valid filter.
-pub(crate) fn check_filter(level: &str) -> Result<(), String> {
-    // `EnvFilter` treats an unknown word as a module name, so a typo like "inf" would disable
-    // logging.
-    let levels = ["off", "error", "warn", "info", "debug", "trace"];
-    for part in level.split(',') {
-        if !part.contains('=') && !levels.contains(&part.trim().to_ascii_lowercase().as_str()) {
-            return Err(format!("{part:?} is not one of {}", levels.join(", ")));
-        }
-    }
-    EnvFilter::try_new(level).map(|_| ()).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -7,9 +7,9 @@ use broker::cli::{
     Cli, Command, ConfigCommand, ConfigSources, check_config, convert_config, recover_metadata,
     reincarnate, report_config_errors,
 };
-use broker::config::rabbitmq::Notice;
 use broker::reload::Reloader;
 use clap::{CommandFactory as _, Parser};
+use config::rabbitmq::Notice;
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
 

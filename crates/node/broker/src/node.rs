@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
+use config::{Config, Limits};
 use futures_util::future::BoxFuture;
 use gateway::context::{GatewayContext, ReplicaHealth};
 use journal::journal::Journal;
@@ -28,7 +29,6 @@ use reconciler::members::MembershipService;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::admin::report::ReportTurns;
-use crate::config::{Config, Limits};
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::reload::Reloader;

@@ -4,11 +4,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use config::Config;
+use config::rabbitmq::Host;
 use metadata::store::{KvStore, StoreError};
 use sd_notify::NotifyState::{ExtendTimeoutUsec, Ready, Status, Stopping};
 
-use crate::config::Config;
-use crate::limits::{ResourceLimits, usage};
+use crate::limits::{ResourceLimits, memory, usage};
 use crate::rocksdb_store::RocksDbStore;
 
 /// How long systemd is asked to wait for the recovery of the data directory: one hour.
@@ -89,5 +90,17 @@ impl Platform for System {
 
     fn has_unix_sockets(&self) -> bool {
         true
+    }
+}
+
+/// Describes the host and the environment of this process.
+pub(crate) fn current_host() -> Host {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    Host {
+        name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        memory: memory::detect(Path::new("/")).bytes,
+        variables: variables.collect(),
+        plugins: None,
     }
 }

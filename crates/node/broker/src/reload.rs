@@ -11,16 +11,16 @@
 use std::sync::Arc;
 
 use admin_api::view::config::{ConfigSetting, ReloadReport};
+use config::changes::Update;
+use config::error::ConfigError;
+use config::rabbitmq::Notice;
+use config::{Config, EffectiveConfig};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cli::ConfigSources;
-use crate::config::changes::Update;
-use crate::config::error::ConfigError;
-use crate::config::rabbitmq::Notice;
-use crate::config::{Config, EffectiveConfig};
-use crate::logging;
 use crate::node::Node;
+use crate::{logging, subsystem_config};
 
 /// The sources of a node's configuration and the values in use.
 ///
@@ -120,9 +120,9 @@ fn apply(node: &Node, config: &Config) {
         node.metadata_store.set_capacity(resources.metadata_capacity());
     }
     *node.limits.lock() = config.limits;
-    *node.gateway.config.limits.lock() = config.limits.node_limits();
-    node.reconciler.reload(config.quorum_queues.reconciliation);
-    node.subsystems.pairs.reload(config.journal);
+    *node.gateway.config.limits.lock() = subsystem_config::node_limits(config);
+    node.reconciler.reload(subsystem_config::reconciliation(config));
+    node.subsystems.pairs.reload(subsystem_config::journal(config));
 }
 
 fn join_errors(errors: &[ConfigError]) -> String {

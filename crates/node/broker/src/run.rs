@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use config::Config;
 use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
-use crate::config::Config;
 use crate::definitions::DefinitionFiles;
 use crate::listeners::{
     open_admin_listeners, open_client_listeners, pause_listeners_during_maintenance,

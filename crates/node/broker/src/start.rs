@@ -35,6 +35,7 @@ use cluster::rollback::RollbackDetector;
 use cluster::stored_metadata::AppliedMetadata;
 use cluster::transport::PeerTransport;
 use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
+use config::Config;
 use gateway::context::{GatewayConfig, GatewayContext};
 use gateway::exchange_counts::ExchangeCounts;
 use journal::journal::Journal;
@@ -75,15 +76,14 @@ use tokio::task::JoinHandle;
 
 use crate::admin::report::ReportTurns;
 use crate::admin::retained::LeaderReader;
-use crate::config::Config;
 use crate::limits::usage::Usage;
 use crate::limits::{ResourceLimits, Sampler};
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::platform::{Platform, System};
-use crate::queue_types;
 use crate::reload::Reloader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
+use crate::{queue_types, subsystem_config};
 
 /// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
 /// this number. The excess is spilled to the journal.
@@ -501,8 +501,8 @@ impl OpenedStorage {
             Arc::clone(&subsystems.queues),
             Arc::clone(&subsystems.triggers),
         ));
-        let reconciler =
-            Arc::new(Reconciler::new(Arc::clone(&members), config.quorum_queues.reconciliation));
+        let reconciliation = subsystem_config::reconciliation(&config);
+        let reconciler = Arc::new(Reconciler::new(Arc::clone(&members), reconciliation));
         let memory = runtime::memory::MemoryBudget::new(resource_limits.memory_limit);
         let retained_reader = LeaderReader::default();
         let gateway = Arc::new(GatewayContext {
@@ -629,7 +629,7 @@ impl OpenedStorage {
             consumer_window: node.config.limits.consumer_window,
             memory: node.memory.clone(),
             publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
-            settings: node.config.journal,
+            settings: subsystem_config::journal(&node.config),
             sync_tracker: self.rollback.sync_tracker.clone(),
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
@@ -691,7 +691,7 @@ fn gateway_config(config: &Config) -> GatewayConfig {
         publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
         consumer_window: config.limits.consumer_window,
         request_timeout: config.quorum_queues.publish_timeout,
-        limits: parking_lot::Mutex::new(config.limits.node_limits()),
+        limits: parking_lot::Mutex::new(subsystem_config::node_limits(config)),
         loopback_users: config.auth.loopback_users.clone(),
         anonymous_user: config.auth.anonymous_user.clone(),
         interceptors: config.interceptors,

@@ -19,6 +19,7 @@ const LAYERS: &[&[&str]] = &[
     &["queue-classic", "queue-quorum"],
     &["journal-pair", "mover", "reconciler"],
     FRONT_ENDS,
+    &["config"],
     &["broker", "ctl", "perf"],
 ];
 

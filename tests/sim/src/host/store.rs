@@ -6,11 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use broker::config::Config;
 use broker::limits::ResourceLimits;
 use broker::limits::memory::{AvailableMemory, MemorySource};
 use broker::platform::Platform;
 use bytes::{Buf, BufMut};
+use config::Config;
 use journal::atomic_file;
 use metadata::store::{KvStore, MemoryStore, ScanVisitor, StoreError, WriteOp};
 use runtime::disk::{self, Disk};

@@ -7,10 +7,10 @@
 use std::path::Path;
 
 use cluster::identity;
+use config::{Config, MIN_SECRET_LEN};
 use journal::{atomic_file, disk};
 use model::address::Peer;
 
-use crate::config::{Config, MIN_SECRET_LEN};
 use crate::start::StartError;
 
 const FILE_NAME: &str = "join";

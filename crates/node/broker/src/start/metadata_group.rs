@@ -13,6 +13,7 @@ use cluster::metadata_replica::MetadataReplica;
 use cluster::metadata_store::MetadataStore;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
+use config::Config;
 use metadata::boot::{self, Bootstrap, DefaultUser};
 use metadata::command::Command;
 use metadata::objects::queue::QueueKind;
@@ -25,7 +26,6 @@ use peer::secret::Secret;
 use runtime::critical_task::spawn_critical;
 use tokio::sync::{Notify, watch};
 
-use crate::config::Config;
 use crate::platform::ServiceState;
 use crate::start::local_metadata::LocalMetadata;
 use crate::start::{

@@ -27,6 +27,7 @@ use runtime::disk;
 
 use crate::platform::ServiceState;
 use crate::start::{OpenedStorage, StartError};
+use crate::subsystem_config;
 
 /// Exists in the data directory while a proposed move may be missing from the local metadata log.
 const MARKER_FILE: &str = "moving-queues";
@@ -119,8 +120,8 @@ pub(super) async fn run(
         }
         tracing::info!(journal = %name, queues = queues.len(), "moving queues into a named journal");
         let (source, recovery) = (&opened.journal, &opened.recovery);
-        let copy =
-            copy_queues(&config.data_dir, config.journal, source, recovery, &queues, &journal);
+        let settings = subsystem_config::journal(config);
+        let copy = copy_queues(&config.data_dir, settings, source, recovery, &queues, &journal);
         let copied = copy.await.and_then(|skipped| {
             atomic_file::replace(
                 &*disk::current(),

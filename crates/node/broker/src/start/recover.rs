@@ -21,6 +21,7 @@ use cluster::identity::NodeIdentity;
 use cluster::proposal::Proposal;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, identity};
+use config::Config;
 use journal::handle::JournalHandle;
 use metadata::command::{Command, MemberRef, PutNode};
 use metadata::coordination::CoordinationCommand;
@@ -32,7 +33,6 @@ use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
-use crate::config::Config;
 use crate::node::cluster_name;
 use crate::start::{OpenedStorage, StartError, has_keyspace, local_metadata};
 

@@ -9,9 +9,9 @@ use std::io;
 use std::path::Path;
 
 use cluster::identity;
+use config::{Config, sources};
 use journal_pair::abandoned;
 
-use crate::config::{Config, sources};
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
 

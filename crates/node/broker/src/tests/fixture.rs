@@ -12,6 +12,7 @@ use client_api::request::{
     Unsettled,
 };
 use client_api::session::ClientSession;
+use config::{Config, MemoryLimit};
 use gateway::{ClientEndpoint, Gateway};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
@@ -26,7 +27,6 @@ use queue_shard::view::QueueView;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 
-use crate::config::{Config, MemoryLimit};
 use crate::node::Node;
 use crate::platform::{Platform, System};
 use crate::reload::Reloader;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use config::Config;
 use metadata::store::{KvStore, MemoryStore, ScanVisitor, StoreError, WriteOp};
 use tokio::sync::{RwLock, watch};
 
 use super::fixture::{Fixture, queue};
-use crate::config::Config;
 use crate::limits::ResourceLimits;
 use crate::platform::{Platform, System};
 

@@ -3,7 +3,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::{Config, EffectiveConfig};
+use crate::{Config, EffectiveConfig};
 
 fn host() -> Host {
     let variables = [("PORT", "5999"), ("RABBITMQ_ERLANG_COOKIE", "a cookie of 16 or more")];

@@ -1,4 +1,4 @@
-//! The validated node configuration.
+//! Parses and validates the configuration of a node.
 //!
 //! ```text
 //! defaults < files < environment < --set        (increasing precedence)
@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 mod authentication;
-pub(crate) mod changes;
+pub mod changes;
 pub mod convert;
 pub mod error;
 pub mod files;
@@ -29,23 +29,24 @@ pub mod value;
 
 use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
-use gateway::context::NodeLimits;
-use journal_pair::config::JournalConfig;
-pub use keys::{Definitions, Disk, Limits, Log, Memory, Mqtt, Node, Stomp, WebMqtt, WebStomp};
+pub use keys::{
+    Definitions, Disk, Journal, Limits, Log, Memory, Mqtt, Node, QuorumQueues, Reconciliation,
+    Stomp, WebMqtt, WebStomp,
+};
 use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::queue::QueueKind;
 use metadata::placement::Locator;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
-use reconciler::config::ReconciliationConfig;
 use runtime::sockets::tls::ClientAuth;
 use sources::ConfigEntry;
+use tracing_subscriber::EnvFilter;
 use transport::{Listeners, Proxy, Tls};
 use value::{DisplayDuration, Value};
 
 /// Minimum length of `cluster.secret`, in bytes.
-pub(crate) const MIN_SECRET_LEN: usize = 16;
+pub const MIN_SECRET_LEN: usize = 16;
 /// The values of `cluster.secret` in the published examples.
 const EXAMPLE_SECRETS: [&str; 2] =
     ["change-me-before-production-use", "replace-with-a-long-random-string"];
@@ -62,6 +63,9 @@ pub struct Config {
     pub proxy: Proxy,
     pub cluster: Cluster,
     pub quorum_queues: QuorumQueues,
+    pub reconciliation: Reconciliation,
+    /// Whether the members of quorum queues may be changed over HTTP.
+    pub replica_operations: bool,
     pub management: ManagementConfig,
     pub memory: Memory,
     pub disk: Disk,
@@ -71,7 +75,7 @@ pub struct Config {
     pub handshake_timeout: Duration,
     pub shutdown_timeout: Duration,
     pub consumer_timeout: Option<Duration>,
-    pub journal: JournalConfig,
+    pub journal: Journal,
     /// `default_*`
     pub first_boot: FirstBoot,
     /// For new virtual hosts.
@@ -120,24 +124,6 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// The `quorum_queue.*` settings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct QuorumQueues {
-    /// Number of members of a queue declared without `x-quorum-initial-group-size`.
-    pub initial_group_size: u64,
-    /// How long messages wait for a leader with a majority.
-    pub publish_timeout: Duration,
-    /// How long the messages of a consumer on an unreachable node stay assigned to it.
-    pub consumer_disconnected_timeout: Duration,
-    /// Idle time after which a Raft group hibernates; `None` disables hibernation.
-    pub hibernate_after: Option<Duration>,
-    /// Number of non-hibernating groups above which idle groups hibernate early.
-    pub awake_max: Option<u64>,
-    pub reconciliation: ReconciliationConfig,
-    /// Whether members may be changed over HTTP.
-    pub replica_operations: bool,
-}
-
 /// An absolute or relative memory limit.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum MemoryLimit {
@@ -145,13 +131,6 @@ pub enum MemoryLimit {
     Bytes(u64),
     /// Percentage of the cgroup's or the host's memory; above 0 and at most 100.
     Percent(f64),
-}
-
-impl Limits {
-    pub(crate) fn node_limits(&self) -> NodeLimits {
-        let Self { connections, channels, queues, shovels_per_vhost, .. } = *self;
-        NodeLimits { connections, channels, queues, shovels_per_vhost }
-    }
 }
 
 /// Definitions created on the first boot with an empty data directory.
@@ -232,9 +211,7 @@ struct Setting {
 impl Default for Config {
     /// Returns the built-in defaults, without reading any file or variable.
     fn default() -> Self {
-        let (effective, errors) = EffectiveConfig::resolve(Vec::new());
-        assert!(errors.is_empty(), "invalid defaults: {errors:?}");
-        effective.build().expect("the defaults are consistent")
+        Self::from_entries(Vec::new(), Vec::new()).expect("the defaults are consistent").0
     }
 }
 
@@ -298,19 +275,23 @@ impl EffectiveConfig {
             let allowed = "letters, digits, '.', '-' and '_'";
             reject("node.name", &format!("{:?} may contain only {allowed}", settings.node.name));
         }
-        let (cluster, quorum_queues) = (settings.cluster(reject), settings.quorum_queues(reject));
+        let cluster = settings.cluster(reject);
+        settings.check_reconciliation(reject);
         let (listeners, proxy) = (settings.listeners(reject), settings.proxy(reject));
         let auth = settings.auth(reject);
         let management = settings.management(&auth, reject);
         let tls = settings.tls(reject);
-        let journal = settings.journal(is_set("journal.write_delay"), reject);
         let Settings {
             node,
             paths,
+            quorum_queues,
+            reconciliation,
+            replica_operations,
             memory,
             disk,
             mut limits,
             timeouts,
+            mut journal,
             defaults,
             definitions,
             shovels,
@@ -322,6 +303,11 @@ impl EffectiveConfig {
             log,
             ..
         } = settings;
+        if journal.write_delay > journal.sync_delay && is_set("journal.write_delay") {
+            let [delay, max] = [journal.write_delay, journal.sync_delay].map(DisplayDuration);
+            reject("journal.write_delay", &format!("{delay} exceeds journal.sync_delay {max}"));
+        }
+        journal.write_delay = journal.write_delay.min(journal.sync_delay);
         if limits.initial_frame_size > limits.frame_size && is_set("limits.initial_frame_size") {
             let (size, max) = (limits.initial_frame_size, limits.frame_size);
             reject("limits.initial_frame_size", &format!("{size} exceeds limits.frame_size {max}"));
@@ -330,7 +316,7 @@ impl EffectiveConfig {
         if timeouts.heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {
             reject("heartbeat", "must be a whole number of seconds");
         }
-        if let Err(reason) = crate::logging::check_filter(&log.level) {
+        if let Err(reason) = check_log_filter(&log.level) {
             reject("log.level", &format!("invalid filter {:?}: {reason}", log.level));
         }
         for (table, path, origins) in [
@@ -358,6 +344,8 @@ impl EffectiveConfig {
             proxy,
             cluster,
             quorum_queues,
+            reconciliation,
+            replica_operations: !replica_operations.disabled,
             management,
             memory,
             disk,
@@ -476,32 +464,12 @@ impl Settings {
         })
     }
 
-    fn quorum_queues(&self, reject: Reject<'_>) -> QuorumQueues {
-        let (queues, keys) = (&self.quorum_queue, &self.reconciliation);
+    fn check_reconciliation(&self, reject: Reject<'_>) {
+        let keys = &self.reconciliation;
         if keys.trigger_interval > keys.interval {
             let [value, limit] = [keys.trigger_interval, keys.interval].map(DisplayDuration);
             let problem = format!("{value} exceeds {RECONCILIATION}.interval ({limit})");
             reject(&format!("{RECONCILIATION}.trigger_interval"), &problem);
-        }
-        QuorumQueues {
-            initial_group_size: queues.initial_group_size,
-            publish_timeout: queues.publish_timeout,
-            consumer_disconnected_timeout: queues.consumer_disconnected_timeout,
-            hibernate_after: queues.hibernate_after,
-            awake_max: queues.awake_max,
-            reconciliation: ReconciliationConfig {
-                enabled: keys.enabled,
-                auto_remove: keys.auto_remove,
-                replace_after: keys.replace_after,
-                interval: keys.interval,
-                trigger_interval: keys.trigger_interval,
-                target_group_size: keys.target_group_size,
-                initial_group_size: queues.initial_group_size,
-                max_lag: keys.max_lag,
-                max_log_size: keys.max_log_size,
-                concurrency: keys.concurrency,
-            },
-            replica_operations: !self.replica_operations.disabled,
         }
     }
 
@@ -525,27 +493,6 @@ impl Settings {
         }
         management
     }
-
-    fn journal(&self, is_write_delay_set: bool, reject: Reject<'_>) -> JournalConfig {
-        let keys = &self.journal;
-        if keys.write_delay > keys.sync_delay && is_write_delay_set {
-            let [delay, max] = [keys.write_delay, keys.sync_delay].map(DisplayDuration);
-            reject("journal.write_delay", &format!("{delay} exceeds journal.sync_delay {max}"));
-        }
-        JournalConfig {
-            segment_size: keys.segment_size,
-            reserve_segments: keys.reserve_segments,
-            log_reserve_segments: keys.log_reserve_segments,
-            sync_delay: keys.sync_delay,
-            write_delay: keys.write_delay.min(keys.sync_delay),
-            scrub_rate: keys.scrub_rate,
-            scrub_interval: keys.scrub_interval,
-            lease: keys.lease,
-            backup_timeout: keys.backup_timeout,
-            allow_failback: keys.allow_failback,
-            max_saved_copies: keys.max_saved_copies,
-        }
-    }
 }
 
 impl fmt::Display for EffectiveConfig {
@@ -563,6 +510,19 @@ impl fmt::Display for EffectiveConfig {
         }
         Ok(())
     }
+}
+
+/// Checks that `log.level` is a level or a valid filter.
+fn check_log_filter(level: &str) -> Result<(), String> {
+    // `EnvFilter` treats an unknown word as a module name, so a typo like "inf" would disable
+    // logging.
+    let levels = ["off", "error", "warn", "info", "debug", "trace"];
+    for part in level.split(',') {
+        if !part.contains('=') && !levels.contains(&part.trim().to_ascii_lowercase().as_str()) {
+            return Err(format!("{part:?} is not one of {}", levels.join(", ")));
+        }
+    }
+    EnvFilter::try_new(level).map(|_| ()).map_err(|error| error.to_string())
 }
 
 /// Returns whether an unknown `LEVERET_*` variable should be ignored rather than reported as a

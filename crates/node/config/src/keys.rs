@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The parser and `config/leveret.toml` are derived from these declarations; a test checks that the
-//! file is up to date. [`crate::reload`] applies the reloadable keys.
+//! file is up to date. The `reload` module of `broker` applies the reloadable keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -218,7 +218,7 @@ settings! {
         ];
     }
 
-    quorum_queue: QuorumQueue in "quorum_queue." {
+    quorum_queues: QuorumQueues in "quorum_queue." {
         /// Number of members of a quorum queue declared without x-quorum-initial-group-size,
         /// and of a stream declared without x-initial-cluster-size.
         /// Rounded down to an odd number.

@@ -9,10 +9,10 @@ use super::{Config, EffectiveConfig, Setting};
 
 /// A validated successor of a running configuration. Only reloadable keys differ between the two.
 #[derive(Debug)]
-pub(crate) struct Update {
-    pub(crate) config: Config,
-    pub(crate) effective: EffectiveConfig,
-    pub(crate) report: ReloadReport,
+pub struct Update {
+    pub config: Config,
+    pub effective: EffectiveConfig,
+    pub report: ReloadReport,
 }
 
 impl Default for EffectiveConfig {
@@ -25,7 +25,7 @@ impl Default for EffectiveConfig {
 impl EffectiveConfig {
     /// Takes the reloadable keys from `loaded`. The other keys keep their values, so that every
     /// reload reports them until the node restarts.
-    pub(crate) fn with_reloadable_from(&self, loaded: &Self) -> Result<Update, Vec<ConfigError>> {
+    pub fn with_reloadable_from(&self, loaded: &Self) -> Result<Update, Vec<ConfigError>> {
         let (mut effective, mut report) = (self.clone(), ReloadReport::default());
         for key in KEYS {
             let is_changed = self.value(key.name) != loaded.value(key.name);
@@ -46,7 +46,7 @@ impl EffectiveConfig {
     ///
     /// # Errors
     /// Fails if the key is unknown or not reloadable, or if the value is invalid.
-    pub(crate) fn with_override(&self, name: &str, text: &str) -> Result<Update, Vec<ConfigError>> {
+    pub fn with_override(&self, name: &str, text: &str) -> Result<Update, Vec<ConfigError>> {
         let key =
             keys::find(name).ok_or_else(|| vec![ConfigError::unknown_key(Origin::Api, name)])?;
         if !key.reloadable {
@@ -64,7 +64,7 @@ impl EffectiveConfig {
     }
 
     /// Lists all keys in the order of the reference file, with secrets hidden.
-    pub(crate) fn describe(&self) -> Vec<ConfigSetting> {
+    pub fn describe(&self) -> Vec<ConfigSetting> {
         let describe = |key: &Key| ConfigSetting {
             key: key.name.to_owned(),
             value: match self.value(key.name) {
@@ -82,7 +82,7 @@ impl EffectiveConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::sources;
+    use crate::sources;
 
     fn load(text: &str) -> EffectiveConfig {
         let (entries, errors) = sources::parse_file("node.toml".into(), text);

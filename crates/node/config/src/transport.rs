@@ -43,7 +43,7 @@ pub struct Listeners {
 
 impl Listeners {
     /// Whether any listener for the protocol is enabled.
-    pub(crate) fn has(&self, protocol: ClientProtocol) -> bool {
+    pub fn has(&self, protocol: ClientProtocol) -> bool {
         self.clients.iter().any(|(it, addresses)| it.protocol == protocol && !addresses.is_empty())
     }
 
@@ -247,7 +247,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, sources};
+    use crate::{Config, sources};
 
     /// Returns the configuration or its first error.
     fn load(settings: &[&str]) -> Result<Config, String> {

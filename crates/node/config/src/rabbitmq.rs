@@ -95,10 +95,12 @@ pub enum Outcome {
 impl Notice {
     /// Logs an ignored setting as a warning, and the other outcomes at lower levels.
     pub fn log(&self) {
+        // Filters in `log.level` refer to this target.
+        const TARGET: &str = "broker::config::rabbitmq";
         match self.outcome {
-            Outcome::Mapped(_) => tracing::debug!("{self}"),
-            Outcome::Unnecessary(_) => tracing::info!("{self}"),
-            Outcome::Unsupported(_) => tracing::warn!("{self}"),
+            Outcome::Mapped(_) => tracing::debug!(target: TARGET, "{self}"),
+            Outcome::Unnecessary(_) => tracing::info!(target: TARGET, "{self}"),
+            Outcome::Unsupported(_) => tracing::warn!(target: TARGET, "{self}"),
         }
     }
 }

@@ -9,19 +9,6 @@ use super::keys;
 use super::rabbitmq::{self, EnabledPlugins, Host, Translation};
 use super::sources::{self, ConfigEntry};
 use super::value::RawValue;
-use crate::limits::memory;
-
-/// Describes the host and the environment of this process.
-pub fn current_host() -> Host {
-    let variables = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Host {
-        name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
-        memory: memory::detect(Path::new("/")).bytes,
-        variables: variables.collect(),
-        plugins: None,
-    }
-}
 
 /// The configuration files of a node, in increasing order of precedence.
 #[derive(Debug, Default)]
@@ -82,7 +69,7 @@ impl Files {
 
 /// Returns the entries of a directory whose names end with `suffix`, in name order, or `path` itself
 /// if it is not a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
-pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
+pub fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }

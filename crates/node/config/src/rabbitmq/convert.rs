@@ -9,8 +9,8 @@ use model::address::short_node_name;
 use runtime::sockets::tls::CIPHER_NAMES;
 
 use super::{Input, SHARED_TLS};
-use crate::config::sources::parse_inline_value;
-use crate::config::value::{DisplaySize, RawValue};
+use crate::sources::parse_inline_value;
+use crate::value::{DisplaySize, RawValue};
 
 /// A converted value, or a description of the problem.
 pub(super) type Converted<T = RawValue> = Result<T, String>;

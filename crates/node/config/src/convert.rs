@@ -37,8 +37,8 @@ pub fn to_toml(translation: Translation) -> (String, Vec<ConfigError>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::rabbitmq::{Host, translate_files};
-    use crate::config::{Config, sources};
+    use crate::rabbitmq::{Host, translate_files};
+    use crate::{Config, sources};
 
     #[test]
     fn converted_file_gives_the_same_configuration() {
