@@ -56,7 +56,7 @@ pub trait AdminApi: Nodes + Send + 'static {
     /// On return, the command is durable and applied, and its side effects are complete: starting
     /// new queues, deleting the queues of a deleted virtual host, closing the connections of a
     /// deleted user. Any command except a queue deletion is allowed; a definitions import declares
-    /// queues, exchanges and bindings this way. A shovel must pass [`crate::shovels::admit`].
+    /// queues, exchanges and bindings this way. A shovel must pass [`crate::shovels::check`].
     ///
     /// # Errors
     /// Returns the refusal if the state machine rejects the command, in which case nothing changed.

@@ -3,7 +3,7 @@
 //! A shovel is a runtime parameter of the component [`COMPONENT`]. The metadata stores it as a
 //! [`StoredShovel`], and every node derives the same [`ShovelSpec`] from that.
 
-mod admission;
+mod eligibility;
 mod parse;
 mod position;
 mod stored;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
-pub use self::admission::{Owner, admit, refusals, with_exported_owner};
+pub use self::eligibility::{Owner, check, refusals, with_exported_owner};
 pub use self::position::{Fingerprint, LOCK_PREFIX, Position, StreamPosition, lock_id};
 pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 

@@ -15,7 +15,6 @@ pub(crate) mod router;
 
 mod access;
 mod activation;
-mod admission;
 mod authentication;
 mod backup;
 mod bindings;
@@ -43,6 +42,7 @@ mod policies;
 mod problems;
 mod queues;
 mod quorum;
+mod readiness;
 mod reconciliation;
 mod replicas;
 mod routing;

@@ -87,8 +87,8 @@ impl AdminBackend {
         Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost).await
     }
 
-    fn admit_shovel(&self, state: &State, command: Command) -> Result<Command, Refusal> {
-        admin_api::shovels::admit(state, command, self.node.gateway.node_limits().shovels_per_vhost)
+    fn check_shovel(&self, state: &State, command: Command) -> Result<Command, Refusal> {
+        admin_api::shovels::check(state, command, self.node.gateway.node_limits().shovels_per_vhost)
     }
 
     /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
@@ -150,7 +150,7 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let created = match self.admit_shovel(&self.state(), command) {
+        let created = match self.check_shovel(&self.state(), command) {
             Ok(command) => {
                 self.node.metadata_store.submit(command).await.map(|outcome| outcome.created)
             }
@@ -162,7 +162,7 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit_imported(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let result = match self.admit_shovel(&self.state(), command) {
+        let result = match self.check_shovel(&self.state(), command) {
             Ok(command) => self.node.metadata_store.submit_imported(command).await,
             Err(refusal) => Err(refusal),
         };
@@ -176,7 +176,7 @@ impl admin_api::AdminApi for AdminBackend {
         command: Command,
         limits: Limits,
     ) -> Result<bool, Refusal> {
-        let command = self.admit_shovel(state, command)?;
+        let command = self.check_shovel(state, command)?;
         self.node.metadata_store.dry_run(state, command, limits).map(|outcome| outcome.created)
     }
 

@@ -13,8 +13,8 @@
 //! owner calls [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and applies
 //! [`Forwarder::take_progress`] to the state machine.
 
-mod admission;
 mod lane;
+mod pacer;
 mod route;
 #[cfg(test)]
 mod tests;
@@ -34,8 +34,8 @@ use runtime::memory::Reservation;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-pub use self::admission::Admission;
 use self::lane::Lane;
+pub use self::pacer::Pacer;
 use self::route::{Restrictions, RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
 use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
@@ -286,10 +286,10 @@ pub struct Forwarder {
     /// the other results follow at once, so recording these would only cost log entries.
     unreported: BTreeSet<(Seq, QueueId)>,
     unroutable: Vec<PendingLetter>,
-    /// The fan-outs that wait for [`Admission`], so that they do not hold up the other messages.
+    /// The fan-outs that wait for the [`Pacer`], so that they do not hold up the other messages.
     held: VecDeque<PendingLetter>,
     /// Exists only during an alarm.
-    admission: Option<Box<Admission>>,
+    pacer: Option<Box<Pacer>>,
     /// No newer than the routing table under which any of `unroutable` was tried.
     routing: RoutingVersion,
     reroute_at: Timestamp,
@@ -507,7 +507,7 @@ impl Forwarder {
                 // The last copy replaces the message in the source, and so needs no more space.
                 let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
                 if let Some(routed) = routed.filter(|it| is_copy && it.targets.contains(&target))
-                    && (pauses_copies || has_alarm && !lane.admit(cx, target, routed.bytes()))
+                    && (pauses_copies || has_alarm && !lane.try_acquire(cx, target, routed.bytes()))
                 {
                     self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                     break;
@@ -526,7 +526,7 @@ impl Forwarder {
             self.send_held(cx, source, restrictions, &mut pass);
         } else if !self.held.is_empty() {
             self.held.append(&mut self.unrouted);
-            (self.unrouted, self.admission) = (std::mem::take(&mut self.held), None);
+            (self.unrouted, self.pacer) = (std::mem::take(&mut self.held), None);
         }
         while let Some(&letter) = self.unrouted.front()
             && !self.lanes.values().any(|lane| lane.is_congested(now))
@@ -547,7 +547,7 @@ impl Forwarder {
         }
     }
 
-    /// Sends the fan-outs that are admitted during an alarm.
+    /// Sends the fan-outs that the pacer allows during an alarm.
     fn send_held(
         &mut self,
         cx: &mut ShardContext,
@@ -569,8 +569,9 @@ impl Forwarder {
                 }
                 let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
                 let is_sending = lanes.any(|lane| !lane.is_empty());
-                let admission = self.admission.get_or_insert_default();
-                if let Err(at) = admission.admit(cx, &routed.targets, routed.bytes(), is_sending) {
+                let pacer = self.pacer.get_or_insert_default();
+                if let Err(at) = pacer.try_acquire(cx, &routed.targets, routed.bytes(), is_sending)
+                {
                     self.deadline = Some(at);
                     return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                 }

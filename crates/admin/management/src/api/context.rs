@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
 use super::tenants::Tenants;
-use super::{admission, authentication, health};
+use super::{authentication, health, readiness};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::{JsonObject, decode};
@@ -196,7 +196,7 @@ pub(super) async fn guard<N: AdminApi>(
         return Ok(next.run(request).await);
     }
     let (mut parts, body) = request.into_parts();
-    admission::admit(&*api.node, &template, &parts).await?;
+    readiness::wait_until_ready(&*api.node, &template, &parts).await?;
     let state = api.node.state();
     let user = authentication::authenticate(&api, &parts).await?;
     let tenants = (!user.is_administrator()).then_some(api.tenants);
@@ -265,7 +265,7 @@ async fn handle<N: AdminApi>(
     let handler = async move {
         // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
         // its lease.
-        admission::admit(&*cx.node, &template, &parts).await?;
+        readiness::wait_until_ready(&*cx.node, &template, &parts).await?;
         cx.state = cx.node.state();
         let user = cx.user.refreshed(&cx.state).filter(|user| {
             user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)

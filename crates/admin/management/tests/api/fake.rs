@@ -12,7 +12,7 @@ use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::request::{self, Nodes as _, Payload as _};
-use admin_api::shovels::{ShovelStatus, admit};
+use admin_api::shovels::{ShovelStatus, check};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::message::{
@@ -438,7 +438,7 @@ impl AdminApi for FakeNode {
             return Err(Refusal::unavailable("no majority of the cluster is reachable"));
         }
         self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
-        Ok(self.apply(admit(&self.state(), command, Some(MAX_SHOVELS))?)?.created)
+        Ok(self.apply(check(&self.state(), command, Some(MAX_SHOVELS))?)?.created)
     }
 
     async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal> {
@@ -454,7 +454,7 @@ impl AdminApi for FakeNode {
     ) -> Result<bool, Refusal> {
         command.encode_checked()?;
         state.check_limits(&command, limits, usize::MAX)?;
-        Ok(state.apply(admit(state, command, Some(MAX_SHOVELS))?)?.created)
+        Ok(state.apply(check(state, command, Some(MAX_SHOVELS))?)?.created)
     }
 
     async fn authenticate(

@@ -65,7 +65,7 @@ async fn node_that_admits_no_clients_serves_only_diagnostics() {
     let (api, mut served) = (test_api(), Vec::new());
     api.node.lose_majority();
     for (method, path, _) in expected_routes() {
-        // Without credentials, only the admission can cause a 503, as no handler runs.
+        // Without credentials, only the readiness check can cause a 503, as no handler runs.
         let response = api.anonymous().send(method, &example_path(path), &[], String::new()).await;
         let is_refused = response.status == 503;
         if is_refused {

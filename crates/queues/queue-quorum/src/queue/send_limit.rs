@@ -2,7 +2,7 @@
 
 use metadata::objects::member::Member;
 use queue_shard::context::ShardContext;
-use queue_shard::forwarder::Admission;
+use queue_shard::forwarder::Pacer;
 use queue_shard::rpc::proxy::QueueProxy;
 use runtime::memory::Reservation;
 
@@ -20,12 +20,12 @@ pub(super) struct SendLimit {
     /// This queue's part of the send budget.
     in_flight: Reservation,
     /// Paces forwarded messages while a member has a full journal.
-    admission: Option<Box<Admission>>,
+    pacer: Option<Box<Pacer>>,
 }
 
 impl SendLimit {
     pub(super) fn new(host: &dyn ReplicaHost) -> Self {
-        Self { in_flight: host.send_budget().charge(0), admission: None }
+        Self { in_flight: host.send_budget().charge(0), pacer: None }
     }
 
     /// Sets the window for the commands that have never been sent.
@@ -39,7 +39,7 @@ impl SendLimit {
             restart_publish_timeout(cx, host, proxy);
             self.window_on_full_journal(cx, proxy)
         } else {
-            self.admission = None;
+            self.pacer = None;
             // Taking half of what the others leave gives busy queues equal shares.
             let budget = self.in_flight.pool();
             let others = budget.used().saturating_sub(self.in_flight.bytes());
@@ -57,9 +57,9 @@ impl SendLimit {
         }
         let budget = self.in_flight.pool();
         let window = budget.capacity() / FULL_JOURNAL_WINDOW_DIVISOR;
-        let admission = self.admission.get_or_insert_default();
-        let admitted = admission.admit(cx, &[proxy.spec.id], u64::MAX, budget.used() >= window);
-        if admitted.is_ok() { window } else { 0 }
+        let pacer = self.pacer.get_or_insert_default();
+        let acquired = pacer.try_acquire(cx, &[proxy.spec.id], u64::MAX, budget.used() >= window);
+        if acquired.is_ok() { window } else { 0 }
     }
 
     /// Charges the batches in flight to the send budget. An unavailable queue is not charged, so

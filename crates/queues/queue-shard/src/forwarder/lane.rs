@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 
-use super::admission::Admission;
+use super::pacer::Pacer;
 use super::{MAX_BATCH_MESSAGES, PendingLetter};
 use crate::context::ShardContext;
 
@@ -45,7 +45,7 @@ pub(super) struct Lane {
     catching_up: bool,
     /// Whether the target has refused the last dead letter, which waits for a retry.
     pub(super) is_refused: bool,
-    admission: Admission,
+    pacer: Pacer,
 }
 
 impl Lane {
@@ -63,7 +63,7 @@ impl Lane {
             progress_at: now,
             catching_up: false,
             is_refused: false,
-            admission: Admission::default(),
+            pacer: Pacer::default(),
         }
     }
 
@@ -84,8 +84,8 @@ impl Lane {
     }
 
     /// Returns whether a copy of `bytes` may be sent during an alarm. If not, the lane pauses.
-    pub(super) fn admit(&mut self, cx: &ShardContext, target: QueueId, bytes: u64) -> bool {
-        let result = self.admission.admit(cx, &[target], bytes, !self.in_flight.is_empty());
+    pub(super) fn try_acquire(&mut self, cx: &ShardContext, target: QueueId, bytes: u64) -> bool {
+        let result = self.pacer.try_acquire(cx, &[target], bytes, !self.in_flight.is_empty());
         result.map_err(|at| self.retry_at = at).is_ok()
     }
 

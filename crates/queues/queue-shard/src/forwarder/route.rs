@@ -21,7 +21,7 @@ const MAX_LOOP_COPIES: usize = 1_000;
 /// The conditions that restrict forwarding which takes more space.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Restrictions {
-    /// During a memory or disk alarm, a fan-out needs an [`Admission`](super::admission::Admission).
+    /// During a memory or disk alarm, a fan-out waits for a [`Pacer`](super::pacer::Pacer).
     pub(super) has_alarm: bool,
     /// The storage limit of its virtual host makes it wait.
     pub(super) pauses_copies: bool,
@@ -83,7 +83,7 @@ impl RoutedLetter {
         }
     }
 
-    /// Whether forwarding must wait or be admitted.
+    /// Whether forwarding must wait or be paced.
     pub(super) fn is_restricted(
         &self,
         Restrictions { has_alarm, pauses_copies }: Restrictions,

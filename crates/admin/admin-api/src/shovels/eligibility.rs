@@ -23,7 +23,7 @@ use crate::browse::RESTORE_PARAMETER;
 pub enum Owner {
     /// An internal user of this cluster. A later user of that name has another incarnation.
     Internal { name: String, incarnation: u64 },
-    /// An internal user in an export or a restore, where incarnations mean nothing. [`admit`]
+    /// An internal user in an export or a restore, where incarnations mean nothing. [`check`]
     /// resolves the name.
     Named(String),
     /// A user of another backend, whose rights cannot be looked up without its credentials.
@@ -132,7 +132,7 @@ pub fn with_exported_owner(state: &State, shovel: &Parameter) -> Parameter {
 ///
 /// # Errors
 /// `Precondition` if the limit is reached, and `NotFound` if the owner does not exist.
-pub fn admit(state: &State, mut command: Command, limit: Option<u64>) -> Result<Command, Refusal> {
+pub fn check(state: &State, mut command: Command, limit: Option<u64>) -> Result<Command, Refusal> {
     let Command::PutParameter(shovel) = &mut command else { return Ok(command) };
     let (vhost, name) = (&shovel.vhost, &shovel.name);
     if let Some(limit) = limit
@@ -212,7 +212,7 @@ mod tests {
     }
 
     fn put(state: &mut State, shovel: Parameter, limit: Option<u64>) -> Result<(), Refusal> {
-        state.apply(admit(state, Command::PutParameter(shovel), limit)?).map(drop)
+        state.apply(check(state, Command::PutParameter(shovel), limit)?).map(drop)
     }
 
     fn state_with_owned_shovel() -> State {

@@ -24,7 +24,7 @@ const MAX_BACKOFF_MS: u64 = 3_000;
 
 /// Paces the messages of one source by the consumers of their targets.
 #[derive(Debug, Default)]
-pub struct Admission {
+pub struct Pacer {
     targets: Vec<QueueId>,
     allowance: u64,
     checks: Vec<oneshot::Receiver<Reply>>,
@@ -34,10 +34,10 @@ pub struct Admission {
     retry_at: Timestamp,
 }
 
-impl Admission {
-    /// Admits a message of `bytes` for `targets`, or returns when to ask again. `is_sending` says
-    /// whether one of them has yet to confirm an earlier message.
-    pub fn admit(
+impl Pacer {
+    /// Takes `bytes` from the allowance of `targets`, or returns when to ask again. `is_sending`
+    /// says whether one of them has yet to confirm an earlier message.
+    pub fn try_acquire(
         &mut self,
         cx: &ShardContext,
         targets: &[QueueId],

@@ -33,9 +33,9 @@ const DIAGNOSTICS: &[&str] = &[
 /// Waits until the node may check the user of a request to the route `template`.
 ///
 /// # Errors
-/// Fails if the node admits no clients, unless the request only reads diagnostics or came through
+/// Fails if the node is not ready, unless the request only reads diagnostics or came through
 /// the control socket, which has no user who could have been deleted.
-pub(super) async fn admit<N: AdminApi>(
+pub(super) async fn wait_until_ready<N: AdminApi>(
     node: &N,
     template: &str,
     request: &Parts,
