@@ -48,7 +48,7 @@ test("page through, search and move messages", async ({ ui, page, amqp }) => {
   await amqp.assertQueue("events");
   await amqp.assertQueue("parked", QUORUM);
   for (let n = 0; n < 60; n++) {
-    const headers = { tenant: n % 20 ? "other" : "acme" };
+    const headers = { company: n % 20 ? "other" : "acme" };
     amqp.sendToQueue("events", Buffer.from(`event ${n}.`), { headers });
   }
   await amqp.waitForConfirms();
@@ -73,7 +73,7 @@ test("page through, search and move messages", async ({ ui, page, amqp }) => {
   await expect(ui.main).toContainText("Scanned 60 messages and found 0.");
   await ui.click("Reset");
   await expect(ui.rows("messages")).toHaveCount(50);
-  await ui.fill({ "Header name": "tenant", "Header contains": "acme" });
+  await ui.fill({ "Header name": "company", "Header contains": "acme" });
   await ui.click("Search");
   await page.reload();
   await expect(found).toHaveText([/event 0\./, /event 20\./, /event 40\./]);

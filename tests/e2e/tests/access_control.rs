@@ -22,14 +22,14 @@ fn put(api: &Api, path: &str, body: &Value) {
     assert!(response.status < 300, "{path}: {}", response.text());
 }
 
-/// Creates or updates the user `tenant`, who may read the queues that match `read`.
+/// Creates or updates the user `app`, who may read the queues that match `read`.
 fn grant(api: &Api, read: &str) {
-    put(api, "users/tenant", &json!({"password": "s3cret", "tags": "administrator"}));
-    put(api, "permissions/%2F/tenant", &json!({"configure": ".*", "write": ".*", "read": read}));
+    put(api, "users/app", &json!({"password": "s3cret", "tags": "administrator"}));
+    put(api, "permissions/%2F/app", &json!({"configure": ".*", "write": ".*", "read": read}));
 }
 
-fn connect_as_tenant(address: SocketAddr) -> ClientResult<Client> {
-    let mut client = ConnectOptions::new(address).login("tenant", "s3cret").connect()?;
+fn connect_as_app(address: SocketAddr) -> ClientResult<Client> {
+    let mut client = ConnectOptions::new(address).login("app", "s3cret").connect()?;
     client.open_channel(1)?;
     Ok(client)
 }
@@ -44,7 +44,7 @@ fn login_session_works_on_every_node_until_the_password_changes() {
     let cluster = cluster::ClusterBuilder::new().start();
     grant(&cluster.api(0), ".*");
     let headers = [("content-type", "application/x-www-form-urlencoded")];
-    let form = Some("username=tenant&password=s3cret");
+    let form = Some("username=app&password=s3cret");
     let browser = cluster.api(0).anonymous();
     let login = browser.request_with_headers("POST", "/api/login", &headers, form).unwrap();
     let cookie = login.header("set-cookie").unwrap().split(';').next().unwrap();
@@ -56,7 +56,7 @@ fn login_session_works_on_every_node_until_the_password_changes() {
         })
     };
     until("all nodes accept the session", || all_nodes_answer(200));
-    put(&cluster.api(1), "users/tenant", &json!({"password": "new", "tags": "administrator"}));
+    put(&cluster.api(1), "users/app", &json!({"password": "new", "tags": "administrator"}));
     until("all nodes refuse the session", || all_nodes_answer(401));
 }
 
@@ -65,7 +65,7 @@ fn cleared_permissions_apply_to_open_channels_and_transactions() {
     let node = node::NodeBuilder::new().start();
     let api = Api::new(node.http);
     grant(&api, ".*");
-    let mut client = connect_as_tenant(node.amqp).unwrap();
+    let mut client = connect_as_app(node.amqp).unwrap();
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "caches the route").unwrap();
     client.open_channel(2).unwrap();
@@ -74,7 +74,7 @@ fn cleared_permissions_apply_to_open_channels_and_transactions() {
     client.open_channel(3).unwrap();
     client.consume_with(3, REPLY_TO, "replies", NO_ACK, &table! {}).unwrap();
 
-    assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(api.delete("permissions/%2F/app").status, 204);
     assert_eq!(client.await_failure(3).reply().unwrap().0, 403);
     client.publish_to_queue(1, "q", "refused").unwrap();
     assert_eq!(reply_code(client.round_trip(1)), 403);
@@ -104,7 +104,7 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
         ("remote", 0, DURABLE | AUTO_DELETE, table! {}),
         ("allowed", 0, DURABLE, table! {}),
     ];
-    let mut client = connect_as_tenant(cluster.amqp(1)).unwrap();
+    let mut client = connect_as_app(cluster.amqp(1)).unwrap();
     for (name, home, flags, arguments) in &queues {
         cluster.channel(*home).declare_queue(1, name, *flags, arguments).unwrap();
         cluster.await_available(1, name);
@@ -119,9 +119,9 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
     for name in ["local", "paired", "quorum", "allowed"] {
         assert_eq!(client.inspect_queue(1, name).unwrap().consumers, u32::from(name == "allowed"));
     }
-    assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(api.delete("permissions/%2F/app").status, 204);
     assert_eq!(client.await_cancel(1).unwrap(), "allowed");
-    assert_eq!(api.delete("users/tenant").status, 204);
+    assert_eq!(api.delete("users/app").status, 204);
     assert_eq!(client.await_close().reply().unwrap().0, 320);
 }
 
@@ -140,7 +140,7 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     let mut owner = cluster.channel(near);
     owner.declare_queue(1, "near", DURABLE, &table! {}).unwrap();
     let [mut getter, mut consumer, mut purger] =
-        [(); 3].map(|()| connect_as_tenant(cluster.amqp(near)).unwrap());
+        [(); 3].map(|()| connect_as_app(cluster.amqp(near)).unwrap());
     consumer.qos(1, 1, false).unwrap();
     getter.consume_with(1, "near", "running", NO_ACK, &table! {}).unwrap();
     let mut closed = cluster.channel(near);
@@ -166,7 +166,7 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
 
     // This change waits for the paused node's lease, so the requests precede the revocation.
     put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(cluster.api(near).delete("permissions/%2F/app").status, 204);
     let name = format!("{} -> {}", closed.stream().local_addr().unwrap(), cluster.amqp(near));
     assert_eq!(
         cluster.api(near).delete(&format!("connections/{}", encode_segment(&name))).status,
@@ -183,7 +183,7 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     cluster.await_depth(near, "far", 4);
 }
 
-/// A cluster in which the requests of `tenant` wait for queues on a paused node. Each would remove
+/// A cluster in which the requests of `app` wait for queues on a paused node. Each would remove
 /// the only message of its queue.
 struct WaitingRequests {
     cluster: cluster::Cluster,
@@ -218,7 +218,7 @@ impl WaitingRequests {
                     "get" => request(60, 70).u8(1),
                     _ => request(60, 20).short_str("tag").u8(NO_ACK).u32(0),
                 };
-                requests.push((queue, connect_as_tenant(cluster.amqp(near)).unwrap(), request));
+                requests.push((queue, connect_as_app(cluster.amqp(near)).unwrap(), request));
             }
         }
         owner.declare_queue(1, "committed", DURABLE, &table! {}).unwrap();
@@ -237,7 +237,7 @@ fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
     let WaitingRequests { mut cluster, near, far, clients } = WaitingRequests::start();
     // This change waits for the paused node's lease, so the requests precede the revocation.
     put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    assert_eq!(cluster.api(near).delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(cluster.api(near).delete("permissions/%2F/app").status, 204);
     cluster.resume(far);
     for (queue, mut client) in clients {
         assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
@@ -248,14 +248,14 @@ fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
 #[test]
 fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
     let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
-    let mut committer = connect_as_tenant(cluster.amqp(near)).unwrap();
+    let mut committer = connect_as_app(cluster.amqp(near)).unwrap();
     committer.tx_select(1).unwrap();
     committer.publish_to_queue(1, "committed", "body").unwrap();
     committer.send(1, &Writer::method(90, 20)).unwrap();
     committer.flush().unwrap();
     // This change waits for the paused node's lease, so the requests precede the deletion.
     put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    assert_eq!(cluster.api(near).delete("users/tenant").status, 204);
+    assert_eq!(cluster.api(near).delete("users/app").status, 204);
     clients.push(("committed".into(), committer));
     for (queue, client) in &mut clients {
         assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
@@ -289,10 +289,10 @@ fn a_completed_revocation_applies_behind_a_broken_link() {
     let (middle, end) = ((leader + 1) % 3, (leader + 2) % 3);
     grant(&cluster.api(middle), ".*");
     cluster.channel(middle).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
-    let mut client = connect_as_tenant(cluster.amqp(end)).unwrap();
+    let mut client = connect_as_app(cluster.amqp(end)).unwrap();
     cluster.cut(leader, end, true);
     cluster.cut(end, leader, true);
-    assert_eq!(cluster.api(middle).delete("permissions/%2F/tenant").status, 204);
+    assert_eq!(cluster.api(middle).delete("permissions/%2F/app").status, 204);
     assert_eq!(reply_code(client.get(1, "q", false)), 403);
 }
 
@@ -321,7 +321,7 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
         ("stream", table! { "x-queue-type" => "stream" }),
     ];
     let mut publisher = cluster.channel(0);
-    let mut consumer = connect_as_tenant(cluster.amqp(2)).unwrap();
+    let mut consumer = connect_as_app(cluster.amqp(2)).unwrap();
     consumer.qos(1, 10, false).unwrap();
     for (name, arguments) in &queues {
         publisher.declare_queue(1, name, DURABLE, arguments).unwrap();
@@ -335,10 +335,10 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
         api.get(&format!("nodes/leveret@{}", cluster::node_name(2))).json()["running"] == false
     });
     until("the permission is cleared", || {
-        matches!(api.delete("permissions/%2F/tenant").status, 204 | 404)
+        matches!(api.delete("permissions/%2F/app").status, 204 | 404)
     });
     if recreate_user {
-        assert_eq!(api.delete("users/tenant").status, 204);
+        assert_eq!(api.delete("users/app").status, 204);
         grant(&api, ".*");
     }
     for (name, _) in &queues {
@@ -363,7 +363,7 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
 fn check_first_boot_is_not_repeated(nodes: &mut [node::Node]) {
     let api = Api::new(nodes[0].http);
     grant(&api, ".*");
-    let api = api.login("tenant", "s3cret");
+    let api = api.login("app", "s3cret");
     assert_eq!(api.delete("users/guest").status, 204);
     assert_eq!(api.delete("vhosts/%2F").status, 204);
     nodes.iter_mut().for_each(node::Node::kill);
@@ -392,25 +392,25 @@ fn connection_and_channel_limits_count_across_the_cluster() {
     let api = cluster.api(0);
     grant(&api, ".*");
     let limits = [
-        "user-limits/tenant/max-connections",
-        "user-limits/tenant/max-channels",
+        "user-limits/app/max-connections",
+        "user-limits/app/max-channels",
         "vhost-limits/%2F/max-connections",
     ];
     for limit in limits {
         put(&api, limit, &json!({"value": 1}));
         // A clean close frees the slot for the next node at once.
         for node in 0..3 {
-            let client = connect_as_tenant(cluster.amqp(node)).unwrap();
-            assert_eq!(reply_code(connect_as_tenant(cluster.amqp((node + 1) % 3))), 530, "{limit}");
+            let client = connect_as_app(cluster.amqp(node)).unwrap();
+            assert_eq!(reply_code(connect_as_app(cluster.amqp((node + 1) % 3))), 530, "{limit}");
             client.close().unwrap();
         }
         assert_eq!(api.delete(limit).status, 204);
     }
-    let _older_than_the_limit = connect_as_tenant(cluster.amqp(2)).unwrap();
+    let _older_than_the_limit = connect_as_app(cluster.amqp(2)).unwrap();
     put(&api, limits[0], &json!({"value": 1}));
-    assert_eq!(reply_code(connect_as_tenant(cluster.amqp(0))), 530);
+    assert_eq!(reply_code(connect_as_app(cluster.amqp(0))), 530);
     cluster.kill(2);
-    until_some("the slot of the dead node is free", || connect_as_tenant(cluster.amqp(0)).ok());
+    until_some("the slot of the dead node is free", || connect_as_app(cluster.amqp(0)).ok());
 }
 
 #[test]
@@ -444,27 +444,27 @@ fn changes_failed_logins_and_channel_errors_are_logged() {
     let api = Api::new(node.http);
     grant(&api, ".*");
     let definitions = json!({"vhosts": [{"name": "imported"}]});
-    assert_eq!(api.login("tenant", "s3cret").post("definitions", &definitions).status, 204);
+    assert_eq!(api.login("app", "s3cret").post("definitions", &definitions).status, 204);
     assert_eq!(api.login("intruder", "s3cret").get("whoami").status, 401);
     assert_eq!(
         reply_code(ConnectOptions::new(node.amqp).login("intruder", "s3cret").connect()),
         403
     );
-    assert_eq!(reply_code(connect_as_tenant(node.amqp).unwrap().inspect_queue(1, "misspelt")), 404);
+    assert_eq!(reply_code(connect_as_app(node.amqp).unwrap().inspect_queue(1, "misspelt")), 404);
 
     let log = node.await_log("misspelt");
     for parts in [
-        [r#"create user "tenant""#, "administrator", r#"by="guest""#],
-        [r#"set permissions of user "tenant""#, "applied", r#"by="guest""#],
-        [r#"create vhost "imported""#, "applied", r#"by="tenant""#],
+        [r#"create user "app""#, "administrator", r#"by="guest""#],
+        [r#"set permissions of user "app""#, "applied", r#"by="guest""#],
+        [r#"create vhost "imported""#, "applied", r#"by="app""#],
         ["login refused", "intruder", r#"protocol="http""#],
         ["login refused", "intruder", r#"protocol="amqp""#],
-        ["misspelt", "queue.declare", r#"user="tenant""#],
+        ["misspelt", "queue.declare", r#"user="app""#],
     ] {
         let found = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
         assert!(found, "{parts:?} in {log}");
     }
-    let hash = &api.get_json("users/tenant")["password_hash"];
+    let hash = &api.get_json("users/app")["password_hash"];
     assert!(!log.contains("s3cret") && !log.contains(hash.as_str().unwrap()));
     let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
     for protocol in ["amqp091", "http"] {

@@ -34,8 +34,10 @@ pub struct StatsQuery {
     pub exchanges: bool,
     /// Read the oldest message of classic queues from disk if their timestamp needs it.
     pub head_timestamps: bool,
-    /// Whether the query is for a tenant. Its reports take turns with those for other tenants.
-    pub for_tenant: bool,
+    /// Whether the query is for a user who is not an administrator. Its reports take turns with
+    /// those for other such users. The serialised name is part of the peer protocol.
+    #[serde(rename = "for_tenant")]
+    pub for_non_administrator: bool,
 }
 
 impl StatsQuery {
@@ -53,7 +55,7 @@ impl StatsQuery {
         nodes: true,
         exchanges: false,
         head_timestamps: false,
-        for_tenant: false,
+        for_non_administrator: false,
     };
     /// All counters, for the sampler and for metrics.
     pub const TOTALS: Self = Self { members: false, exchanges: true, ..Self::ALL };

@@ -34,7 +34,7 @@ use tower_http::compression::predicate::{NotForContentType, Predicate as _, Size
 use tower_http::compression::{CompressionLayer, CompressionLevel};
 
 use crate::api::context::Api;
-use crate::api::tenants::Tenants;
+use crate::api::user_scheduler::UserScheduler;
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::browser;
@@ -83,15 +83,15 @@ pub async fn serve<N: AdminApi>(
 ) -> io::Result<()> {
     let client_runtime = Handle::current();
     let (config, session_key) = (Arc::new(config), Arc::new(session_key));
-    let tenant_thread =
-        if is_simulated(&listeners) { None } else { Some(TenantThread::start(&client_runtime)?) };
+    let user_thread =
+        if is_simulated(&listeners) { None } else { Some(UserThread::start(&client_runtime)?) };
     run_on_dedicated_thread("http", listeners, move |listeners| async move {
-        let tenant_runtime = tenant_thread.as_ref().map(|thread| thread.runtime.clone());
-        let tenants = Arc::new(Tenants::new(tenant_runtime.unwrap_or_else(Handle::current)));
+        let runtime = user_thread.as_ref().map(|thread| thread.runtime.clone());
+        let scheduler = Arc::new(UserScheduler::new(runtime.unwrap_or_else(Handle::current)));
         let control = control.map(|socket| (socket, Arc::<str>::from(config.path_prefix.as_str())));
         let rates = Arc::new(SharedRates::default());
         let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
-        let router = router(Api { node, config, session_key, rates, client_runtime, tenants });
+        let router = router(Api { node, config, session_key, rates, client_runtime, scheduler });
         accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown).await;
         sampler.abort();
     })
@@ -133,18 +133,18 @@ fn is_simulated(listeners: &[Listener]) -> bool {
     listeners.iter().any(|listener| matches!(listener.socket, TcpListener::Simulated { .. }))
 }
 
-/// The thread for the requests of [`Tenants`]. It ends when this is dropped.
-struct TenantThread {
+/// The thread of the [`UserScheduler`]. It ends when this is dropped.
+struct UserThread {
     runtime: Handle,
     _stop: oneshot::Sender<()>,
 }
 
-impl TenantThread {
+impl UserThread {
     fn start(node_runtime: &Handle) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (handle, node_runtime) = (runtime.handle().clone(), node_runtime.clone());
         let (stop, stopped) = oneshot::channel();
-        std::thread::Builder::new().name("http-tenants".to_owned()).spawn(move || {
+        std::thread::Builder::new().name("http-users".to_owned()).spawn(move || {
             runtime::task::set_node_runtime(node_runtime);
             drop(runtime.block_on(stopped));
         })?;

@@ -40,7 +40,7 @@ pub struct MemoryBudget {
     /// Bodies of the HTTP requests and responses of administrators: 1/8.
     pub http: Pool,
     /// The same for all other users, each of whom has a [share](Pool::share): 1/8.
-    pub http_tenants: Pool,
+    pub http_users: Pool,
     /// Partly received messages and uncommitted transactions: 1/4.
     pub incoming: Pool,
     /// Deliveries and direct replies that have not been written to a socket: 1/4.
@@ -84,7 +84,7 @@ impl MemoryBudget {
         Self {
             handshakes: share(16),
             http: share(8),
-            http_tenants: share(8),
+            http_users: share(8),
             incoming: share(4),
             deliveries: share(4),
             unacknowledged: share(4),
@@ -116,7 +116,7 @@ impl MemoryBudget {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
-            ("http_tenants", &self.http_tenants),
+            ("http_tenants", &self.http_users),
             ("incoming", &self.incoming),
             ("deliveries", &self.deliveries),
             ("unacknowledged", &self.unacknowledged),

@@ -37,8 +37,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum connections of the HTTP listener, and of the metrics listener.
 const MAX_HTTP_CONNECTIONS: usize = 1024;
-/// Maximum HTTP connections of one tenant that are protected from eviction.
-const MAX_TENANT_CONNECTIONS: usize = 64;
+/// Maximum HTTP connections of one non-administrator that are protected from eviction.
+const MAX_CONNECTIONS_PER_USER: usize = 64;
 /// Descriptors that client connections leave for health checks, operators and metrics scrapers.
 const OPERATOR_RESERVE: usize = 64;
 /// Maximum concurrent handshakes on the peer listener.
@@ -86,8 +86,8 @@ struct State {
     open: [usize; 5],
     /// Unauthenticated connections by source, oldest first. No inner map is empty.
     pending: BTreeMap<Source, BTreeMap<u64, Pending>>,
-    /// The tenant of each protected connection that has one, by connection ID.
-    tenants: BTreeMap<u64, Arc<str>>,
+    /// The user of each connection that counts towards [`MAX_CONNECTIONS_PER_USER`], by ID.
+    users: BTreeMap<u64, Arc<str>>,
     last_id: u64,
     warned_at: Option<Instant>,
 }
@@ -312,16 +312,16 @@ impl Permit {
         }
     }
 
-    /// Like [`Self::mark_authenticated`], but protects only so many connections of each tenant.
-    pub fn mark_tenant(&self, tenant: &Arc<str>) {
+    /// Like [`Self::mark_authenticated`], but protects only so many connections of each user.
+    pub fn mark_authenticated_as(&self, user: &Arc<str>) {
         let mut state = self.0.budget.state.lock();
-        if state.tenants.contains_key(&self.0.id)
-            || state.tenants.values().filter(|other| *other == tenant).count()
-                >= MAX_TENANT_CONNECTIONS
+        if state.users.contains_key(&self.0.id)
+            || state.users.values().filter(|other| *other == user).count()
+                >= MAX_CONNECTIONS_PER_USER
         {
             return;
         }
-        state.tenants.insert(self.0.id, Arc::clone(tenant));
+        state.users.insert(self.0.id, Arc::clone(user));
         drop(state);
         self.mark_authenticated();
     }
@@ -372,7 +372,7 @@ impl Drop for Socket {
         let mut state = self.budget.state.lock();
         let source = *self.source.get_mut();
         state.remove(source, self.id);
-        state.tenants.remove(&self.id);
+        state.users.remove(&self.id);
         state.open[source.0 as usize] -= 1;
     }
 }

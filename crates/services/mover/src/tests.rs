@@ -375,7 +375,7 @@ async fn batch_is_charged_to_the_memory_budget_until_the_move_ends() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tenants_leave_places_for_each_other_and_for_administrators() {
+async fn users_leave_places_for_each_other_and_for_administrators() {
     let fixture = Fixture::new(0);
     let access = MoveHost::state(&*fixture.queues).access("guest", "/").unwrap();
     let started = |name: String| {
@@ -392,7 +392,7 @@ async fn tenants_leave_places_for_each_other_and_for_administrators() {
         };
         (0..MAX_RUNNING).filter(start).count()
     };
-    assert_eq!([0, 1, 2, 3, 4].map(|number| started(format!("tenant{number}"))), [2, 2, 2, 2, 0]);
+    assert_eq!([0, 1, 2, 3, 4].map(|number| started(format!("user{number}"))), [2, 2, 2, 2, 0]);
     fixture.start(ID, request()).unwrap();
 }
 

@@ -100,7 +100,7 @@ def publish(connection, exchange, keys, rate):
                 delivery_mode=2,
                 message_id=str(uuid.uuid4()),
                 timestamp=int(time.time()),
-                headers={"tenant": random.choice(["acme", "globex", "initech"])},
+                headers={"company": random.choice(["acme", "globex", "initech"])},
             )
             channel.basic_publish(exchange, random.choice(keys), json.dumps(event()), properties)
         connection.sleep(1)

@@ -386,10 +386,10 @@ async fn only_a_policymaker_deletes_all_retained_messages() {
     let options = Options::new(address, "client");
     retain(&mut connect(&options).await, "s/a", "kept").await;
     let path = broker.queue_path("amq.mqtt.retained");
-    broker.add_user("tenant", ".*", ".*", ".*");
-    broker.api.put("users/tenant", &json!({ "password": "secret", "tags": "management" }));
+    broker.add_user("app", ".*", ".*", ".*");
+    broker.api.put("users/app", &json!({ "password": "secret", "tags": "management" }));
 
-    let refusal = broker.api.login("tenant", "secret").delete(&path).reason();
+    let refusal = broker.api.login("app", "secret").delete(&path).reason();
     assert!(refusal.contains("only a policymaker"), "{refusal}");
     assert_eq!(retained_under(&options, "s").await, ["s/a=kept"]);
 

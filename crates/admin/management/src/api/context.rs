@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
-use super::tenants::Tenants;
+use super::user_scheduler::UserScheduler;
 use super::{authentication, health, readiness};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
@@ -50,7 +50,7 @@ pub struct Api<N> {
     pub rates: Arc<SharedRates>,
     /// The runtime that serves AMQP clients.
     pub client_runtime: Handle,
-    pub tenants: Arc<Tenants>,
+    pub scheduler: Arc<UserScheduler>,
 }
 
 impl<N> Clone for Api<N> {
@@ -61,7 +61,7 @@ impl<N> Clone for Api<N> {
             session_key: Arc::clone(&self.session_key),
             rates: Arc::clone(&self.rates),
             client_runtime: self.client_runtime.clone(),
-            tenants: Arc::clone(&self.tenants),
+            scheduler: Arc::clone(&self.scheduler),
         }
     }
 }
@@ -81,7 +81,7 @@ pub struct RequestContext<N> {
     pub(super) actor: String,
     pub(super) memory: UserMemory,
     /// `None` for an administrator.
-    pub(super) tenants: Option<Arc<Tenants>>,
+    pub(super) scheduler: Option<Arc<UserScheduler>>,
     /// The virtual hosts that admit an external user, among those that the request can concern.
     pub(super) external_vhosts: BTreeSet<Name>,
     pub query: Query,
@@ -199,10 +199,10 @@ pub(super) async fn guard<N: AdminApi>(
     readiness::wait_until_ready(&*api.node, &template, &parts).await?;
     let state = api.node.state();
     let user = authentication::authenticate(&api, &parts).await?;
-    let tenants = (!user.is_administrator()).then_some(api.tenants);
-    // A request that waits for the tenants' thread must not hold the socket of an evicted client.
+    let scheduler = (!user.is_administrator()).then_some(api.scheduler);
+    // A request that waits for the scheduler must not hold the socket of an evicted client.
     match parts.extensions.remove::<Permit>() {
-        Some(permit) if tenants.is_some() => permit.mark_tenant(&user.name),
+        Some(permit) if scheduler.is_some() => permit.mark_authenticated_as(&user.name),
         Some(permit) => permit.mark_authenticated(),
         None => {}
     }
@@ -228,7 +228,7 @@ pub(super) async fn guard<N: AdminApi>(
         },
         user,
         memory,
-        tenants: tenants.clone(),
+        scheduler: scheduler.clone(),
         external_vhosts: BTreeSet::new(),
         query,
         headers: parts.headers.clone(),
@@ -237,9 +237,9 @@ pub(super) async fn guard<N: AdminApi>(
     };
     let request = Request::from_parts(parts, body);
     let response = Box::pin(handle(cx, template, options, request, next));
-    match tenants {
+    match scheduler {
         None => response.await,
-        Some(tenants) => tenants.run(response).await.unwrap_or_else(|| {
+        Some(scheduler) => scheduler.run(response).await.unwrap_or_else(|| {
             Err(ApiError::unavailable("the request was aborted; see the node's log"))
         }),
     }
@@ -256,7 +256,7 @@ async fn handle<N: AdminApi>(
     let (mut parts, body) = request.into_parts();
     cx.external_vhosts = cx.find_external_vhosts().await?;
     let _memory = cx.read_body(options, &parts.method, body).await?;
-    let (name, tenants) = (Arc::clone(&cx.user.name), cx.tenants.clone());
+    let (name, scheduler) = (Arc::clone(&cx.user.name), cx.scheduler.clone());
     // A publish mostly waits for its confirm, and its body is counted already. However, each one that
     // is in progress can exceed a storage limit.
     let storage_limit = |vhost| cx.state.vhost_limit(vhost, VhostLimit::MaxStorageBytes);
@@ -280,8 +280,8 @@ async fn handle<N: AdminApi>(
         }
         memory.account_for(response).await
     };
-    match tenants.filter(|_| takes_turn) {
-        Some(tenants) => tenants.take_turn(&name, handler).await,
+    match scheduler.filter(|_| takes_turn) {
+        Some(scheduler) => scheduler.take_turn(&name, handler).await,
         None => handler.await,
     }
 }

@@ -1,7 +1,7 @@
 //! Collects the statistics of the cluster for a request.
 //!
-//! Every node builds a report for a query, so concurrent requests of tenants with equal queries
-//! share one collection.
+//! Every node builds a report for a query, so concurrent requests of non-administrators with equal
+//! queries share one collection.
 
 use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
@@ -18,18 +18,19 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::context::RequestContext;
-use super::tenants::CANCELLATION_DELAY;
+use super::user_scheduler::CANCELLATION_DELAY;
 
 impl<N: AdminApi> RequestContext<N> {
     /// Like [`AdminApi::collect_reports`], within the limits of the user.
     pub(super) async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
-        let Some(tenants) = &self.tenants else { return self.node.collect_reports(query).await };
         let node = Arc::clone(&self.node);
+        let Some(scheduler) = &self.scheduler else { return node.collect_reports(query).await };
         let collect = move |query| {
             let node = Arc::clone(&node);
             async move { node.collect_reports(query).await }
         };
-        tenants.collections.join(StatsQuery { for_tenant: true, ..query }, collect).await
+        let query = StatsQuery { for_non_administrator: true, ..query };
+        scheduler.collections.join(query, collect).await
     }
 
     /// Like [`AdminApi::cluster_stats`], within the limits of the user.

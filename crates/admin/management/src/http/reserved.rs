@@ -21,26 +21,25 @@ pub(crate) type Chunks<'a, C = String> = Box<dyn Iterator<Item = C> + Send + 'a>
 
 /// The memory for the bodies of one user.
 ///
-/// A tenant's share is a quarter of the tenants' pool, and one body may take half of that pool, so
-/// no tenant can fill it alone.
+/// Non-administrators have a pool of their own. Each has a quarter of it as a share, and one body
+/// may take half of it, so no user can fill it alone.
 #[derive(Debug, Clone)]
 pub(crate) struct UserMemory {
     pub(crate) pool: Pool,
     /// The pool of which `pool` is a share; `None` for an administrator.
-    tenants: Option<Pool>,
+    parent: Option<Pool>,
 }
 
 impl UserMemory {
     pub(crate) fn new(budget: &MemoryBudget, user: &User) -> Self {
-        let tenants = (!user.is_administrator()).then(|| budget.http_tenants.clone());
-        let pool =
-            tenants.as_ref().map_or_else(|| budget.http.clone(), |all| all.share(&user.name));
-        Self { pool, tenants }
+        let parent = (!user.is_administrator()).then(|| budget.http_users.clone());
+        let pool = parent.as_ref().map_or_else(|| budget.http.clone(), |all| all.share(&user.name));
+        Self { pool, parent }
     }
 
     /// The memory that one body may take, in bytes; `None` for an administrator.
     pub(crate) fn max_body_bytes(&self) -> Option<usize> {
-        self.tenants.as_ref().and_then(|all| usize::try_from(all.capacity() / 2).ok())
+        self.parent.as_ref().and_then(|all| usize::try_from(all.capacity() / 2).ok())
     }
 
     /// Waits for the memory to build a response. Fails with 503 if the pool stays full.
@@ -52,7 +51,7 @@ impl UserMemory {
     /// Accounts for a response that exists already. It waits only for its own user's responses,
     /// which limits the number of users who hold such uncounted memory.
     pub(crate) async fn admit(&self, bytes: usize) -> ApiResult<Reservation> {
-        match &self.tenants {
+        match &self.parent {
             Some(all) if bytes > CHUNK_BYTES && all.available() == 0 => {
                 self.pool.try_reserve(bytes as u64).ok_or_else(exhausted)
             }

@@ -243,15 +243,15 @@ async fn clients_of_all_nodes_are_listed() {
 }
 
 #[tokio::test]
-async fn tenants_collect_all_statistics_within_their_limits() {
+async fn non_administrators_collect_all_statistics_within_their_limits() {
     let (api, _) = setup_cluster();
-    let tenant = api.create_user("mona", "monitoring", true).await;
+    let user = api.create_user("mona", "monitoring", true).await;
     for path in ["overview", "connections", "channels", "consumers", "queues", "exchanges", "nodes"]
     {
-        for (client, is_tenant) in [(&api, false), (&tenant, true)] {
+        for (client, expected) in [(&api, false), (&user, true)] {
             assert_eq!(client.get(path).await.status, 200);
             let queries = api.node.take_stats_queries();
-            assert_eq!(queries[0].for_tenant, is_tenant, "{path}");
+            assert_eq!(queries[0].for_non_administrator, expected, "{path}");
             assert_eq!(queries[0].connections && queries[0].channels, path == "channels", "{path}");
         }
     }

@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::http::Request;
 use futures_util::{StreamExt as _, stream};
 use management::api::context::Api;
-use management::api::tenants::Tenants;
+use management::api::user_scheduler::UserScheduler;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 use tower::ServiceExt as _;
@@ -54,7 +54,7 @@ async fn only_large_bodies_wait_for_memory() {
     assert_eq!(pool.used(), 0);
 }
 
-/// An administrator and two tenants of a node with small pools and a listing of 1.2 MB.
+/// An administrator and two other users of a node with small pools and a listing of 1.2 MB.
 async fn three_users() -> [TestApi; 3] {
     let admin = test_api();
     admin.node.memory().set_limit(0);
@@ -68,7 +68,7 @@ async fn three_users() -> [TestApi; 3] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_uploads_of_a_tenant_delay_no_other_user() {
+async fn stalled_uploads_of_a_user_delay_no_other_user() {
     let [admin, hostile, other] = three_users().await;
     for _ in 0..10 {
         let chunks = stream::iter([Ok::<_, String>(vec![b' '; 20_000])]).chain(stream::pending());
@@ -79,7 +79,7 @@ async fn stalled_uploads_of_a_tenant_delay_no_other_user() {
     }
     // The paused clock advances only when all ten uploads are waiting.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(admin.node.memory().http_tenants.used() > 0);
+    assert!(admin.node.memory().http_users.used() > 0);
     let started = Instant::now();
     for user in [admin, other] {
         assert!(user.put("queues/%2F/q", json!({"k": "x".repeat(100_000)})).await.status < 300);
@@ -91,7 +91,7 @@ async fn stalled_uploads_of_a_tenant_delay_no_other_user() {
 #[tokio::test(start_paused = true)]
 async fn unread_responses_are_counted_and_aborted() {
     let [admin, hostile, other] = three_users().await;
-    let (pool, started) = (&admin.node.memory().http_tenants, Instant::now());
+    let (pool, started) = (&admin.node.memory().http_users, Instant::now());
     let request = || hostile.send_unread("GET", "bindings", Body::empty());
     let _unread = (request().await, request().await);
     assert!(pool.used() > 2_000_000);
@@ -102,25 +102,25 @@ async fn unread_responses_are_counted_and_aborted() {
 }
 
 #[tokio::test]
-async fn listing_of_a_tenant_must_fit_half_the_pool() {
-    let [admin, tenant, _] = three_users().await;
-    admin.node.memory().http_tenants.set_capacity(2_000_000);
+async fn listing_of_a_non_administrator_must_fit_half_the_pool() {
+    let [admin, user, _] = three_users().await;
+    admin.node.memory().http_users.set_capacity(2_000_000);
     for (query, status) in
         [("", 400), ("sort=source", 400), ("columns=source", 200), ("page=2&page_size=1", 200)]
     {
-        assert_eq!(tenant.get(&format!("bindings?{query}")).await.status, status, "{query}");
+        assert_eq!(user.get(&format!("bindings?{query}")).await.status, status, "{query}");
         assert_eq!(admin.get(&format!("bindings?{query}")).await.status, 200);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn administrators_and_probes_do_not_wait_for_the_thread_of_tenants() {
+async fn administrators_and_probes_do_not_wait_for_the_thread_of_other_users() {
     let [admin, ..] = three_users().await;
     let stalled = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    let tenants = Arc::new(Tenants::new(stalled.handle().clone()));
-    let admin = TestApi::new(Api { tenants, ..api_state(admin.node, test_config(), "") });
-    let tenant = admin.with_credentials("hostile", "pw");
-    timeout(Duration::from_secs(1), tenant.get("whoami")).await.unwrap_err();
+    let scheduler = Arc::new(UserScheduler::new(stalled.handle().clone()));
+    let admin = TestApi::new(Api { scheduler, ..api_state(admin.node, test_config(), "") });
+    let user = admin.with_credentials("hostile", "pw");
+    timeout(Duration::from_secs(1), user.get("whoami")).await.unwrap_err();
     assert_eq!(admin.get("whoami").await.status, 200);
     assert_eq!(admin.anonymous().get("health/checks/is-in-service").await.status, 200);
     stalled.shutdown_background();

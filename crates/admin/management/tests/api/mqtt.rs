@@ -36,7 +36,7 @@ async fn retained_store_is_no_definition() {
 }
 
 #[tokio::test]
-async fn tenant_cannot_browse_retained_messages() {
+async fn non_administrator_cannot_browse_retained_messages() {
     let (api, _) = setup();
     let user = api.create_user("app", "management", true).await;
     let response = user.get(&format!("queues/%2F/{RETAINED_QUEUE}/messages")).await;

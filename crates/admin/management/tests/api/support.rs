@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use management::api::context::Api;
-use management::api::tenants::Tenants;
+use management::api::user_scheduler::UserScheduler;
 use management::config::ManagementConfig;
 use management::sampler::SharedRates;
 use management::server::{metrics_router, router, take_sample};
@@ -67,7 +67,7 @@ pub(crate) fn api_state(
         session_key: Arc::new(SessionKey::new(cluster_secret)),
         rates: Arc::default(),
         client_runtime: tokio::runtime::Handle::current(),
-        tenants: Arc::new(Tenants::new(tokio::runtime::Handle::current())),
+        scheduler: Arc::new(UserScheduler::new(tokio::runtime::Handle::current())),
     }
 }
 

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll, Waker, ready};
 
-/// One tenant's share is this fraction of a pool.
+/// One share is this fraction of a pool.
 const SHARE_DIVISOR: u64 = 4;
-/// A tenant may hold this fraction of a pool even if others have filled it.
+/// A share may hold this fraction of a pool even if others have filled it.
 const GUARANTEE_DIVISOR: u64 = 64;
 
 /// A shared byte counter with a capacity. Clones are the same pool.
@@ -28,7 +28,7 @@ struct Shared {
     waiters: Mutex<Waiters>,
     /// The pool of which this one is a share.
     parent: Option<Pool>,
-    /// The shares of this pool, by tenant.
+    /// The shares of this pool, by owner.
     shares: Mutex<BTreeMap<Box<str>, Weak<Shared>>>,
 }
 
@@ -54,19 +54,19 @@ impl Pool {
         }))
     }
 
-    /// Returns the share of `tenant`: a pool with a quarter of the capacity, whose reservations
-    /// also count towards this pool. A tenant that has filled its share waits there, and not in
-    /// front of other tenants. Its first 1/64 of this pool is granted until twice the capacity is
-    /// in use, so that a few tenants together cannot stop the rest.
+    /// Returns the share of `owner`, such as a virtual host or a user: a pool with a quarter of the
+    /// capacity, whose reservations also count towards this pool. An owner that has filled its
+    /// share waits there, and not in front of others. Its first 1/64 of this pool is granted until
+    /// twice the capacity is in use, so that a few owners together cannot stop the rest.
     #[must_use]
-    pub fn share(&self, tenant: &str) -> Self {
+    pub fn share(&self, owner: &str) -> Self {
         let mut shares = self.0.shares.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(share) = shares.get(tenant).and_then(Weak::upgrade) {
+        if let Some(share) = shares.get(owner).and_then(Weak::upgrade) {
             return Self(share);
         }
         shares.retain(|_, share| share.strong_count() > 0);
         let share = Self::with_parent(self.capacity() / SHARE_DIVISOR, Some(self.clone()));
-        shares.insert(tenant.into(), Arc::downgrade(&share.0));
+        shares.insert(owner.into(), Arc::downgrade(&share.0));
         share
     }
 
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_tenant_is_served_until_the_pool_is_filled_twice() {
+    fn a_small_share_is_served_until_the_pool_is_filled_twice() {
         let pool = Pool::new(640);
         let poll = |mut reserve: Reserve| {
             Pin::new(&mut reserve).poll(&mut Context::from_waker(Waker::noop()))
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn tenant_with_a_full_share_does_not_delay_others() {
+    fn owner_with_a_full_share_does_not_delay_others() {
         let pool = Pool::new(40);
         let poll =
             |reserve: &mut Reserve| Pin::new(reserve).poll(&mut Context::from_waker(Waker::noop()));

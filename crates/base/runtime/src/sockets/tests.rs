@@ -58,16 +58,18 @@ async fn authenticated_users_cannot_fill_the_http_listener() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_so_many_connections_of_a_tenant_are_protected() {
-    let (budget, tenant, mut held) = (SocketBudget::default(), Arc::from("tenant"), Vec::new());
-    for _ in 0..=MAX_TENANT_CONNECTIONS {
+async fn only_so_many_connections_of_a_user_are_protected() {
+    let (budget, user, mut held) = (SocketBudget::default(), Arc::from("user"), Vec::new());
+    for _ in 0..=MAX_CONNECTIONS_PER_USER {
         held.extend(
-            admit(&budget, Protocol::Http, 1).await.inspect(|permit| permit.mark_tenant(&tenant)),
+            admit(&budget, Protocol::Http, 1)
+                .await
+                .inspect(|permit| permit.mark_authenticated_as(&user)),
         );
     }
     assert_eq!(budget.handshakes.used(), Protocol::Http.handshake_bytes());
     held.swap_remove(0);
-    held[0].mark_tenant(&tenant);
+    held[0].mark_authenticated_as(&user);
     assert_eq!(budget.handshakes.used(), 0);
 }
 

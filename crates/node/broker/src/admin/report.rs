@@ -53,12 +53,12 @@ impl ReportTurns {
 
 /// Names the share of turns and memory that `query` uses, so that large reports fail only their own
 /// kind. Queries that select queues have one for each virtual host, by their first queue, and
-/// another for its tenants. Any other query shares only with equal ones.
+/// another for non-administrators. Any other query shares only with equal ones.
 pub(super) fn share_name(node: &Node, query: &StatsQuery) -> String {
     let Some(ids) = query.selected_queues() else { return format!("{query:?}") };
     let state = node.router.state();
     let vhost = ids.into_iter().find_map(|id| Some(&state.queue_by_id(id)?.vhost));
-    format!("{vhost:?} {}", query.for_tenant)
+    format!("{vhost:?} {}", query.for_non_administrator)
 }
 
 /// Collects the local statistics selected by `query`.

@@ -216,13 +216,13 @@ impl ChannelHandler for Node {
 ///
 /// This node does not learn that a request was cancelled, so it must bound the work itself. Clients
 /// decide how large the reports on consumers are, so those take turns, as do all reports for
-/// tenants.
+/// non-administrators.
 async fn serve_report(node: &Node, request: Report) -> Bytes {
     let busy = || request.reply(Err(Refusal::unavailable("it is busy with other reports")));
     let views = timeout(Report::TIMEOUT, report::collect_views(node, &request.query)).await;
     let Ok(views) = views else { return busy() };
     let (mut pool, mut turn) = (node.memory.reports.clone(), None);
-    if request.query.consumers || request.query.for_tenant {
+    if request.query.consumers || request.query.for_non_administrator {
         let share = report::share_name(node, &request.query);
         turn = timeout(Report::TIMEOUT / 2, node.report_turns.for_encoding(&share)).await.ok();
         if turn.is_none() {

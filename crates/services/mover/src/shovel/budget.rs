@@ -1,8 +1,8 @@
 //! Bounds the memory and sockets of shovels.
 //!
 //! A message is reserved before it is read: from the shovel's small allowance if it fits, and
-//! otherwise from the shovel's, the virtual host's and the node's pool in turn. One tenant therefore
-//! cannot take the pool of the node, and small messages pass while that is full.
+//! otherwise from the shovel's, the virtual host's and the node's pool in turn. One virtual host
+//! therefore cannot take the pool of the node, and small messages pass while that is full.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Keeps tenants, the users who are not administrators, from delaying others.
+//! Keeps the users who are not administrators from delaying others.
 //!
 //! Their requests run on a thread of their own, and only a few of each user at a time. Probes, the
 //! control socket and administrators therefore never wait for them. A user whose request has occupied
@@ -19,14 +19,14 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::statistics::SharedCollections;
 
-/// Maximum requests of one tenant that are handled at once. Further ones wait.
+/// Maximum requests of one user that are handled at once. Further ones wait.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// How long a request may occupy the thread at a stretch without delaying the next of its user.
 const MAX_BUSY_TIME: Duration = Duration::from_millis(20);
 /// How long a cancelled request keeps its turn, because other nodes may still be working on it.
 pub(super) const CANCELLATION_DELAY: Duration = Duration::from_secs(1);
 
-/// The state of a tenant that has requests or must pause.
+/// The state of a user who has requests or must pause.
 #[derive(Debug)]
 struct Turns {
     permits: Arc<Semaphore>,
@@ -50,21 +50,21 @@ impl Drop for Turn<'_> {
     }
 }
 
-/// Schedules the requests of tenants.
+/// Schedules the requests of non-administrators.
 #[derive(Debug)]
-pub struct Tenants {
+pub struct UserScheduler {
     runtime: Handle,
     turns: Mutex<BTreeMap<Name, Weak<Turns>>>,
     pub(super) collections: SharedCollections,
 }
 
-impl Tenants {
+impl UserScheduler {
     /// Runs requests on `runtime`.
     pub fn new(runtime: Handle) -> Self {
         Self { runtime, turns: Mutex::default(), collections: SharedCollections::default() }
     }
 
-    /// Runs a request on the tenants' thread. Dropping the future cancels it.
+    /// Runs a request on the scheduler's thread. Dropping the future cancels it.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         request: impl Future<Output = T> + Send + 'static,
@@ -125,20 +125,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn cancelled_requests_keep_their_turns_for_a_while() {
-        let (tenants, user) = (Tenants::new(Handle::current()), Name::from("user"));
+        let (scheduler, user) = (UserScheduler::new(Handle::current()), Name::from("user"));
         for _ in 0..MAX_CONCURRENT_REQUESTS {
-            tenants.take_turn(&user, std::future::pending::<()>()).now_or_never();
+            scheduler.take_turn(&user, std::future::pending::<()>()).now_or_never();
         }
         let started_at = Instant::now();
-        let waited = tenants.take_turn(&user, async { started_at.elapsed() }).await;
+        let waited = scheduler.take_turn(&user, async { started_at.elapsed() }).await;
         assert_eq!(waited, CANCELLATION_DELAY);
     }
 
     #[tokio::test]
-    async fn a_tenant_that_has_occupied_the_thread_pauses_for_as_long() {
-        let (tenants, user) = (Tenants::new(Handle::current()), Name::from("user"));
+    async fn a_user_who_has_occupied_the_thread_pauses_for_as_long() {
+        let (scheduler, user) = (UserScheduler::new(Handle::current()), Name::from("user"));
         let (started_at, busy) = (Instant::now(), 2 * MAX_BUSY_TIME);
-        tenants.take_turn(&user, async { std::thread::sleep(busy) }).await;
-        assert!(tenants.take_turn(&user, async { started_at.elapsed() }).await >= 2 * busy);
+        scheduler.take_turn(&user, async { std::thread::sleep(busy) }).await;
+        assert!(scheduler.take_turn(&user, async { started_at.elapsed() }).await >= 2 * busy);
     }
 }
