@@ -7,8 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+use async_trait::async_trait;
 use auth::Principal;
+use bytes::Bytes;
 use client_api::request::PublishOutcome;
 use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
@@ -30,7 +33,7 @@ use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
 use crate::members::MemberChangeResult;
 use crate::moves::{MoveRequest, MoveStatus};
-use crate::request::{Nodes, Outcome, Request};
+use crate::request::{AdminRequest, Nodes, Outcome, Payload, Request};
 use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishRequest};
@@ -43,7 +46,8 @@ use crate::view::report::NodeReport;
 ///
 /// Any returned future may be dropped. A change that has started may then complete or not, as after
 /// a lost connection.
-pub trait AdminApi: Nodes + Send + 'static {
+#[async_trait]
+pub trait AdminApi: Nodes + Send + Sync {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
@@ -60,19 +64,11 @@ pub trait AdminApi: Nodes + Send + 'static {
     ///
     /// # Errors
     /// Returns the refusal if the state machine rejects the command, in which case nothing changed.
-    fn submit(
-        &self,
-        command: Command,
-        user: &str,
-    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+    async fn submit(&self, command: Command, user: &str) -> Result<bool, Refusal>;
 
     /// Like [`AdminApi::submit`], for an import or restore, which may use twice the memory that
     /// declared objects are otherwise limited to.
-    fn submit_imported(
-        &self,
-        command: Command,
-        user: &str,
-    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+    async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal>;
 
     /// Checks a command like one that is submitted, but applies it only to `state`.
     fn dry_run(&self, state: &mut State, command: Command, limits: Limits)
@@ -85,71 +81,64 @@ pub trait AdminApi: Nodes + Send + 'static {
     ///
     /// # Errors
     /// Fails if the credentials are invalid or the user may not log in from that address.
-    fn authenticate(
+    async fn authenticate(
         &self,
         user: &str,
         password: Option<&[u8]>,
         peer: Option<ClientAddress>,
-    ) -> impl Future<Output = Result<Principal, LoginRefusal>> + Send;
+    ) -> Result<Principal, LoginRefusal>;
 
     /// Waits until this node may authenticate a user who wants more than diagnostics.
     ///
     /// # Errors
     /// Fails if the node may have missed a change of users or permissions.
-    fn admit_client(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn admit_client(&self) -> Result<(), Refusal>;
 
     /// Returns the names of the nodes that have not applied the last completed change. Their queues
     /// follow the earlier policies until they do.
-    fn nodes_behind(&self) -> impl Future<Output = Vec<String>> + Send;
+    async fn nodes_behind(&self) -> Vec<String>;
 
     /// Hashes a new password as `auth.password_hashing` specifies.
-    fn hash_password(
-        &self,
-        password: &str,
-    ) -> impl Future<Output = Result<(HashingAlgorithm, String), Refusal>> + Send;
+    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal>;
 
     /// Performs a client's request, such as `queue.declare`, as `user` on a temporary connection.
-    fn perform(
+    async fn perform(
         &self,
         user: &Principal,
         vhost: &str,
         request: client_api::request::Request,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+    ) -> Result<(), Refusal>;
 
-    /// Like [`Nodes::call`], and writes the request to the audit log in the name of `user`.
-    fn call_audited<R: Request>(
+    /// Like [`Nodes::send`], and writes the request to the audit log in the name of `user`.
+    async fn send_audited(
         &self,
         node: NodeId,
-        request: R,
+        request: AdminRequest,
+        timeout: Duration,
         user: &str,
-    ) -> impl Future<Output = Outcome<R>> + Send;
+    ) -> Result<Bytes, Refusal>;
 
     /// Performs a mandatory `basic.publish` on a temporary channel and waits for the confirm.
-    fn publish(
-        &self,
-        request: PublishRequest,
-    ) -> impl Future<Output = Result<PublishOutcome, Refusal>> + Send;
+    async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal>;
 
     /// Fetches messages with `basic.get`, then settles them. Memory for large results is added to
     /// `memory`, a reservation from the `http` pool; fewer messages are returned when that pool is
     /// full.
-    fn get(
+    async fn get(
         &self,
         request: GetRequest,
         memory: &mut runtime::memory::Reservation,
-    ) -> impl Future<Output = Result<Vec<FetchedMessage>, Refusal>> + Send;
+    ) -> Result<Vec<FetchedMessage>, Refusal>;
 
     /// Collects a report from each queried node. The local report comes first, and nodes that time
     /// out are omitted.
-    fn collect_reports(&self, query: StatsQuery) -> impl Future<Output = Vec<NodeReport>> + Send;
+    async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport>;
 
     /// Collects and merges the node reports.
-    fn cluster_stats(&self, query: StatsQuery) -> impl Future<Output = ClusterStats> + Send {
-        async move {
-            let (state, names) = (self.state(), self.node_names());
-            let reports = self.collect_reports(query.clone()).await;
-            cluster_stats::merge(&state, &names, &query, reports)
-        }
+    async fn cluster_stats(&self, query: StatsQuery) -> ClusterStats {
+        let (state, names) = (self.state(), self.node_names());
+        let reports = self.collect_reports(query.clone()).await;
+        cluster_stats::merge(&state, &names, &query, reports)
     }
 
     fn node_names(&self) -> NodeNames;
@@ -161,82 +150,62 @@ pub trait AdminApi: Nodes + Send + 'static {
     fn hibernations(&self) -> u64;
 
     /// Returns the Raft status of each member of a quorum queue.
-    fn quorum_status(&self, queue: QueueId) -> impl Future<Output = Vec<MemberReport>> + Send;
+    async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport>;
 
     /// Transfers the leadership of a quorum queue.
     ///
     /// # Errors
     /// Fails if `to` is not a member or does not become the leader.
-    fn transfer_leadership(
-        &self,
-        queue: QueueId,
-        to: NodeId,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal>;
 
     /// Acquires the cluster-wide rebalance lock and returns the token for renewing and releasing
     /// it. The lock expires unless it is renewed.
     ///
     /// # Errors
     /// Fails if the lock is held or the metadata store is unavailable.
-    fn begin_rebalance(&self) -> impl Future<Output = Result<u64, Refusal>> + Send;
+    async fn begin_rebalance(&self) -> Result<u64, Refusal>;
 
     /// Renews the rebalance lock for 30 s.
     ///
     /// # Errors
     /// Fails if the lock has expired or the metadata store is unavailable.
-    fn renew_rebalance(&self, token: u64) -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn renew_rebalance(&self, token: u64) -> Result<(), Refusal>;
 
     /// Releases the rebalance lock.
-    fn end_rebalance(&self, token: u64) -> impl Future<Output = ()> + Send;
+    async fn end_rebalance(&self, token: u64);
 
     /// Adds a voter on `node` to a quorum queue, unless the node is already a member.
-    fn add_member(
-        &self,
-        queue: QueueId,
-        node: NodeId,
-    ) -> impl Future<Output = MemberChangeResult> + Send;
+    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult;
 
     /// Removes the member on `node`, if any. With `force`, does so even if the remaining running
     /// members are not a majority.
-    fn delete_member(
-        &self,
-        queue: QueueId,
-        node: NodeId,
-        force: bool,
-    ) -> impl Future<Output = MemberChangeResult> + Send;
+    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult;
 
     /// Reduces a quorum queue that has permanently lost its majority to the member on `node`.
-    fn force_shrink(
-        &self,
-        queue: QueueId,
-        node: NodeId,
-    ) -> impl Future<Output = MemberChangeResult> + Send;
+    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult;
 
     /// Takes a snapshot on every member of these quorum queues. Returns an error message for each
     /// queue where a member failed.
-    fn snapshot_queues(
-        &self,
-        queues: Vec<QueueId>,
-    ) -> impl Future<Output = BTreeMap<QueueId, String>> + Send;
+    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String>;
 
     /// Reads the ready message at the zero-based `offset` of a quorum queue without dequeuing it.
     /// The body is truncated to `max_bytes`.
-    fn peek(
+    async fn peek(
         &self,
         queue: QueueId,
         offset: u64,
         max_bytes: usize,
-    ) -> impl Future<Output = Result<Option<PeekedMessage>, BrowseError>> + Send;
+    ) -> Result<Option<PeekedMessage>, BrowseError>;
 
     /// Reads a page of messages from a queue of any type, on any node, without changing them.
-    fn browse(&self, query: BrowseQuery) -> impl Future<Output = Result<Page, BrowseError>> + Send;
+    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError>;
 
     /// Lists unacknowledged messages of a queue of any type, on any node. Wakes a hibernating queue
     /// only if it has no leader, and may therefore be served by a deposed leader.
-    fn unacknowledged(
+    async fn unacknowledged(
         &self,
         query: UnacknowledgedQuery,
-    ) -> impl Future<Output = Result<UnacknowledgedPage, Refusal>> + Send;
+    ) -> Result<UnacknowledgedPage, Refusal>;
 
     /// Lists, sets or deletes the tracked consumer offsets of a stream, through any node. The caller
     /// checks permissions.
@@ -244,38 +213,31 @@ pub trait AdminApi: Nodes + Send + 'static {
     /// # Errors
     /// 404 if the queue does not exist. 400 if it is not a stream, or if the name or offset to set is
     /// invalid. 503 if no majority responds in time; a change may then still take effect.
-    fn stream_offsets(
+    async fn stream_offsets(
         &self,
         queue: QueueId,
         command: OffsetCommand,
-    ) -> impl Future<Output = Result<OffsetReply, Refusal>> + Send;
+    ) -> Result<OffsetReply, Refusal>;
 
     /// Lists the pending messages of a delay queue in due order.
-    fn delayed_messages(
-        &self,
-        query: DelayedQuery,
-    ) -> impl Future<Output = Result<DelayedPage, Refusal>> + Send;
+    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal>;
 
     /// Removes a message from a delay queue. Returns `false` if it is unknown or already due.
     ///
     /// # Errors
     /// Fails if the queue is unavailable, in which case the message may still be removed.
-    fn cancel_delayed(
-        &self,
-        queue: QueueId,
-        id: u64,
-    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal>;
 
     /// Removes all messages from a delay queue, including due ones, and returns their number.
-    fn purge_delayed(&self, queue: QueueId) -> impl Future<Output = Result<u64, Refusal>> + Send;
+    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal>;
 
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.
-    fn restore_messages(
+    async fn restore_messages(
         &self,
         queue: QueueId,
         messages: Vec<BrowsedMessage>,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+    ) -> Result<(), Refusal>;
 
     /// Starts moving or replaying messages in the background on this node. `access` holds the
     /// permissions of the user in the virtual host of the request.
@@ -295,11 +257,7 @@ pub trait AdminApi: Nodes + Send + 'static {
     ///
     /// # Errors
     /// Fails if that node does not respond.
-    fn move_status(
-        &self,
-        id: u64,
-        cancel: bool,
-    ) -> impl Future<Output = Result<Option<MoveStatus>, Refusal>> + Send;
+    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal>;
 
     /// The shovels that run on this node.
     fn local_shovels(&self) -> Vec<ShovelStatus>;
@@ -317,19 +275,14 @@ pub trait AdminApi: Nodes + Send + 'static {
 
     /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
     /// Only changes the metadata, since there is no leader to contact.
-    fn delete_lost_queue(&self, queue: QueueId)
-    -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal>;
 
     /// Removes a stopped node from the cluster, or with `dry_run` only checks that it could. The
     /// caller removes its quorum queue members first.
     ///
     /// # Errors
     /// Fails if the node is running, local or unknown, or if the metadata store is unavailable.
-    fn forget(
-        &self,
-        node: NodeId,
-        dry_run: bool,
-    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal>;
 
     /// The local status of each named journal assigned to this node.
     fn journal_copies(&self) -> Vec<JournalCopy> {
@@ -340,7 +293,7 @@ pub trait AdminApi: Nodes + Send + 'static {
     ///
     /// # Errors
     /// Fails if a majority of the cluster is not reachable.
-    fn sync_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+    async fn sync_metadata(&self) -> Result<(), Refusal>;
 
     /// The number of members that a quorum queue should have according to its policies, its
     /// arguments and this node's configuration, even if reconciliation is disabled.
@@ -353,10 +306,7 @@ pub trait AdminApi: Nodes + Send + 'static {
     ///
     /// # Errors
     /// Fails if the queue has no leader or the leader does not respond.
-    fn reconciliation_plan(
-        &self,
-        queue: QueueId,
-    ) -> impl Future<Output = Result<PlanReport, Refusal>> + Send;
+    async fn reconciliation_plan(&self, queue: QueueId) -> Result<PlanReport, Refusal>;
 
     fn counters(&self) -> GlobalCounters;
 
@@ -376,5 +326,17 @@ pub trait AdminApi: Nodes + Send + 'static {
 
     /// Probes the voters of `queue`, or of all queues and the metadata group if it is `None`.
     /// Takes a few seconds if a voter lags or does not respond.
-    fn member_health(&self, queue: Option<QueueId>) -> impl Future<Output = ClusterHealth> + Send;
+    async fn member_health(&self, queue: Option<QueueId>) -> ClusterHealth;
+}
+
+impl dyn AdminApi {
+    /// Like [`AdminApi::send_audited`], and decodes the outcome.
+    pub async fn call_audited<R: Request>(
+        &self,
+        node: NodeId,
+        request: R,
+        user: &str,
+    ) -> Outcome<R> {
+        Payload::decode_outcome(self.send_audited(node, request.into(), R::TIMEOUT, user).await?)
+    }
 }

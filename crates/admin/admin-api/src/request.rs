@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use journal_activation::status::{CopyAmendment, NodeAbandonedJournals, NodeCopies};
 use model::id::{NodeId, QueueId};
@@ -206,25 +207,29 @@ impl Payload for Browsed {
 }
 
 /// Runs requests on the nodes of a cluster, which include the local one.
+#[async_trait]
 pub trait Nodes: Sync {
     /// Runs a request on `node`, and returns its encoded outcome.
     ///
     /// # Errors
     /// Fails if another node does not respond within `timeout`.
-    fn send(
+    async fn send(
         &self,
         node: NodeId,
         request: AdminRequest,
         timeout: Duration,
-    ) -> impl Future<Output = Result<Bytes, Refusal>> + Send;
+    ) -> Result<Bytes, Refusal>;
 
     /// Like [`Self::send`] for the local node and then all connected ones, concurrently.
-    fn send_to_all(
+    async fn send_to_all(
         &self,
         request: AdminRequest,
         timeout: Duration,
-    ) -> impl Future<Output = Vec<(NodeId, Result<Bytes, Refusal>)>> + Send;
+    ) -> Vec<(NodeId, Result<Bytes, Refusal>)>;
+}
 
+/// The typed methods of [`Nodes`]. They are generic, so a trait object cannot have them.
+pub trait NodesExt: Nodes {
     /// Runs a request on `node`.
     fn call<R: Request>(
         &self,
@@ -256,6 +261,8 @@ pub trait Nodes: Sync {
         }
     }
 }
+
+impl<T: Nodes + ?Sized> NodesExt for T {}
 
 impl AdminRequest {
     pub fn encode(&self) -> Bytes {

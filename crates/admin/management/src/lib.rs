@@ -11,6 +11,9 @@
 //!
 //! The broker is accessed only through [`admin_api::AdminApi`].
 //! Paths, JSON fields and metric names follow RabbitMQ, so that its tools work unchanged.
+//!
+//! The functions that the broker calls are neither generic nor `async`, but return boxed futures.
+//! Otherwise, their code would be compiled again in each crate that calls them.
 
 pub mod api;
 pub mod config;

@@ -39,7 +39,7 @@ const QUEUE_INFO_FAMILIES: [&str; 3] =
     ["queue_coarse_metrics", "queue_metrics", "queue_consumer_count"];
 
 /// Handles a scrape request. No authentication is required.
-pub async fn handle<N: AdminApi>(node: Arc<N>, request: Request) -> Response {
+pub async fn handle(node: Arc<dyn AdminApi>, request: Request) -> Response {
     let path = request.uri().path().trim_end_matches('/').to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -93,7 +93,7 @@ fn parse_selection(query: &Query) -> Result<Selection, String> {
 
 /// Writes the node-wide families. `with_sums` must be false if per-object families follow, because
 /// they use the same names.
-async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with_sums: bool) {
+async fn write_common(node: &dyn AdminApi, families: &mut MetricFamilies, with_sums: bool) {
     memory::write(families, node.memory());
     let stats = node.stats();
     let state = node.state();
@@ -142,11 +142,7 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
     }
 }
 
-fn write_node_families<N: AdminApi>(
-    node: &N,
-    families: &mut MetricFamilies,
-    selection: &Selection,
-) {
+fn write_node_families(node: &dyn AdminApi, families: &mut MetricFamilies, selection: &Selection) {
     let is_requested = |family: &str| selection.families.contains(family);
     if is_requested("node_coarse_metrics") || is_requested("node_metrics") {
         aggregated::write_node(families, &node.stats(), now_ms());
@@ -162,8 +158,8 @@ fn write_node_families<N: AdminApi>(
     }
 }
 
-async fn write_object_families<N: AdminApi>(
-    node: &N,
+async fn write_object_families(
+    node: &dyn AdminApi,
     families: &mut MetricFamilies,
     selection: &Selection,
 ) {
@@ -211,8 +207,8 @@ async fn write_object_families<N: AdminApi>(
     }
 }
 
-fn write_cluster_families<N: AdminApi>(
-    node: &N,
+fn write_cluster_families(
+    node: &dyn AdminApi,
     families: &mut MetricFamilies,
     selection: &Selection,
 ) {

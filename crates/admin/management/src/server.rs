@@ -72,60 +72,63 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
 /// that serves clients, because readiness probes check that runtime.
-pub async fn serve<N: AdminApi>(
-    node: Arc<N>,
+pub fn serve(
+    node: Arc<dyn AdminApi>,
     config: ManagementConfig,
     session_key: SessionKey,
     listeners: Vec<Listener>,
     control: Option<UnixListener>,
     sockets: SocketBudget,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    let client_runtime = Handle::current();
-    let (config, session_key) = (Arc::new(config), Arc::new(session_key));
-    let user_thread =
-        if is_simulated(&listeners) { None } else { Some(UserThread::start(&client_runtime)?) };
-    run_on_dedicated_thread("http", listeners, move |listeners| async move {
-        let runtime = user_thread.as_ref().map(|thread| thread.runtime.clone());
-        let scheduler = Arc::new(UserScheduler::new(runtime.unwrap_or_else(Handle::current)));
-        let control = control.map(|socket| (socket, Arc::<str>::from(config.path_prefix.as_str())));
-        let rates = Arc::new(SharedRates::default());
-        let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
-        let router = router(Api { node, config, session_key, rates, client_runtime, scheduler });
-        accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown).await;
-        sampler.abort();
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(async move {
+        let client_runtime = Handle::current();
+        let (config, session_key) = (Arc::new(config), Arc::new(session_key));
+        let user_thread =
+            if is_simulated(&listeners) { None } else { Some(UserThread::start(&client_runtime)?) };
+        run_on_dedicated_thread("http", listeners, move |listeners| async move {
+            let runtime = user_thread.as_ref().map(|thread| thread.runtime.clone());
+            let scheduler = Arc::new(UserScheduler::new(runtime.unwrap_or_else(Handle::current)));
+            let control =
+                control.map(|socket| (socket, Arc::<str>::from(config.path_prefix.as_str())));
+            let rates = Arc::new(SharedRates::default());
+            let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
+            let router =
+                router(Api { node, config, session_key, rates, client_runtime, scheduler });
+            accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown).await;
+            sampler.abort();
+        })
+        .await
     })
-    .await
 }
 
 /// Serves Prometheus metrics on a dedicated thread until `shutdown` completes.
-pub async fn serve_metrics<N: AdminApi>(
-    node: Arc<N>,
+pub fn serve_metrics(
+    node: Arc<dyn AdminApi>,
     listeners: Vec<Listener>,
     sockets: SocketBudget,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) -> io::Result<()> {
-    run_on_dedicated_thread("metrics", listeners, move |listeners| async move {
+    shutdown: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, io::Result<()>> {
+    Box::pin(run_on_dedicated_thread("metrics", listeners, move |listeners| {
         accept_loop(listeners, None, metrics_router(node), sockets, Protocol::Metrics, shutdown)
-            .await;
-    })
-    .await
+    }))
 }
 
 /// Answers every request with 503 and `reason`, in the format of a failed health check, until the
 /// future is dropped. For a node that cannot run its API yet.
-pub async fn serve_unavailable(
+pub fn serve_unavailable(
     listeners: Vec<Listener>,
     control: Option<UnixListener>,
     sockets: SocketBudget,
     reason: &str,
-) {
+) -> BoxFuture<'static, ()> {
     let body = serde_json::json!({"status": "failed", "reason": reason}).to_string();
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CONNECTION, "close")];
     let respond = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, body));
     let router = Router::new().fallback(respond);
     let control = control.map(|socket| (socket, Arc::<str>::from("")));
-    accept_loop(listeners, control, router, sockets, Protocol::Http, std::future::pending()).await;
+    let shutdown = std::future::pending();
+    Box::pin(accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown))
 }
 
 /// A simulation has no threads.
@@ -345,7 +348,7 @@ async fn buffer_small_body(request: Request) -> Result<Request, StatusCode> {
 }
 
 /// Builds the router for the API and the console.
-pub fn router<N: AdminApi>(api: Api<N>) -> Router {
+pub fn router(api: Api) -> Router {
     let config = Arc::clone(&api.config);
     let index = format!("{}/", config.path_prefix);
     let file = async |Path(name): Path<String>| console_file(&name);
@@ -369,7 +372,7 @@ pub fn router<N: AdminApi>(api: Api<N>) -> Router {
         .layer(compression.compress_when(is_compressible))
 }
 
-pub fn metrics_router<N: AdminApi>(node: Arc<N>) -> Router {
+pub fn metrics_router(node: Arc<dyn AdminApi>) -> Router {
     let scrapes = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     Router::new().fallback(move |request: Request| async move {
         let _permit = scrapes.acquire().await;
@@ -385,7 +388,7 @@ fn console_file(name: &str) -> Response {
     (headers, Body::from(file.content)).into_response()
 }
 
-async fn run_sampler<N: AdminApi>(node: Arc<N>, rates: Arc<SharedRates>) {
+async fn run_sampler(node: Arc<dyn AdminApi>, rates: Arc<SharedRates>) {
     loop {
         let sample = take_sample(node.as_ref()).await;
         let interval = sampler::interval(sample.object_count());
@@ -396,7 +399,7 @@ async fn run_sampler<N: AdminApi>(node: Arc<N>, rates: Arc<SharedRates>) {
 }
 
 /// Collects the current counters of all nodes.
-pub async fn take_sample<N: AdminApi>(node: &N) -> Sample {
+pub async fn take_sample(node: &dyn AdminApi) -> Sample {
     // Nodes that respond do so at once; the rest of the time is spent waiting for the others.
     let at_ms = now_ms();
     let reports = node.collect_reports(StatsQuery::TOTALS).await;

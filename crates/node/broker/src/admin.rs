@@ -27,7 +27,9 @@ use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
-use admin_api::request::{self, AdminRequest, Drain, Forget, Nodes, Payload, SyncMetadata};
+use admin_api::request::{
+    AdminRequest, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
+};
 use admin_api::shovels::ShovelStatus;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::message::{
@@ -37,6 +39,7 @@ use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
+use async_trait::async_trait;
 use auth::{Principal, Secret};
 use bytes::Bytes;
 use client_api::request::{Outcome, PublishOutcome, Reply, Request, Unsettled};
@@ -120,6 +123,7 @@ impl AdminBackend {
     }
 }
 
+#[async_trait]
 impl Nodes for AdminBackend {
     async fn send(
         &self,
@@ -139,6 +143,7 @@ impl Nodes for AdminBackend {
     }
 }
 
+#[async_trait]
 impl admin_api::AdminApi for AdminBackend {
     fn state(&self) -> Arc<State> {
         self.node.router.state()
@@ -219,17 +224,19 @@ impl admin_api::AdminApi for AdminBackend {
         if let Reply::Refused(error) = reply { Err(error) } else { Ok(()) }
     }
 
-    async fn call_audited<R: request::Request>(
+    async fn send_audited(
         &self,
         node: NodeId,
-        request: R,
+        request: AdminRequest,
+        timeout: Duration,
         by: &str,
-    ) -> request::Outcome<R> {
-        let request = request.into();
+    ) -> Result<Bytes, Refusal> {
         let entry = audit::Entry::announce(&request, self.node_names().name_of(node), by);
-        let outcome = self.send(node, request, R::TIMEOUT).await.and_then(Payload::decode_outcome);
+        let reply = self.send(node, request, timeout).await;
+        // The node's own refusal is encoded in the reply.
+        let outcome = reply.clone().and_then(serde_json::Value::decode_outcome);
         entry.finish(outcome.as_ref().err());
-        outcome
+        reply
     }
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {

@@ -3,6 +3,7 @@
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
+use admin_api::AdminApi;
 use config::Config;
 use config::transport::ListenerTls;
 use management::server;
@@ -123,10 +124,10 @@ pub(crate) async fn open_admin_listeners(
     let http = open(node, ListenerConfig::http(&node.config)).await?;
     let metrics = open(node, ListenerConfig::metrics(&node.config)).await?;
     let (control, socket_file) = bind_control_socket(&node.config, platform).unzip();
-    let backend = Arc::new(AdminBackend::new(Arc::clone(node)));
+    let backend: Arc<dyn AdminApi> = Arc::new(AdminBackend::new(Arc::clone(node)));
     let mut tasks = Vec::new();
     if !http.is_empty() || control.is_some() {
-        let stop = wait_for_stop(stopped.clone());
+        let stop = Box::pin(wait_for_stop(stopped.clone()));
         let config = node.config.management.clone();
         let key = SessionKey::new(&node.config.cluster.secret);
         let sockets = node.sockets.clone();
@@ -138,7 +139,7 @@ pub(crate) async fn open_admin_listeners(
         }));
     }
     if !metrics.is_empty() {
-        let stop = wait_for_stop(stopped.clone());
+        let stop = Box::pin(wait_for_stop(stopped.clone()));
         let serve = server::serve_metrics(backend, metrics, node.sockets.clone(), stop);
         tasks.push(runtime::task::spawn(log_listener_failure("listeners.metrics", serve)));
     }

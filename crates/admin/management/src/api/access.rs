@@ -13,7 +13,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use admin_api::AdminApi;
 use admin_api::moves::MoveStatus;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use admin_api::view::consumer::ConsumerInfo;
@@ -92,7 +91,7 @@ impl UserObject for MoveStatus {
     }
 }
 
-impl<N: AdminApi> RequestContext<N> {
+impl RequestContext {
     pub(super) fn authorize(&self, access: Access) -> ApiResult<()> {
         let vhost = || self.param("vhost").ok_or_else(ApiError::not_found);
         match access {

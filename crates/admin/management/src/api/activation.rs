@@ -2,13 +2,12 @@
 //!
 //! Reads are linearizable by default, so they need a majority of the cluster.
 
-use admin_api::AdminApi;
 use admin_api::body::NumberOrText;
 use admin_api::body::journals::{
     Activation, ActivationCopy, AdoptedCopy, ClassChange, CopyChange, CopyRequest, JournalLock,
     SequenceChange,
 };
-use admin_api::request::JournalCopies;
+use admin_api::request::{JournalCopies, NodesExt as _};
 use axum::http::StatusCode;
 use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{CopyState, StateRecord};
@@ -33,7 +32,7 @@ use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember};
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -48,7 +47,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 #[utoipa::path(get, path = "/activation",
     params(list::ListParams, ("stale" = Option<bool>, Query)),
     responses((status = 200, body = Vec<Activation>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     if !cx.query.is_true("stale") {
         cx.node.sync_metadata().await?;
     }
@@ -64,7 +63,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/activation/{journal}",
     params(("stale" = Option<bool>, Query), list::ItemParams),
     responses((status = 200, body = Activation)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     if !cx.query.is_true("stale") {
         cx.node.sync_metadata().await?;
@@ -74,11 +73,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(list::respond_one(describe(&cx, &state, &info), &cx.query))
 }
 
-fn describe<N: AdminApi>(
-    cx: &RequestContext<N>,
-    state: &State,
-    info: &JournalInfo<'_>,
-) -> Activation {
+fn describe(cx: &RequestContext, state: &State, info: &JournalInfo<'_>) -> Activation {
     let journal = info.journal;
     let register = info.view.and_then(|view| view.register);
     let lock = state.lock(&journal.uid).and_then(|lock| {
@@ -145,7 +140,7 @@ pub(super) fn parse_sequence(key: &str, sequence: Option<u64>) -> ApiResult<Acti
 /// `confirm`. `dry_run` only reports the effect on each copy.
 #[utoipa::path(put, path = "/activation/{journal}/coordinated", request_body = CopyRequest,
     responses((status = 200, body = SequenceChange), (status = 409), (status = 412)))]
-async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn set_coordinated(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: CopyRequest = cx.decode()?;
     let to = parse_sequence("to", request.to)?;
@@ -190,8 +185,8 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 ///
 /// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
 /// which the risks were assessed.
-pub(super) async fn force_register<N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn force_register(
+    cx: &RequestContext,
     uid: &Name,
     expected: &RegisterView,
     force: &ForcedSequence,
@@ -302,7 +297,7 @@ pub(super) fn describe_risk(info: &JournalInfo<'_>, risk: &ForceRisk) -> String 
 /// `node` defaults to this node. Requires `force` and `confirm`.
 #[utoipa::path(put, path = "/activation/{journal}/local", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
-async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn set_local(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: CopyRequest = cx.decode()?;
     let to = parse_sequence("to", request.to)?;

@@ -38,7 +38,7 @@ const CONTROL_USER: &str = "(control socket)";
 
 type SetCookie = [(HeaderName, String); 1];
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Public, routes!(login)),
         Route::new(Access::Public, routes!(logout)),
@@ -75,8 +75,8 @@ response! {
 #[utoipa::path(post, path = "/login",
     request_body(content = LoginForm, content_type = "application/x-www-form-urlencoded"),
     responses((status = 200, body = String, content_type = "application/json"), (status = 401)))]
-async fn login<N: AdminApi>(
-    State(api): State<Api<N>>,
+async fn login(
+    State(api): State<Api>,
     parts: Parts,
     body: Body,
 ) -> ApiResult<(SetCookie, ApiResponse)> {
@@ -104,16 +104,11 @@ async fn login<N: AdminApi>(
 
 /// Clears the session cookie.
 #[utoipa::path(delete, path = "/login", responses((status = 204)))]
-async fn logout<N: AdminApi>(State(api): State<Api<N>>, parts: Parts) -> (SetCookie, ApiResponse) {
+async fn logout(State(api): State<Api>, parts: Parts) -> (SetCookie, ApiResponse) {
     (set_cookie(&api, &parts, "", Duration::ZERO), ApiResponse::NoContent)
 }
 
-fn set_cookie<N: AdminApi>(
-    api: &Api<N>,
-    request: &Parts,
-    token: &str,
-    max_age: Duration,
-) -> SetCookie {
+fn set_cookie(api: &Api, request: &Parts, token: &str, max_age: Duration) -> SetCookie {
     let (name, max_age) = (session::cookie_name(&api.node.state()), max_age.as_secs());
     let prefix = api.config.path_prefix.as_str();
     let path = if prefix.is_empty() { "/" } else { prefix };
@@ -128,7 +123,7 @@ fn set_cookie<N: AdminApi>(
 
 /// Returns the authentication settings.
 #[utoipa::path(get, path = "/auth", responses((status = 200, body = AuthSettings<'_>)))]
-async fn settings<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn settings(State(api): State<Api>) -> ApiResponse {
     ApiResponse::json(&AuthSettings::new(api.config.oauth.as_ref()))
 }
 
@@ -136,7 +131,7 @@ async fn settings<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
 ///
 /// Basic credentials come last, because a browser adds those that it remembers. Cookies
 /// that another origin may have caused to be sent have been removed by `http::browser::protect`.
-pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> ApiResult<Principal> {
+pub(super) async fn authenticate(api: &Api, parts: &Parts) -> ApiResult<Principal> {
     if parts.extensions.get::<ControlSocket>().is_some() {
         return Ok(Principal::unrestricted(CONTROL_USER));
     }
@@ -170,8 +165,8 @@ pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> Ap
 
 /// Verifies the credentials and checks that the user has a management tag. `password` is `None`
 /// if a session identifies an internal user.
-async fn check_credentials<N: AdminApi>(
-    node: &N,
+async fn check_credentials(
+    node: &dyn AdminApi,
     parts: &Parts,
     user: &str,
     password: Option<&[u8]>,

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
 use admin_api::browse::{BrowseQuery, Page, RESTORE_PARAMETER};
-use admin_api::request::SyncMetadata;
+use admin_api::request::{NodesExt as _, SyncMetadata};
 use admin_api::restore::find_existing_object;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
@@ -32,7 +31,7 @@ const MAX_PAGE_MESSAGES: usize = 4096;
 const MAX_RESTORED_OFFSETS: usize = 1024;
 const MAX_RESTORED_OFFSETS_BYTES: usize = 1 << 20;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(read_definitions)),
         Route::new(Access::Administrator, routes!(read_messages)),
@@ -63,7 +62,7 @@ fn queue_not_found() -> ApiError {
 /// Returns a binary snapshot of the metadata, including password hashes.
 #[utoipa::path(get, path = "/backup/definitions",
     responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
-async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn read_definitions(cx: RequestContext) -> ApiResult {
     cx.node.sync_metadata().await?;
     tracing::info!(target: "audit", by = cx.actor.as_str(), "read definitions for a backup or restore");
     let memory = cx.memory.pool.reserve(0).await;
@@ -76,7 +75,7 @@ async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/backup/queues/{id}",
     params(("first" = u64, Query), ("last" = u64, Query, description = "Inclusive.")),
     responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
-async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn read_messages(cx: RequestContext) -> ApiResult {
     let first = parse_number(cx.query.get("first"))?;
     let last = parse_number(cx.query.get("last"))?;
     let queue = find_by_id(&cx).await?;
@@ -93,7 +92,7 @@ async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the tracked offsets of a stream, as a JSON object from consumer names to offsets.
 #[utoipa::path(get, path = "/backup/queues/{id}/offsets",
     responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
-async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn read_offsets(cx: RequestContext) -> ApiResult {
     let queue = find_by_id(&cx).await?;
     let memory = cx.memory.pool.reserve(offsets::LIST_BYTES as u64).await;
     let listed = offsets::execute(&*cx.node, queue, OffsetCommand::List).await;
@@ -106,7 +105,7 @@ async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the offset that the next message of a stream will get, in decimal.
 #[utoipa::path(get, path = "/backup/queues/{id}/next-offset",
     responses((status = 200, body = BackupData, content_type = "application/octet-stream")))]
-async fn read_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn read_next_offset(cx: RequestContext) -> ApiResult {
     let queue = find_by_id(&cx).await?;
     let offset = offsets::next_offset(&*cx.node, queue).await;
     cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
@@ -119,7 +118,7 @@ fn parse_number(text: Option<&str>) -> ApiResult<u64> {
 }
 
 /// Looks up the queue with the `id` in the path.
-async fn find_by_id<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+async fn find_by_id(cx: &RequestContext) -> ApiResult<QueueId> {
     let queue = QueueId(parse_number(cx.param("id"))?);
     if cx.state.queue_by_id(queue).is_none() {
         // The client takes 404 to mean that the queue was deleted, so the state must be current.
@@ -130,7 +129,7 @@ async fn find_by_id<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
 }
 
 /// Fences a restore that another run has replaced. Before the first run, `run` is empty.
-fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
+fn check_run(cx: &RequestContext) -> ApiResult<()> {
     let marker = cx.state.global_parameter(RESTORE_PARAMETER);
     let current = marker.and_then(|marker| marker.value.as_str()).unwrap_or_default();
     if cx.query.get("run") == Some(current) {
@@ -145,7 +144,7 @@ fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
 #[utoipa::path(post, path = "/restore/definitions", params(("run" = String, Query)),
     request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
-async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restore_definitions(cx: RequestContext) -> ApiResult {
     check_run(&cx)?;
     let mut in_progress = cx.state.global_parameter(RESTORE_PARAMETER).is_some();
     if !in_progress {
@@ -216,7 +215,7 @@ fn is_definition(command: &Command) -> bool {
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}", params(("run" = String, Query)),
     request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
-async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restore_messages(cx: RequestContext) -> ApiResult {
     let queue = find_restored(&cx)?;
     let page = Page::decode_checked(cx.raw_body.clone()).map_err(ApiError::bad_request)?;
     let result = cx.node.restore_messages(queue, page.messages).await;
@@ -231,7 +230,7 @@ async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     params(("run" = String, Query)),
     request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
-async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restore_offsets(cx: RequestContext) -> ApiResult {
     let queue = find_restored(&cx)?;
     let too_many = || ApiError::bad_request("too many offsets; send them in several requests");
     if cx.raw_body.len() > MAX_RESTORED_OFFSETS_BYTES {
@@ -257,7 +256,7 @@ async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     params(("run" = String, Query)),
     request_body(content = BackupData, content_type = "application/octet-stream"),
     responses((status = 204)))]
-async fn restore_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restore_next_offset(cx: RequestContext) -> ApiResult {
     let queue = find_restored(&cx)?;
     let next_offset = serde_json::from_slice(&cx.raw_body)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
@@ -266,7 +265,7 @@ async fn restore_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Looks up the queue in the path, provided that the request belongs to the restore in progress.
-fn find_restored<N>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+fn find_restored(cx: &RequestContext) -> ApiResult<QueueId> {
     check_run(cx)?;
     if cx.state.global_parameter(RESTORE_PARAMETER).is_none() {
         return Err(ApiError::bad_request("no restore is in progress"));

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin_api::{AdminApi, response};
+use admin_api::response;
 use client_api::request::{self, Request};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
@@ -20,7 +20,7 @@ use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table, uri};
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/bindings/{vhost}"),
         Route::new(Access::Management, routes!(list_for_queue)),
@@ -65,7 +65,7 @@ struct BindingRequest {
 /// Lists bindings, including each queue's implicit binding to the default exchange.
 #[utoipa::path(get, path = "/bindings", params(list::ListParams),
     responses((status = 200, body = Vec<BindingBody>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let items = cx.visible_vhosts(cx.param("vhost"))?.into_iter().flat_map(|vhost| {
         let implicit = cx.state.queues(&vhost.name).filter_map(default_binding);
         let stored = cx.state.bindings(&vhost.name).map(|binding| BindingBody::new(binding));
@@ -77,7 +77,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the bindings of a queue; empty for an unknown queue.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/bindings", params(list::ListParams),
     responses((status = 200, body = Vec<BindingBody>)))]
-async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_for_queue(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let Some(queue) = cx.state.queue(vhost, name) else {
@@ -93,7 +93,7 @@ async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the bindings whose source is an exchange; empty for an unknown exchange.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/bindings/source",
     params(list::ListParams), responses((status = 200, body = Vec<BindingBody>)))]
-async fn list_from_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_from_exchange(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     if name.is_empty() {
@@ -109,7 +109,7 @@ async fn list_from_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the bindings whose destination is an exchange; empty for an unknown exchange.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/bindings/destination",
     params(list::ListParams), responses((status = 200, body = Vec<BindingBody>)))]
-async fn list_to_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_to_exchange(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let destination = Destination::Exchange(name.into());
@@ -120,7 +120,7 @@ async fn list_to_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the bindings between a source and a destination.
 #[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}", params(list::ListParams),
     responses((status = 200, body = Vec<BindingBody>)))]
-async fn list_between<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_between(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find_between(&cx, endpoints)?;
     list::respond(found.iter().map(BindingBody::new), &cx.query)
@@ -131,7 +131,7 @@ async fn list_between<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns 201 with a `Location` header, even if the binding already exists.
 #[utoipa::path(post, path = "/bindings/{vhost}/e/{source}/q/{queue}",
     request_body = BindingRequest, responses((status = 201)))]
-async fn post<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn post(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let request: BindingRequest = cx.decode()?;
     let routing_key = validate_short_string("routing_key", request.routing_key)?;
@@ -151,7 +151,7 @@ async fn post<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the binding with a properties key.
 #[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}",
     params(list::ItemParams), responses((status = 200, body = BindingBody)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     Ok(list::respond_one(BindingBody::new(&find(&cx, endpoints)?), &cx.query))
 }
@@ -159,7 +159,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Deletes the binding with a properties key.
 #[utoipa::path(delete, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}",
     responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find(&cx, endpoints)?;
     cx.node.perform(&cx.user, &found.vhost, Request::Unbind(to_request(&found))).await?;
@@ -175,7 +175,7 @@ struct BindingEndpoints {
 }
 
 impl BindingEndpoints {
-    fn from_path<N>(cx: &RequestContext<N>) -> Self {
+    fn from_path(cx: &RequestContext) -> Self {
         let [vhost, source, destination] = cx.params().map(str::to_owned);
         Self { vhost, source, destination, to_queue: cx.param("queue").is_some() }
     }
@@ -203,10 +203,7 @@ fn destination(endpoints: &BindingEndpoints) -> Destination {
 }
 
 /// Returns the bindings between two endpoints; empty if either does not exist.
-fn find_between<N: AdminApi>(
-    cx: &RequestContext<N>,
-    endpoints: &BindingEndpoints,
-) -> ApiResult<Vec<Binding>> {
+fn find_between(cx: &RequestContext, endpoints: &BindingEndpoints) -> ApiResult<Vec<Binding>> {
     cx.require_vhost_visible(&endpoints.vhost)?;
     let destination = destination(endpoints);
     let mut found = Vec::new();
@@ -224,7 +221,7 @@ fn find_between<N: AdminApi>(
 
 /// Looks up a binding by its properties key. The key should be percent-encoded a second time in the
 /// path, but not all tools do that, so both forms are tried.
-fn find<N: AdminApi>(cx: &RequestContext<N>, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
+fn find(cx: &RequestContext, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
     let found = find_between(cx, endpoints)?;
     let key = cx.segment("key").ok_or_else(ApiError::not_found)?;
     let find_by_key = |properties_key: &str| {

@@ -53,7 +53,7 @@ const MAX_SCAN_TIME: Duration = Duration::from_secs(2);
 /// Messages per page of a search.
 const SCAN_PAGE_MESSAGES: usize = 1000;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, routes!(list)),
         Route::new(Access::VhostPermission, routes!(get)),
@@ -154,7 +154,7 @@ enum QueuedState {
 /// 10,000 messages or about 32 MiB, for about two seconds.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
     responses((status = 200, body = QueuedMessagePage)))]
-async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let queue = find_readable(&cx).await?;
     let params: BrowseParams = parse_query(&uri.0)?;
     if params.header_value.is_some() && params.header.is_none() {
@@ -181,7 +181,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
 /// Requires read permission on the queue, which must not be exclusive.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
     responses((status = 200, body = QueuedMessage)))]
-async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let queue = find_readable(&cx).await?;
     let params: MessageParams = parse_query(&uri.0)?;
     let truncate = params.truncate.unwrap_or(DEFAULT_BODY_BYTES).min(MAX_BODY_BYTES);
@@ -196,7 +196,7 @@ async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult 
 }
 
 /// Looks up the queue with the checks of `basic.get`.
-pub(super) async fn find_readable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+pub(super) async fn find_readable(cx: &RequestContext) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
     let (user, state) = (&cx.user, &cx.state);
     let access = user.access(state, vhost).await?;
@@ -240,8 +240,8 @@ pub(super) fn format_cursor(range: SeqRange) -> String {
     format!("{}-{}", range.first, range.last)
 }
 
-async fn read_page<N: AdminApi>(
-    node: &N,
+async fn read_page(
+    node: &dyn AdminApi,
     queue: QueueId,
     cursor: Cursor,
     max_messages: usize,
@@ -253,8 +253,8 @@ async fn read_page<N: AdminApi>(
 }
 
 /// Collects matching messages until the result is full or the scan reaches a limit.
-async fn scan<N: AdminApi>(
-    node: &N,
+async fn scan(
+    node: &dyn AdminApi,
     queue: QueueId,
     mut range: SeqRange,
     params: &BrowseParams,

@@ -6,11 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::AdminApi;
 use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult};
 use admin_api::body::members::{LeaderCount, QueueResult, QueueSelection, RebalanceResult};
 use admin_api::body::{NumberOrText, with_fields};
-use admin_api::request::{Drain, JournalCopies, Revive, VerifyMember};
+use admin_api::request::{Drain, JournalCopies, NodesExt as _, Revive, VerifyMember};
 use admin_api::stats_query::StatsQuery;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
@@ -30,7 +29,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::JournalInfo;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(drain)),
         Route::new(Access::Administrator, routes!(revive)),
@@ -41,7 +40,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 
 /// Puts a node into maintenance mode.
 #[utoipa::path(post, path = "/nodes/{node}/drain", responses((status = 200, body = DrainReport)))]
-async fn drain<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn drain(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = replicas::resolve_node(&cx, name)?;
     Ok(ApiResponse::json(&cx.node.call(node, Drain).await?))
@@ -49,7 +48,7 @@ async fn drain<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Takes a node out of maintenance mode.
 #[utoipa::path(post, path = "/nodes/{node}/revive", responses((status = 204)))]
-async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn revive(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = replicas::resolve_node(&cx, name)?;
     cx.node.call(node, Revive).await?;
@@ -59,7 +58,7 @@ async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Removes a node's quorum queue members, then forgets the node.
 #[utoipa::path(delete, path = "/nodes/{node}", request_body = ForgetRequest,
     responses((status = 200, body = ForgetResult), (status = 412)))]
-async fn forget<N: AdminApi>(mut cx: RequestContext<N>) -> ApiResult {
+async fn forget(mut cx: RequestContext) -> ApiResult {
     cx.refresh_state().await?;
     let [name] = &cx.params().map(str::to_owned);
     let nodes = replicas::resolve_incarnations(&cx, name)?;
@@ -161,10 +160,7 @@ fn examples(queues: &[&Queue]) -> String {
 }
 
 /// Returns the quorum queues and streams whose only intact copy may be on `nodes`.
-async fn queues_at_risk<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
-    nodes: &[NodeId],
-) -> Vec<&'a Queue> {
+async fn queues_at_risk<'a>(cx: &'a RequestContext, nodes: &[NodeId]) -> Vec<&'a Queue> {
     // An unstarted member may already vote.
     let may_have_copy = |member: &Member| {
         nodes.contains(&member.node)
@@ -183,11 +179,7 @@ async fn queues_at_risk<'a, N: AdminApi>(
 
 /// Whether a voter that is not on `nodes` has all committed entries, and can read all its
 /// records. The queue need not have a leader.
-async fn has_other_intact_copy<N: AdminApi>(
-    cx: &RequestContext<N>,
-    queue: &Queue,
-    nodes: &[NodeId],
-) -> bool {
+async fn has_other_intact_copy(cx: &RequestContext, queue: &Queue, nodes: &[NodeId]) -> bool {
     let (reports, names) = (cx.node.quorum_status(queue.id).await, cx.node.node_names());
     let voters: Vec<(NodeId, (u64, u64))> = reports
         .iter()
@@ -216,7 +208,7 @@ async fn has_other_intact_copy<N: AdminApi>(
 }
 
 /// Fails with 412 if the newest copy of a journal may exist only on `nodes`.
-async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -> ApiResult<()> {
+async fn check_journals(cx: &RequestContext, nodes: &[NodeId]) -> ApiResult<()> {
     if !cx.state.journals().any(|journal| nodes.iter().any(|node| journal.is_on(*node))) {
         return Ok(());
     }
@@ -246,10 +238,7 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -
 }
 
 /// Fails with 412 if a journal may need its copy on `nodes` to repair a message.
-async fn verify_remaining_copies<N: AdminApi>(
-    cx: &RequestContext<N>,
-    nodes: &[NodeId],
-) -> ApiResult<()> {
+async fn verify_remaining_copies(cx: &RequestContext, nodes: &[NodeId]) -> ApiResult<()> {
     for journal in cx.state.journals() {
         let leaving = nodes.iter().find(|node| journal.paired && journal.is_on(**node));
         if let Some(remaining) = leaving.and_then(|node| journal.peer_of(*node)) {
@@ -277,7 +266,7 @@ const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 #[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),
     request_body = QueueSelection,
     responses((status = 200, body = RebalanceResult), (status = 204)))]
-async fn rebalance<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn rebalance(cx: RequestContext) -> ApiResult {
     let queues = replicas::matching_queues(&cx, &cx.decode()?)?;
     let token = cx.node.begin_rebalance().await?;
     let result = rebalance_leaders(&cx, queues, token).await;
@@ -285,11 +274,7 @@ async fn rebalance<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     result
 }
 
-async fn rebalance_leaders<N: AdminApi>(
-    cx: &RequestContext<N>,
-    queues: Vec<&Queue>,
-    token: u64,
-) -> ApiResult {
+async fn rebalance_leaders(cx: &RequestContext, queues: Vec<&Queue>, token: u64) -> ApiResult {
     let names = cx.node.node_names();
     let running = cx.node.running_nodes();
     let cluster_stats = cx.cluster_stats(StatsQuery::QUEUES).await;

@@ -3,11 +3,11 @@
 use admin_api::body::statistics::{MessageStats, Statistics as _, Traffic};
 use admin_api::body::with_fields;
 use admin_api::cluster_stats::ClusterStats;
-use admin_api::request::CloseConnection;
+use admin_api::request::{CloseConnection, NodesExt as _};
+use admin_api::response;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, TlsInfo};
 use admin_api::view::consumer::ConsumerInfo;
-use admin_api::{AdminApi, response};
 use futures_util::future::join_all;
 use serde_json::{Map, Value, json};
 use utoipa_axum::routes;
@@ -27,7 +27,7 @@ use crate::sampler::Rates;
 
 const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/vhosts/{vhost}/connections"),
         Route::new(Access::Management, routes!(list_for_user)),
@@ -202,7 +202,7 @@ response! {
 /// Lists connections.
 #[utoipa::path(get, path = "/connections", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<Connection<'_>>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
@@ -217,7 +217,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the connections of a user.
 #[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<Connection<'_>>)))]
-async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_for_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     cx.require_owner_or_monitor(user == cx.username())?;
     let mut connections = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
@@ -228,7 +228,7 @@ async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a connection.
 #[utoipa::path(get, path = "/connections/{name}", params(RangeParams, list::ItemParams),
     responses((status = 200, body = Connection<'_>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     let item = Connection::new(&connection, connection.tls.as_ref(), &cx.rates);
@@ -238,7 +238,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Closes a connection. The `X-Reason` header sets the reply text of `connection.close`.
 #[utoipa::path(delete, path = "/connections/{name}", params(("X-Reason" = Option<String>, Header)),
     responses((status = 204)))]
-async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn close(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
     if stats.connections.iter().all(|connection| connection.name != name) {
@@ -255,7 +255,7 @@ async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Closes the connections of a user. Only administrators may close those of other users.
 #[utoipa::path(delete, path = "/connections/username/{user}",
     params(("X-Reason" = Option<String>, Header)), responses((status = 204)))]
-async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn close_for_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     if user != cx.username() {
         cx.require_administrator()?;
@@ -266,14 +266,14 @@ async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Closes the connections to a virtual host.
 #[utoipa::path(delete, path = "/vhosts/{vhost}/connections",
     params(("X-Reason" = Option<String>, Header)), responses((status = 204)))]
-async fn close_in_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn close_in_vhost(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
     close_all(&cx, |connection| connection.vhost == vhost).await
 }
 
-async fn close_all<N: AdminApi>(
-    cx: &RequestContext<N>,
+async fn close_all(
+    cx: &RequestContext,
     is_selected: impl Fn(&ConnectionInfo) -> bool,
 ) -> ApiResult {
     let stats = cx.cluster_stats(StatsQuery::CONNECTIONS).await;
@@ -290,10 +290,7 @@ async fn close_all<N: AdminApi>(
 }
 
 /// Fails if `stats` lacks a node that may have clients.
-fn require_all_reported<N: AdminApi>(
-    cx: &RequestContext<N>,
-    stats: &ClusterStats,
-) -> ApiResult<()> {
+fn require_all_reported(cx: &RequestContext, stats: &ClusterStats) -> ApiResult<()> {
     let mut others = cx.node.other_nodes().into_iter();
     match others.find(|node| !node.has_stopped && !stats.nodes.contains_key(&node.name)) {
         Some(node) => Err(ApiError::unavailable(format!(
@@ -308,7 +305,7 @@ fn require_all_reported<N: AdminApi>(
 /// Lists the channels of a connection.
 #[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<Channel<'_>>)))]
-async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_connection_channels(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     let mut channels = cx.cluster_stats(StatsQuery::CHANNELS).await.channels;
@@ -319,7 +316,7 @@ async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResu
 /// Lists channels.
 #[utoipa::path(get, path = "/channels", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<Channel<'_>>)))]
-async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_channels(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
@@ -334,7 +331,7 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a channel with its consumers.
 #[utoipa::path(get, path = "/channels/{name}", params(RangeParams, list::ItemParams),
     responses((status = 200, body = Channel<'_>)))]
-async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_channel(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let clients = cx.cluster_stats(StatsQuery::CHANNELS).await;
     let found = clients.channels.iter().find(|channel| channel.name() == name).cloned();
@@ -355,7 +352,7 @@ async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists consumers.
 #[utoipa::path(get, path = "/consumers", params(list::ListParams),
     responses((status = 200, body = Vec<Consumer<'_>>)))]
-async fn list_consumers<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_consumers(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
@@ -368,7 +365,7 @@ async fn list_consumers<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Selects the consumers of `vhost`, or those of all virtual hosts that the user monitors.
-fn consumers_query<N: AdminApi>(cx: &RequestContext<N>, vhost: Option<&str>) -> StatsQuery {
+fn consumers_query(cx: &RequestContext, vhost: Option<&str>) -> StatsQuery {
     let mut vhosts = cx.monitored_vhosts();
     vhosts.retain(|candidate| vhost.is_none_or(|name| &*candidate.name == name));
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
@@ -376,7 +373,7 @@ fn consumers_query<N: AdminApi>(cx: &RequestContext<N>, vhost: Option<&str>) -> 
     StatsQuery { only_queues, consumers: true, head_timestamps: false, ..StatsQuery::QUEUES }
 }
 
-fn respond_with_connections<N>(cx: &RequestContext<N>, items: &[ConnectionInfo]) -> ApiResult {
+fn respond_with_connections(cx: &RequestContext, items: &[ConnectionInfo]) -> ApiResult {
     HistoryWriter::new(cx)?.respond(
         items,
         |connection| Connection::new(connection, connection.tls.as_ref(), &cx.rates),
@@ -384,7 +381,7 @@ fn respond_with_connections<N>(cx: &RequestContext<N>, items: &[ConnectionInfo])
     )
 }
 
-fn respond_with_channels<N>(cx: &RequestContext<N>, items: &[ChannelInfo]) -> ApiResult {
+fn respond_with_channels(cx: &RequestContext, items: &[ChannelInfo]) -> ApiResult {
     HistoryWriter::new(cx)?.respond(
         items,
         |channel| Channel::new(channel, &cx.rates),
@@ -393,10 +390,7 @@ fn respond_with_channels<N>(cx: &RequestContext<N>, items: &[ChannelInfo]) -> Ap
 }
 
 /// Names are unique only within a node, because clients on different hosts can use loopback.
-async fn close_on_its_node<N: AdminApi>(
-    cx: &RequestContext<N>,
-    connection: &ConnectionInfo,
-) -> ApiResult<()> {
+async fn close_on_its_node(cx: &RequestContext, connection: &ConnectionInfo) -> ApiResult<()> {
     let reason = cx.headers.get("x-reason").and_then(|value| value.to_str().ok());
     let reason = reason.unwrap_or(DEFAULT_CLOSE_REASON).to_owned();
     let node = resolve_node(cx, &connection.node)?;
@@ -404,15 +398,11 @@ async fn close_on_its_node<N: AdminApi>(
     Ok(())
 }
 
-async fn find<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
+async fn find(cx: &RequestContext, name: &str) -> ApiResult<ConnectionInfo> {
     find_in(cx, &cx.cluster_stats(StatsQuery::CONNECTIONS).await, name)
 }
 
-fn find_in<N: AdminApi>(
-    cx: &RequestContext<N>,
-    stats: &ClusterStats,
-    name: &str,
-) -> ApiResult<ConnectionInfo> {
+fn find_in(cx: &RequestContext, stats: &ClusterStats, name: &str) -> ApiResult<ConnectionInfo> {
     let found = stats.connections.iter().find(|connection| connection.name == name);
     let found = found.ok_or_else(|| missing(cx, stats, ApiError::missing("Connection", name)))?;
     cx.require_object_visible(found)?;
@@ -420,11 +410,7 @@ fn find_in<N: AdminApi>(
 }
 
 /// The error for a client that `stats` lacks: `not_found`, unless a connected node did not respond.
-fn missing<N: AdminApi>(
-    cx: &RequestContext<N>,
-    stats: &ClusterStats,
-    not_found: ApiError,
-) -> ApiError {
+fn missing(cx: &RequestContext, stats: &ClusterStats, not_found: ApiError) -> ApiError {
     let mut others = cx.node.other_nodes().into_iter();
     let silent = others.find(|node| node.running && !stats.nodes.contains_key(&node.name));
     silent.map_or(not_found, |node| {

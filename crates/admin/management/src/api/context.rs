@@ -42,9 +42,9 @@ const MAX_OBJECT_BYTES: usize = 1 << 20;
 const MAX_BACKUP_BYTES: usize = 640 << 20;
 
 /// State shared by all API requests to a node.
-#[derive(Debug)]
-pub struct Api<N> {
-    pub node: Arc<N>,
+#[derive(Clone)]
+pub struct Api {
+    pub node: Arc<dyn AdminApi>,
     pub config: Arc<ManagementConfig>,
     pub session_key: Arc<SessionKey>,
     pub rates: Arc<SharedRates>,
@@ -53,23 +53,9 @@ pub struct Api<N> {
     pub scheduler: Arc<UserScheduler>,
 }
 
-impl<N> Clone for Api<N> {
-    fn clone(&self) -> Self {
-        Self {
-            node: Arc::clone(&self.node),
-            config: Arc::clone(&self.config),
-            session_key: Arc::clone(&self.session_key),
-            rates: Arc::clone(&self.rates),
-            client_runtime: self.client_runtime.clone(),
-            scheduler: Arc::clone(&self.scheduler),
-        }
-    }
-}
-
 /// An authenticated request, as extracted by handlers.
-#[derive(Debug)]
-pub struct RequestContext<N> {
-    pub node: Arc<N>,
+pub struct RequestContext {
+    pub node: Arc<dyn AdminApi>,
     pub config: Arc<ManagementConfig>,
     /// Snapshot of the rates when the request arrived.
     pub rates: Arc<Rates>,
@@ -94,7 +80,16 @@ pub struct RequestContext<N> {
     params: Vec<(String, Segment)>,
 }
 
-impl<N> RequestContext<N> {
+impl FromRequestParts<Api> for RequestContext {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &Api) -> ApiResult<Self> {
+        let cx = parts.extensions.remove::<Arc<Self>>().and_then(Arc::into_inner);
+        cx.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))
+    }
+}
+
+impl RequestContext {
     pub fn username(&self) -> &str {
         &self.user.name
     }
@@ -117,18 +112,7 @@ impl<N> RequestContext<N> {
     pub(super) fn segment(&self, name: &str) -> Option<&Segment> {
         self.params.iter().find(|(key, _)| key == name).map(|(_, segment)| segment)
     }
-}
 
-impl<N: AdminApi> FromRequestParts<Api<N>> for RequestContext<N> {
-    type Rejection = ApiError;
-
-    async fn from_request_parts(parts: &mut Parts, _: &Api<N>) -> ApiResult<Self> {
-        let cx = parts.extensions.remove::<Arc<Self>>().and_then(Arc::into_inner);
-        cx.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))
-    }
-}
-
-impl<N: AdminApi> RequestContext<N> {
     /// Replaces `state` with current metadata, for checks that must not miss a recent change.
     pub(super) async fn refresh_state(&mut self) -> ApiResult<()> {
         self.node.sync_metadata().await?;
@@ -181,8 +165,8 @@ impl<N: AdminApi> RequestContext<N> {
 }
 
 /// Authenticates and authorises a request to the route `template`, and reads its body.
-pub(super) async fn guard<N: AdminApi>(
-    extract::State((api, template, options)): extract::State<(Api<N>, String, RouteOptions)>,
+pub(super) async fn guard(
+    extract::State((api, template, options)): extract::State<(Api, String, RouteOptions)>,
     OriginalUri(uri): OriginalUri,
     request: Request,
     next: Next,
@@ -246,8 +230,8 @@ pub(super) async fn guard<N: AdminApi>(
 }
 
 /// Reads the body of an authenticated request, authorises it and runs its handler.
-async fn handle<N: AdminApi>(
-    mut cx: RequestContext<N>,
+async fn handle(
+    mut cx: RequestContext,
     template: String,
     options: RouteOptions,
     request: Request,
@@ -286,7 +270,7 @@ async fn handle<N: AdminApi>(
     }
 }
 
-async fn report_nodes_behind(node: &impl AdminApi, response: &mut Response) {
+async fn report_nodes_behind(node: &dyn AdminApi, response: &mut Response) {
     let nodes = node.nodes_behind().await.join(", ");
     if !nodes.is_empty()
         && let Ok(value) = nodes.parse()

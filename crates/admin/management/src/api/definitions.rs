@@ -20,6 +20,7 @@ use admin_api::shared_subscriptions::{is_transient_group, is_transient_membershi
 use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use admin_api::{AdminApi, from_json, version};
 use axum::http::{HeaderMap, StatusCode, header};
+use futures_util::future::BoxFuture;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::limits::Limits;
 use metadata::object_name::ObjectName;
@@ -84,7 +85,7 @@ enum Section {
     Bindings,
 }
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(export)).alias("/all-configuration"),
         Route::new(Access::Administrator, routes!(export_vhost)),
@@ -104,7 +105,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
             description = "Returns the export as an attachment with this file name."),
     ),
     responses((status = 200, body = Definitions<'_>)))]
-async fn export<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn export(cx: RequestContext) -> ApiResult {
     let state = &cx.state;
     let names = || state.vhosts().map(|vhost| &*vhost.name);
     let topics = names().flat_map(|vhost| state.topic_permissions(vhost));
@@ -136,7 +137,7 @@ async fn export<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             description = "Returns the export as an attachment with this file name."),
     ),
     responses((status = 200, body = Definitions<'_>)))]
-async fn export_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn export_vhost(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let mut definitions = Definitions::default();
@@ -147,7 +148,7 @@ async fn export_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(export_response(&cx, "single_virtual_host", with_fields(definitions, origin)))
 }
 
-fn export_response<N>(cx: &RequestContext<N>, format: &str, definitions: Value) -> ApiResponse {
+fn export_response(cx: &RequestContext, format: &str, definitions: Value) -> ApiResponse {
     let header = json!({
         "rabbit_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
@@ -167,11 +168,7 @@ fn export_response<N>(cx: &RequestContext<N>, format: &str, definitions: Value) 
 }
 
 /// Adds the queues, exchanges, bindings, policies and parameters of a virtual host to an export.
-fn add_objects<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
-    file: &mut Definitions<'a>,
-    name: &'a str,
-) {
+fn add_objects<'a>(cx: &'a RequestContext, file: &mut Definitions<'a>, name: &'a str) {
     let (state, vhost) = (&cx.state, file.cluster.is_some().then_some(name));
     // The broker recreates internal queues when they are needed.
     let queues = state.queues(name).filter(|queue| {
@@ -239,7 +236,7 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
         content((Definitions<'_> = "application/json"), (DefinitionsForm = "multipart/form-data")),
     ),
     responses((status = 200, body = ImportResult), (status = 204), (status = 415)))]
-async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn import(cx: RequestContext) -> ApiResult {
     let skipped = plan_request(&cx)?.apply(&*cx.node, &cx.actor).await?;
     if skipped.is_empty() {
         return Ok(ApiResponse::NoContent);
@@ -270,7 +267,7 @@ pub struct ImportPlan {
 }
 
 impl ImportPlan {
-    async fn hash_passwords(mut self, node: &impl AdminApi) -> ApiResult<Self> {
+    async fn hash_passwords(mut self, node: &dyn AdminApi) -> ApiResult<Self> {
         let mut passwords = std::mem::take(&mut self.passwords).into_iter();
         for command in &mut self.commands {
             if let Command::PutUser(user) = command {
@@ -284,11 +281,15 @@ impl ImportPlan {
     ///
     /// # Errors
     /// Stops at the first refusal that cannot be skipped; earlier changes remain.
-    pub async fn apply(
+    pub fn apply<'a>(
         self,
-        node: &impl AdminApi,
-        user: &str,
-    ) -> ApiResult<Vec<SkippedDefinition>> {
+        node: &'a dyn AdminApi,
+        user: &'a str,
+    ) -> BoxFuture<'a, ApiResult<Vec<SkippedDefinition>>> {
+        Box::pin(self.submit_all(node, user))
+    }
+
+    async fn submit_all(self, node: &dyn AdminApi, user: &str) -> ApiResult<Skipped> {
         let Self { mut commands, mut skipped, reserved, skips_invalid, .. } =
             self.hash_passwords(node).await?;
         for SkippedDefinition { object, vhost, .. } in reserved {
@@ -406,7 +407,7 @@ fn skipped_refusals(
     }
 }
 
-fn plan_request<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
+fn plan_request(cx: &RequestContext) -> ApiResult<ImportPlan> {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;

@@ -1,6 +1,5 @@
 //! `/exchanges/VHOST/NAME/delayed`: the pending messages of an `x-delayed-message` exchange.
 
-use admin_api::AdminApi;
 use admin_api::delayed::{DelayedMessage, DelayedQuery};
 use axum::extract::OriginalUri;
 use axum::http::StatusCode;
@@ -24,7 +23,7 @@ const MAX_COUNT: usize = 500;
 /// An estimate of the memory for a full page with long routing keys and IDs.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, routes!(list)),
         Route::new(Access::VhostPermission, routes!(purge)),
@@ -85,7 +84,7 @@ impl From<DelayedMessage> for PendingMessage {
 /// Requires read permission on the exchange. Fails with 400 for an exchange of another type.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/delayed", params(DelayedParams),
     responses((status = 200, body = PendingMessagePage)))]
-async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Read).await?;
     let params: DelayedParams = parse_query(&uri.0)?;
     let after = params.cursor.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
@@ -104,7 +103,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
 /// Requires configure permission on the exchange. Fails with 400 for an exchange of another type.
 // Not `…/delayed`, which a cancellation with an empty ID would reach.
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/contents", responses((status = 204)))]
-async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn purge(cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
     let count = cx.node.purge_delayed(queue).await?;
     let [vhost, exchange] = cx.params();
@@ -119,7 +118,7 @@ async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// already due, and with 400 for an exchange of another type.
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/delayed/{id}",
     responses((status = 204)))]
-async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn cancel(cx: RequestContext) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
     let [vhost, exchange, text] = cx.params();
     let not_pending = || {
@@ -137,7 +136,7 @@ async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Checks `right` on the exchange in the path, and looks up its delay queue.
-async fn find_delay_queue<N: AdminApi>(cx: &RequestContext<N>, right: Right) -> ApiResult<QueueId> {
+async fn find_delay_queue(cx: &RequestContext, right: Right) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
     cx.user.authorize(&access, |access| access.check_exchange(right, name)).await?;

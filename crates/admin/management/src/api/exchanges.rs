@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use admin_api::body::statistics::{ExchangeStats, Statistics as _};
 use admin_api::body::with_fields;
 use admin_api::cluster_stats::{self, QueueInfoMap};
+use admin_api::response;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::QueueStats;
-use admin_api::{AdminApi, response};
 use client_api::request::{ExchangeDeclare, Request};
 use metadata::objects::exchange::Exchange;
 use metadata::state::State;
@@ -27,7 +27,7 @@ use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/exchanges/{vhost}"),
         Route::new(Access::Management, routes!(get)),
@@ -82,7 +82,7 @@ struct ExchangeDeclaration {
 #[utoipa::path(get, path = "/exchanges",
     params(list::ListParams, RangeParams, ("disable_stats" = Option<bool>, Query)),
     responses((status = 200, body = Vec<ExchangeBody<'_>>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
     let exchanges: Vec<&Exchange> = exchanges.map(AsRef::as_ref).collect();
@@ -95,7 +95,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}",
     params(RangeParams, list::ItemParams, ("disable_stats" = Option<bool>, Query)),
     responses((status = 200, body = ExchangeBody<'_>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = find(&cx, vhost, name)?;
     let item = CollectedStats::fetch(&cx, &[exchange]).await.describe(&cx, exchange);
@@ -103,7 +103,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     HistoryWriter::new(&cx)?.respond_one(item, &[history_object(&cx, exchange)])
 }
 
-fn history_object<N>(cx: &RequestContext<N>, exchange: &Exchange) -> Object {
+fn history_object(cx: &RequestContext, exchange: &Exchange) -> Object {
     let vhost = cx.state.vhost(&exchange.vhost).map_or(0, |vhost| vhost.incarnation);
     Object::Exchange(vhost, exchange.name.clone())
 }
@@ -111,7 +111,7 @@ fn history_object<N>(cx: &RequestContext<N>, exchange: &Exchange) -> Object {
 /// Declares an exchange.
 #[utoipa::path(put, path = "/exchanges/{vhost}/{exchange}", request_body = ExchangeDeclaration,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let ExchangeDeclaration { r#type, durable, auto_delete, internal, arguments } = cx.decode()?;
     let declaration = ExchangeDeclare {
@@ -135,7 +135,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             description = "Fails with 400 if the queue has consumers, or the exchange has bindings."),
     ),
     responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     let (exchange, if_unused) = (name.to_owned(), cx.query.is_true("if-unused"));
@@ -146,11 +146,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Looks up an exchange that the user may view.
-pub(super) fn find<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<&'a Exchange> {
+pub(super) fn find<'a>(cx: &'a RequestContext, vhost: &str, name: &str) -> ApiResult<&'a Exchange> {
     cx.require_vhost_visible(vhost)?;
     cx.state
         .exchange(vhost, name)
@@ -167,7 +163,7 @@ struct CollectedStats {
 }
 
 impl CollectedStats {
-    async fn fetch<N: AdminApi>(cx: &RequestContext<N>, exchanges: &[&Exchange]) -> Self {
+    async fn fetch(cx: &RequestContext, exchanges: &[&Exchange]) -> Self {
         let mut stats = Self::default();
         if cx.query.is_true("disable_stats") {
             return stats;
@@ -185,11 +181,7 @@ impl CollectedStats {
         stats
     }
 
-    fn describe<'a, N>(
-        &self,
-        cx: &'a RequestContext<N>,
-        exchange: &'a Exchange,
-    ) -> ExchangeBody<'a> {
+    fn describe<'a>(&self, cx: &'a RequestContext, exchange: &'a Exchange) -> ExchangeBody<'a> {
         let message_stats = self.counters.as_ref().map(|counters| {
             let key = (exchange.vhost.to_string(), exchange.name.to_string());
             let samples = cx.rates.map(|sample| sample.exchanges.get(&key).copied());

@@ -1,7 +1,7 @@
 //! Endpoints that exist for compatibility with RabbitMQ's tools: feature flags (always enabled),
 //! deprecated features and unsupported plugins.
 
-use admin_api::{AdminApi, response};
+use admin_api::response;
 use serde_json::json;
 use utoipa_axum::routes;
 
@@ -23,7 +23,7 @@ const FLAGS: &str = "classic_mirrored_queue_version classic_queue_type_delivery_
     restart_streams stream_queue stream_update_config_command tracking_records_in_ets user_limits \
     virtual_host_metadata";
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list_flags)),
         Route::new(Access::Administrator, routes!(enable)),
@@ -71,14 +71,14 @@ fn stability(flag: &str) -> &'static str {
 /// Lists feature flags.
 #[utoipa::path(get, path = "/feature-flags", params(list::ListParams),
     responses((status = 200, body = Vec<Feature<'_>>)))]
-async fn list_flags<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_flags(cx: RequestContext) -> ApiResult {
     let flags = FLAGS.split(' ').map(|name| Feature::new(name, "Always enabled", true));
     list::respond(flags, &cx.query)
 }
 
 /// Enables a feature flag; a no-op for supported flags.
 #[utoipa::path(put, path = "/feature-flags/{name}/enable", responses((status = 204)))]
-async fn enable<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn enable(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     if name == "all" || FLAGS.split(' ').any(|flag| flag == name) {
         return Ok(ApiResponse::NoContent);
@@ -89,7 +89,7 @@ async fn enable<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the features that RabbitMQ has deprecated and Leveret continues to support.
 #[utoipa::path(get, path = "/deprecated-features", params(list::ListParams),
     responses((status = 200, body = Vec<Feature<'_>>)))]
-async fn list_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_deprecated(cx: RequestContext) -> ApiResult {
     let global_qos = Feature::new("global_qos", "Prefetch limits per channel", false);
     list::respond([global_qos, transient_queues()], &cx.query)
 }
@@ -99,7 +99,7 @@ async fn list_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Only detects transient queues, because the metadata does not record prefetch limits.
 #[utoipa::path(get, path = "/deprecated-features/used", params(list::ListParams),
     responses((status = 200, body = Vec<Feature<'_>>)))]
-async fn list_used_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_used_deprecated(cx: RequestContext) -> ApiResult {
     let is_used =
         cx.state.all_queues().any(|queue| !queue.durable && queue.exclusive_owner.is_none());
     list::respond(is_used.then(transient_queues), &cx.query)

@@ -10,7 +10,7 @@ use admin_api::body::health::{
 };
 use admin_api::body::journals::JournalHealth;
 use admin_api::member_health::ClusterHealth;
-use admin_api::request::{JournalCopies, LostMembers};
+use admin_api::request::{JournalCopies, LostMembers, NodesExt as _};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::RaftRole;
@@ -35,7 +35,7 @@ use crate::problems::rules::{active_alarms, has_lost_member};
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     let leaders = "/health/checks/quorum-queues-without-elected-leaders";
     vec![
         Route::new(Access::Public, routes!(check_in_service)).probe(),
@@ -89,7 +89,7 @@ pub(super) async fn check_runtime_stall(client_runtime: &Handle) -> Option<ApiRe
 /// Checks that the node has started, is not cut off from others and is not in maintenance mode.
 #[utoipa::path(get, path = "/health/checks/is-in-service",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_in_service<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_in_service(State(api): State<Api>) -> ApiResponse {
     let stats = api.node.stats();
     if stats.serving && stats.metadata_current && stats.broken_links.is_empty() && !stats.draining {
         ok()
@@ -101,7 +101,7 @@ async fn check_in_service<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse
 /// Checks that no node has a resource alarm.
 #[utoipa::path(get, path = "/health/checks/alarms",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_cluster_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_cluster_alarms(cx: RequestContext) -> ApiResponse {
     let reason = "There are alarms in effect in the cluster";
     check_alarms(&cx.node.stats(), &cx.node.other_nodes(), reason)
 }
@@ -109,7 +109,7 @@ async fn check_cluster_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse
 /// Checks that this node has no resource alarm.
 #[utoipa::path(get, path = "/health/checks/local-alarms",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_local_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_local_alarms(cx: RequestContext) -> ApiResponse {
     check_alarms(&cx.node.stats(), &[], "There are alarms in effect on the node")
 }
 
@@ -123,7 +123,7 @@ async fn check_vhosts() -> ApiResponse {
 /// Checks that the node's journal has not lost data.
 #[utoipa::path(get, path = "/health/checks/journal-integrity",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journal_integrity(cx: RequestContext) -> ApiResponse {
     let stats = cx.node.stats();
     let damaged_member = stats.damaged_queues.first().map(|queue| {
         let (vhost, name) = cx.state.queue_label(QueueId(*queue));
@@ -141,21 +141,21 @@ async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiRespo
 /// Checks that every named journal is active.
 #[utoipa::path(get, path = "/health/checks/journals-are-served",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_journals_served<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journals_served(cx: RequestContext) -> ApiResponse {
     check_journals(&cx, false).await
 }
 
 /// Checks that every named journal is active and that its backup is in sync.
 #[utoipa::path(get, path = "/health/checks/journals-are-in-sync",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_journals_in_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journals_in_sync(cx: RequestContext) -> ApiResponse {
     check_journals(&cx, true).await
 }
 
 /// Checks that the metadata store is initialized.
 #[utoipa::path(get, path = "/health/checks/metadata-store/initialized",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_metadata_store<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_metadata_store(cx: RequestContext) -> ApiResponse {
     if cx.node.stats().serving {
         ok()
     } else {
@@ -177,8 +177,8 @@ async fn unknown_probe() -> ApiError {
 
 /// A failed check without the queues and journals that the user may not see. The status stays:
 /// a restart script must not be told that a node is safe to stop when it is not.
-fn failed_redacted<N: AdminApi>(
-    cx: &RequestContext<N>,
+fn failed_redacted(
+    cx: &RequestContext,
     reason: &str,
     mut queues: Option<Vec<AffectedQueue>>,
     mut journals: Option<Vec<AffectedJournal>>,
@@ -197,7 +197,7 @@ fn failed_redacted<N: AdminApi>(
 /// This is a startup probe, so it does not fail because another node is down.
 #[utoipa::path(get, path = "/health/checks/reached-target-cluster-size",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_cluster_size(State(api): State<Api>) -> ApiResponse {
     let stats = api.node.stats();
     let others = api.node.other_nodes();
     let running = others.iter().filter(|other| other.running).count();
@@ -211,7 +211,7 @@ async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiRespon
 /// pair without an eligible copy. Members that lag or whose disk is full or stalled do not count.
 #[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_quorum_critical(cx: RequestContext) -> ApiResponse {
     if cx.node.other_nodes().is_empty() {
         return respond(HealthCheck::new(HealthStatus::Ok, Some("single node cluster")));
     }
@@ -262,7 +262,7 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
 ///
 /// A failure lists the nodes that may activate each journal and why the others are waiting. Uses
 /// local metadata, so it works without a majority.
-async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bool) -> ApiResponse {
+async fn check_journals(cx: &RequestContext, require_in_sync: bool) -> ApiResponse {
     let names = cx.node.node_names();
     let reports = cx.node.collect(JournalCopies).await;
     let mut unhealthy = Vec::new();
@@ -300,8 +300,8 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
 }
 
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
-async fn critical_journals<N: AdminApi>(
-    cx: &RequestContext<N>,
+async fn critical_journals(
+    cx: &RequestContext,
     local_id: Option<NodeId>,
     health: &ClusterHealth,
 ) -> Vec<AffectedJournal> {
@@ -328,7 +328,7 @@ async fn critical_journals<N: AdminApi>(
 /// Fails if any local quorum queue member is still a learner.
 #[utoipa::path(get, path = "/health/checks/new-quorum-queue-replicas-have-finished-initial-sync",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_initial_sync(cx: RequestContext) -> ApiResponse {
     let members = cx.node.raft_members().into_iter();
     let learners = members.filter(|member| member.role == RaftRole::Learner);
     let queues: Vec<_> = learners
@@ -346,7 +346,7 @@ async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
 /// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-lost-members",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_lost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_lost_members(cx: RequestContext) -> ApiResponse {
     let lost = lost_members(&*cx.node).await;
     let affected = cx.state.all_queues().filter(|queue| has_lost_member(&cx.state, queue, &lost));
     let queues: Vec<_> = affected.map(|queue| AffectedQueue::new(queue)).collect();
@@ -361,7 +361,7 @@ async fn check_lost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
 /// Checks that the selected quorum queues have a leader.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn check_leaders(cx: RequestContext) -> ApiResult {
     let (vhost, pattern) = (cx.param("name"), cx.param("pattern").unwrap_or(".*"));
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
@@ -394,7 +394,7 @@ async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// As in RabbitMQ 4, only checks that the virtual host exists.
 #[utoipa::path(get, path = "/aliveness-test/{vhost}",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_aliveness<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn check_aliveness(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
     Ok(ok())
@@ -402,7 +402,7 @@ async fn check_aliveness<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Reports resource alarms with status 200, for older tools.
 #[utoipa::path(get, path = "/healthchecks/node", responses((status = 200, body = HealthCheck)))]
-async fn check_legacy<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn check_legacy(cx: RequestContext) -> ApiResult {
     let stats = cx.node.stats();
     let mut has_alarm = stats.memory_alarm || stats.disk_alarm;
     if let Some(name) = cx.param("node").filter(|name| *name != stats.name) {
@@ -417,7 +417,7 @@ async fn check_legacy<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the quorum queues for which a responding member node has no data.
-pub(super) async fn lost_members(node: &impl AdminApi) -> BTreeSet<QueueId> {
+pub(super) async fn lost_members(node: &dyn AdminApi) -> BTreeSet<QueueId> {
     node.collect(LostMembers).await.into_iter().flatten().collect()
 }
 
@@ -449,7 +449,7 @@ fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) ->
 /// Checks that the node listens on a port.
 #[utoipa::path(get, path = "/health/checks/port-listener/{port}",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_port_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn check_port_listener(cx: RequestContext) -> ApiResult {
     let [port] = cx.params();
     let stats = cx.node.stats();
     let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
@@ -464,7 +464,7 @@ async fn check_port_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Checks that the node has a listener for each of the comma-separated protocols.
 #[utoipa::path(get, path = "/health/checks/protocol-listener/{protocols}",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_protocol_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_protocol_listener(cx: RequestContext) -> ApiResponse {
     let [requested] = cx.params();
     let stats = cx.node.stats();
     let protocols: BTreeSet<&str> =
@@ -506,7 +506,7 @@ fn canonical_protocol(alias: &str) -> String {
 /// Checks that no listener certificate expires within a number of days, weeks, months or years.
 #[utoipa::path(get, path = "/health/checks/certificate-expiration/{within}/{unit}",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn check_certificates(cx: RequestContext) -> ApiResult {
     let [within, unit] = cx.params();
     let (node, listeners) = (cx.node.stats().name, cx.node.certificates());
     let within: u64 = within
@@ -554,7 +554,7 @@ async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// running node.
 #[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_ready(State(api): State<Api>) -> ApiResponse {
     let stats = api.node.stats();
     let is_served = |name| stats.listeners.iter().any(|listener| listener.protocol.contains(name));
     let has_listener = ["amqp", "mqtt", "stomp"].into_iter().any(is_served);
@@ -582,7 +582,7 @@ async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
 /// Checks that the node is below its connection limit.
 #[utoipa::path(get, path = "/health/checks/below-node-connection-limit",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck)))]
-async fn check_connection_limit<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_connection_limit(State(api): State<Api>) -> ApiResponse {
     let stats = api.node.stats();
     let check = outcome(is_below_limit(&stats), "node connection limit is reached");
     respond(HealthCheck { connections: Some(stats.connections), ..check })

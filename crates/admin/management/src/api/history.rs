@@ -139,7 +139,7 @@ pub(super) struct HistoryWriter<'a> {
 
 impl<'a> HistoryWriter<'a> {
     /// Fails with 400 if a range is invalid.
-    pub(super) fn new<N>(cx: &'a RequestContext<N>) -> ApiResult<Self> {
+    pub(super) fn new(cx: &'a RequestContext) -> ApiResult<Self> {
         Ok(Self {
             rates: &cx.rates,
             query: &cx.query,

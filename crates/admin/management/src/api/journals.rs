@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use admin_api::AdminApi;
 use admin_api::body::journals::{CopyChange, CopyRequest, Journal, JournalRequest};
 use admin_api::body::{NumberOrText, TargetNode};
 use admin_api::request::{
-    AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies, VerifyJournal,
+    AbandonedDeclarations, AbandonedJournals, AmendCopy, JournalCopies, NodesExt as _,
+    VerifyJournal,
 };
 use axum::http::StatusCode;
 use journal_activation::class::CopyClass;
@@ -35,7 +35,7 @@ use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember, node_name_matches};
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -61,14 +61,14 @@ struct AbandonedJournal<'a> {
 /// Lists named journals.
 #[utoipa::path(get, path = "/journals", params(list::ListParams),
     responses((status = 200, body = Vec<Journal>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     list::respond(cx.state.journals().map(|journal| describe(&cx, journal)), &cx.query)
 }
 
 /// Returns a journal.
 #[utoipa::path(get, path = "/journals/{name}", params(list::ItemParams),
     responses((status = 200, body = Journal)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let journal = cx.state.journal(name).ok_or_else(|| ApiError::missing("Journal", name))?;
     Ok(list::respond_one(describe(&cx, journal), &cx.query))
@@ -77,7 +77,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Creates a journal on `node` (default: this node) and, for a journal pair, on `backup`.
 #[utoipa::path(put, path = "/journals/{name}", request_body = JournalRequest,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let names = cx.node.node_names();
     let JournalRequest { node, backup } = cx.decode()?;
@@ -110,7 +110,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a journal, which must have no queues.
 #[utoipa::path(delete, path = "/journals/{name}", responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     change(&cx, JournalChange::Delete { name: name.into() }).await
 }
@@ -118,7 +118,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Makes `node` the backup of a journal.
 #[utoipa::path(put, path = "/journals/{name}/backup", request_body = TargetNode,
     responses((status = 204)))]
-async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn set_backup(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
     change(&cx, JournalChange::SetBackup { name: name.into(), node: node.0 }).await
@@ -129,7 +129,7 @@ async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Unless `force=true`, fails if the active node cannot read or repair one of its messages.
 #[utoipa::path(delete, path = "/journals/{name}/backup", params(("force" = Option<bool>, Query)),
     responses((status = 204), (status = 412)))]
-async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn remove_backup(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     // The metadata names a failed node as active until the backup has taken over.
     let info = fetch_info(&cx, &cx.state, name).await?;
@@ -153,8 +153,8 @@ async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Fails with 412 unless `node` serves the journal and can read all its messages.
-pub(super) async fn verify_copy<N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn verify_copy(
+    cx: &RequestContext,
     journal: &journal::Journal,
     node: NodeId,
 ) -> ApiResult<()> {
@@ -172,7 +172,7 @@ pub(super) async fn verify_copy<N: AdminApi>(
 /// Lists the journals that exist on disk but not in the metadata.
 #[utoipa::path(get, path = "/abandoned-journals", params(list::ListParams),
     responses((status = 200, body = Vec<AbandonedJournal<'_>>)))]
-async fn list_abandoned<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_abandoned(cx: RequestContext) -> ApiResult {
     let reports = cx.node.collect(AbandonedJournals).await;
     let rows = reports.iter().flat_map(|report| {
         report.journals.iter().map(|journal| AbandonedJournal { node: &report.node, journal })
@@ -181,8 +181,8 @@ async fn list_abandoned<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Looks up a journal and asks all nodes for the status of its copies.
-pub(super) async fn fetch_info<'s, N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn fetch_info<'s>(
+    cx: &RequestContext,
     state: &'s State,
     name: &str,
 ) -> ApiResult<JournalInfo<'s>> {
@@ -225,14 +225,14 @@ fn locked_error(reason: String) -> ApiError {
 }
 
 /// The `node` of a request, or this node if that is empty.
-pub(super) fn target_node_name<N: AdminApi>(cx: &RequestContext<N>, node: &str) -> String {
+pub(super) fn target_node_name(cx: &RequestContext, node: &str) -> String {
     if node.is_empty() { cx.node.stats().name } else { node.to_owned() }
 }
 
 /// Modifies a copy and returns a description of its previous state. Fails with 409 if the copy is
 /// in use.
-pub(super) async fn amend_copy<N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn amend_copy(
+    cx: &RequestContext,
     member: &JournalMember,
     uid: &str,
     amendment: CopyAmendment,
@@ -252,7 +252,7 @@ pub(super) async fn amend_copy<N: AdminApi>(
 /// Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/adopt", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
-async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn adopt(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: CopyRequest = cx.decode()?;
     cx.node.sync_metadata().await?;
@@ -358,8 +358,8 @@ fn risks_of_promoting(
 }
 
 /// Recreates the metadata of an abandoned journal from the declarations stored with its copy.
-async fn adopt_abandoned<N: AdminApi>(
-    cx: &RequestContext<N>,
+async fn adopt_abandoned(
+    cx: &RequestContext,
     state: &State,
     name: &str,
     request: &CopyRequest,
@@ -457,7 +457,7 @@ async fn adopt_abandoned<N: AdminApi>(
 /// The restored copy becomes authoritative. Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/restore-copy", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
-async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restore(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: CopyRequest = cx.decode()?;
     let to = activation::parse_sequence("sequence", request.sequence)?;
@@ -532,7 +532,7 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/discard-copy", request_body = CopyRequest,
     responses((status = 200, body = CopyChange), (status = 409), (status = 412)))]
-async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn discard(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: CopyRequest = cx.decode()?;
     cx.node.sync_metadata().await?;
@@ -572,19 +572,19 @@ async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }))
 }
 
-async fn change<N: AdminApi>(cx: &RequestContext<N>, change: JournalChange) -> ApiResult {
+async fn change(cx: &RequestContext, change: JournalChange) -> ApiResult {
     cx.submit(Command::ChangeJournal(change)).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Looks up a node by name, ignoring any `prefix@`.
-fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
+fn resolve_node(cx: &RequestContext, name: &str) -> ApiResult<NodeId> {
     let node_id = cx.state.node_by_name(short_node_name(name)).map(|node| node.id);
     node_id
         .ok_or_else(|| ApiError::bad_request(format!("there is no node '{name}' in the cluster")))
 }
 
-fn describe<N: AdminApi>(cx: &RequestContext<N>, journal: &journal::Journal) -> Journal {
+fn describe(cx: &RequestContext, journal: &journal::Journal) -> Journal {
     let names = cx.node.node_names();
     let name = |node: NodeId| names.name_of(node).to_owned();
     let register = cx.state.coordination_view(&journal.uid).register;

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
 use admin_api::body::definitions::LimitValue;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
@@ -20,7 +19,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list_vhost)).alias("/vhost-limits/{vhost}"),
         Route::new(Access::Management, routes!(get_vhost)),
@@ -54,7 +53,7 @@ struct UserLimits<'a> {
 /// Lists the limits of the virtual hosts that have any.
 #[utoipa::path(get, path = "/vhost-limits", params(list::ListParams),
     responses((status = 200, body = Vec<VhostLimits<'_>>)))]
-async fn list_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_vhost(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
@@ -68,7 +67,7 @@ async fn list_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     list::respond(items, &cx.query)
 }
 
-pub(super) fn vhost_limits<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Limits {
+pub(super) fn vhost_limits(cx: &RequestContext, vhost: &str) -> Limits {
     let limits = cx.state.vhost_limits(vhost);
     limits.map(|(limit, value)| (limit.as_str(), value)).collect()
 }
@@ -76,7 +75,7 @@ pub(super) fn vhost_limits<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> 
 /// Returns a limit of a virtual host.
 #[utoipa::path(get, path = "/vhost-limits/{vhost}/{name}",
     responses((status = 200, body = VhostLimits<'_>)))]
-async fn get_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_vhost(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_monitoring(vhost)?;
     let value = vhost_limits(&cx, vhost).remove_entry(name).ok_or_else(ApiError::not_found)?;
@@ -86,7 +85,7 @@ async fn get_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets a limit of a virtual host to `value`.
 #[utoipa::path(put, path = "/vhost-limits/{vhost}/{name}", request_body = LimitValue,
     responses((status = 204)))]
-async fn put_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_vhost(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
@@ -98,7 +97,7 @@ async fn put_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Clears a limit of a virtual host.
 #[utoipa::path(delete, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
-async fn delete_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_vhost(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
@@ -110,11 +109,7 @@ async fn delete_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// `PUT /parameters/vhost-limits/VHOST/limits`: replaces all limits of the virtual host.
-pub(super) async fn put_all<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: &str,
-    limits: &JsonObject,
-) -> ApiResult {
+pub(super) async fn put_all(cx: &RequestContext, vhost: &str, limits: &JsonObject) -> ApiResult {
     cx.require_administrator()?;
     let mut requested = Vec::new();
     for (name, value) in decode::<BTreeMap<String, i64>>(limits)? {
@@ -135,7 +130,7 @@ pub(super) async fn put_all<N: AdminApi>(
 }
 
 /// `DELETE /parameters/vhost-limits/VHOST/limits`.
-pub(super) async fn delete_all<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> ApiResult {
+pub(super) async fn delete_all(cx: &RequestContext, vhost: &str) -> ApiResult {
     cx.require_administrator()?;
     if cx.state.vhost_limits(vhost).next().is_none() {
         return Err(ApiError::not_found());
@@ -152,21 +147,21 @@ pub(super) fn parse_vhost_limit(name: &str) -> ApiResult<VhostLimit> {
 /// Lists the limits of the users that have any.
 #[utoipa::path(get, path = "/user-limits", params(list::ListParams),
     responses((status = 200, body = Vec<UserLimits<'_>>)))]
-async fn list_users<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_users(cx: RequestContext) -> ApiResult {
     respond_users(&cx, None)
 }
 
 /// Lists the limits of a user. Users may always view their own limits.
 #[utoipa::path(get, path = "/user-limits/{user}", params(list::ListParams),
     responses((status = 200, body = Vec<UserLimits<'_>>)))]
-async fn list_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     cx.require_user_visible(user)?;
     users::find(&cx, user)?;
     respond_users(&cx, Some(user))
 }
 
-fn respond_users<N: AdminApi>(cx: &RequestContext<N>, user: Option<&str>) -> ApiResult {
+fn respond_users(cx: &RequestContext, user: Option<&str>) -> ApiResult {
     let users =
         cx.state.users().filter(|candidate| user.is_none_or(|name| &*candidate.name == name));
     let items = users.filter_map(|user| {
@@ -176,7 +171,7 @@ fn respond_users<N: AdminApi>(cx: &RequestContext<N>, user: Option<&str>) -> Api
     list::respond(items, &cx.query)
 }
 
-fn user_limits<N: AdminApi>(cx: &RequestContext<N>, user: &str) -> Limits {
+fn user_limits(cx: &RequestContext, user: &str) -> Limits {
     let limits = cx.state.user_limits(user);
     limits.map(|(limit, value)| (limit.as_str(), value)).collect()
 }
@@ -184,7 +179,7 @@ fn user_limits<N: AdminApi>(cx: &RequestContext<N>, user: &str) -> Limits {
 /// Returns a limit of a user.
 #[utoipa::path(get, path = "/user-limits/{user}/{name}",
     responses((status = 200, body = UserLimits<'_>)))]
-async fn get_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_user(cx: RequestContext) -> ApiResult {
     let [user, name] = cx.params();
     cx.require_user_visible(user)?;
     let value = user_limits(&cx, user).remove_entry(name).ok_or_else(ApiError::not_found)?;
@@ -194,7 +189,7 @@ async fn get_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets a limit of a user to `value`.
 #[utoipa::path(put, path = "/user-limits/{user}/{name}", request_body = LimitValue,
     responses((status = 204)))]
-async fn put_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_user(cx: RequestContext) -> ApiResult {
     let [user, name] = cx.params();
     users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
@@ -206,7 +201,7 @@ async fn put_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Clears a limit of a user.
 #[utoipa::path(delete, path = "/user-limits/{user}/{name}", responses((status = 204)))]
-async fn delete_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_user(cx: RequestContext) -> ApiResult {
     let [user, name] = cx.params();
     users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;

@@ -3,7 +3,6 @@
 
 use std::iter::once;
 
-use admin_api::AdminApi;
 use admin_api::body::messages::{self, MessageProperties, PayloadEncoding};
 use admin_api::view::message::{FetchedMessage, GetMode, GetRequest, PublishRequest};
 use axum::http::StatusCode;
@@ -40,7 +39,7 @@ const PAYLOAD_CHUNK_BYTES: usize = 12 << 10;
 /// Maximum number of body bytes that a peek returns.
 const MAX_PEEK_BYTES: usize = 1 << 20;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, routes!(publish)).body(BodyKind::Message),
         Route::new(Access::VhostPermission, routes!(get)),
@@ -93,7 +92,7 @@ enum Encoding {
 /// Publishes a message.
 #[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/publish", request_body = NewMessage,
     responses((status = 200, body = PublishResult)))]
-async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn publish(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     if cx.state.exchange(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found"));
@@ -139,7 +138,7 @@ fn publish_error(refusal: Refusal) -> ApiError {
 /// Fetches messages.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/get", request_body = FetchRequest,
     responses((status = 200, body = Vec<messages::FetchedMessage>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let Some(queue) = cx.state.queue(vhost, name) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found"));
@@ -178,7 +177,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             description = "The maximum number of body bytes to return."),
     ),
     responses((status = 200, body = messages::FetchedMessage)))]
-async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn peek(cx: RequestContext) -> ApiResult {
     let [vhost, name, position] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
     if !queue.has_raft_group() {

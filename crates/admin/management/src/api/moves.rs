@@ -4,10 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
-use admin_api::AdminApi;
 use admin_api::body::messages::NewMove;
 use admin_api::moves::{MoveRequest, MoveStatus, check_permissions};
-use admin_api::request::Moves;
+use admin_api::request::{Moves, NodesExt as _};
 use axum::http::StatusCode;
 use serde_json::json;
 use utoipa_axum::routes;
@@ -20,7 +19,7 @@ use crate::http::response::ApiResponse;
 
 const MAX_IDS: usize = 10_000;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/moves/{vhost}"),
         Route::new(Access::VhostPermission, routes!(start)),
@@ -32,7 +31,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Lists running and recently finished moves, newest first. Moves of nodes that are down are
 /// omitted. Users without the `monitoring` tag see only their own.
 #[utoipa::path(get, path = "/moves", responses((status = 200, body = Vec<MoveStatus>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
@@ -48,7 +47,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Needs read permission on the source and write permission on `amq.default`.
 #[utoipa::path(post, path = "/moves/{vhost}", request_body = NewMove,
     responses((status = 201, body = MoveStatus)))]
-async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn start(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     let NewMove { source, destination, replay, ids, limit } = cx.decode()?;
     if destination.is_some() == replay {
@@ -87,7 +86,7 @@ fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
 /// Returns the progress of a move. The status is 503 while its node is down, and 404 once that
 /// node has restarted.
 #[utoipa::path(get, path = "/moves/{vhost}/{id}", responses((status = 200, body = MoveStatus)))]
-async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn status(cx: RequestContext) -> ApiResult {
     let (_, found) = find(&cx).await?;
     Ok(ApiResponse::json(&found))
 }
@@ -96,7 +95,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 ///
 /// Only administrators may cancel the moves of other users. A finished move is left unchanged.
 #[utoipa::path(delete, path = "/moves/{vhost}/{id}", responses((status = 200, body = MoveStatus)))]
-async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn cancel(cx: RequestContext) -> ApiResult {
     let (id, found) = find(&cx).await?;
     if !cx.owns(&found) {
         cx.require_administrator()?;
@@ -106,7 +105,7 @@ async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::json(&cancelled))
 }
 
-async fn find<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<(u64, MoveStatus)> {
+async fn find(cx: &RequestContext) -> ApiResult<(u64, MoveStatus)> {
     let [vhost, id] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let id: u64 = id.parse().map_err(|_| move_not_found())?;
@@ -115,7 +114,7 @@ async fn find<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<(u64, MoveStatus
     Ok((id, visible.ok_or_else(move_not_found)?))
 }
 
-fn can_view<N: AdminApi>(cx: &RequestContext<N>, entry: &MoveStatus) -> bool {
+fn can_view(cx: &RequestContext, entry: &MoveStatus) -> bool {
     cx.can_view_vhost(&entry.vhost) && cx.can_view_object(entry)
 }
 

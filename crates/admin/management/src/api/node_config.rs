@@ -1,9 +1,8 @@
 //! `/nodes/NODE/config` and `/nodes/NODE/shutdown`. RabbitMQ offers these operations only as CLI
 //! commands.
 
-use admin_api::AdminApi;
 use admin_api::body::cluster::ConfigValue;
-use admin_api::request::{Config, ReloadConfig, SetConfig, Shutdown};
+use admin_api::request::{Config, NodesExt as _, ReloadConfig, SetConfig, Shutdown};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use utoipa_axum::routes;
 
@@ -14,7 +13,7 @@ use super::router::Route;
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(list)),
         Route::new(Access::Administrator, routes!(reload)),
@@ -26,7 +25,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Lists the value that a node uses for each configuration key. Secrets are hidden.
 #[utoipa::path(get, path = "/nodes/{node}/config",
     responses((status = 200, body = Vec<ConfigSetting>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     Ok(ApiResponse::json(&cx.node.call(resolve_node(&cx, name)?, Config).await?))
 }
@@ -36,7 +35,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// If the configuration is invalid, the status is 400 and nothing changes.
 #[utoipa::path(post, path = "/nodes/{node}/config/reload",
     responses((status = 200, body = ReloadReport)))]
-async fn reload<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn reload(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
     Ok(ApiResponse::json(&cx.node.call_audited(node, ReloadConfig, &cx.actor).await?))
@@ -45,7 +44,7 @@ async fn reload<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets a reloadable key on a node until its next reload or restart.
 #[utoipa::path(put, path = "/nodes/{node}/config/{key}", request_body = ConfigValue,
     responses((status = 204)))]
-async fn set<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn set(cx: RequestContext) -> ApiResult {
     let [name, key] = cx.params();
     let node = resolve_node(&cx, name)?;
     let ConfigValue { value } = cx.decode()?;
@@ -55,7 +54,7 @@ async fn set<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Stops a node, as on SIGTERM. The response does not wait for the node to exit.
 #[utoipa::path(post, path = "/nodes/{node}/shutdown", responses((status = 202)))]
-async fn shutdown<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn shutdown(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
     cx.node.call_audited(node, Shutdown, &cx.actor).await?;

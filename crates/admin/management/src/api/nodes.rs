@@ -7,7 +7,7 @@ use admin_api::body::statistics::{Churn, Statistics as _};
 use admin_api::body::{Named, with_fields};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::node::{Listener, NodeStats, RemoteNodeStatus};
-use admin_api::{AdminApi, response, version};
+use admin_api::{response, version};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
@@ -33,7 +33,7 @@ const ERLANG_MEMORY: &str = "connection_readers connection_writers connection_ch
     quorum_ets metadata_store_ets other_ets msg_index code atom allocated_unused \
     reserved_unallocated";
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -61,7 +61,7 @@ response! {
 /// Lists the nodes of the cluster.
 #[utoipa::path(get, path = "/nodes", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<Node>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let mut nodes = BTreeMap::new();
     for other in cx.node.other_nodes() {
         nodes.insert(other.name.clone(), NodeLookup::Unreachable(other));
@@ -79,7 +79,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a node.
 #[utoipa::path(get, path = "/nodes/{node}", params(RangeParams, list::ItemParams),
     responses((status = 200, body = Node)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let item = describe(&cx, &find_node(&cx, name).await?);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Node(name.into())])
@@ -88,7 +88,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the memory usage of a node in bytes.
 #[utoipa::path(get, path = "/nodes/{node}/memory", params(list::ItemParams),
     responses((status = 200, body = NodeMemory)))]
-async fn memory_bytes<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn memory_bytes(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, false).await
 }
@@ -96,12 +96,12 @@ async fn memory_bytes<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the memory usage of a node in percent.
 #[utoipa::path(get, path = "/nodes/{node}/memory/relative", params(list::ItemParams),
     responses((status = 200, body = NodeMemory)))]
-async fn memory_percent<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn memory_percent(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, true).await
 }
 
-async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool) -> ApiResult {
+async fn memory(cx: &RequestContext, name: &str, relative: bool) -> ApiResult {
     let NodeLookup::Reachable(stats, _) = find_node(cx, name).await? else {
         return Ok(list::respond_one(NodeMemory { memory: "not_available".into() }, &cx.query));
     };
@@ -147,13 +147,13 @@ fn percent(part: u64, total: u64) -> u64 {
 
 /// Returns the name of the cluster.
 #[utoipa::path(get, path = "/cluster-name", responses((status = 200, body = Named)))]
-async fn cluster_name<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn cluster_name(cx: RequestContext) -> ApiResponse {
     ApiResponse::json(&Named { name: cx.node.stats().cluster_name })
 }
 
 /// Renames the cluster to `name`.
 #[utoipa::path(put, path = "/cluster-name", request_body = Named, responses((status = 204)))]
-async fn rename_cluster<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn rename_cluster(cx: RequestContext) -> ApiResult {
     let value = Value::from(cx.decode::<Named>()?.name);
     let command =
         Command::PutGlobalParameter(GlobalParameter { name: "cluster_name".into(), value });
@@ -170,7 +170,7 @@ async fn delete_cluster_name() -> ApiError {
 /// Returns the authentication counters of a node.
 #[utoipa::path(get, path = "/auth/attempts/{node}",
     responses((status = 200, body = Vec<AuthAttempts>)))]
-async fn auth_attempts<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn auth_attempts(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let NodeLookup::Reachable(stats, _) = find_node(&cx, name).await? else {
         return Err(ApiError::unavailable(format!("node {name} did not respond")));
@@ -185,7 +185,7 @@ enum NodeLookup {
     Unreachable(RemoteNodeStatus),
 }
 
-async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeLookup> {
+async fn find_node(cx: &RequestContext, name: &str) -> ApiResult<NodeLookup> {
     let local = cx.node.stats();
     if local.name == name {
         return Ok(NodeLookup::Reachable(Box::new(local), cx.node.counters().churn));
@@ -199,9 +199,7 @@ async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult
 }
 
 /// Returns the statistics of the nodes that respond, by node name.
-async fn fetch_node_stats<N: AdminApi>(
-    cx: &RequestContext<N>,
-) -> BTreeMap<String, (NodeStats, ChurnCounters)> {
+async fn fetch_node_stats(cx: &RequestContext) -> BTreeMap<String, (NodeStats, ChurnCounters)> {
     let nodes = cx.cluster_stats(StatsQuery::NODES).await.nodes;
     // Use the name that the node reports: the metadata has none for a node that has yet to register.
     let stats = nodes.into_values().filter_map(|info| Some((info.stats?, info.churn)));
@@ -239,7 +237,7 @@ pub(super) fn contexts_to_json(nodes: &[&NodeStats], path_prefix: &str, with_nod
     all_listeners(nodes).filter_map(to_json).collect()
 }
 
-fn describe<N>(cx: &RequestContext<N>, node: &NodeLookup) -> Value {
+fn describe(cx: &RequestContext, node: &NodeLookup) -> Value {
     let (stats, churn) = match node {
         NodeLookup::Reachable(stats, churn) => (stats, churn),
         NodeLookup::Unreachable(RemoteNodeStatus { name, running, error, .. }) => {

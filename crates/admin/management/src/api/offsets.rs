@@ -18,7 +18,7 @@ use crate::http::response::ApiResponse;
 /// An estimate of the memory for the longest list and its JSON.
 pub(super) const LIST_BYTES: usize = 6 << 20;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::VhostPermission, routes!(list)),
         Route::new(Access::VhostPermission, routes!(put)),
@@ -43,7 +43,7 @@ response! {
 /// Requires read permission on the stream.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/offsets",
     responses((status = 200, body = Vec<ConsumerOffset>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let queue = find_readable(&cx).await?;
     let _memory = cx.memory.reserve(LIST_BYTES).await?;
     let offsets = execute(&*cx.node, queue, OffsetCommand::List).await?;
@@ -56,7 +56,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// A running consumer moves the offset forwards again.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/offsets/{consumer}",
     request_body = OffsetRequest, responses((status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let id = find_configurable(&cx).await?;
     let [vhost, queue, consumer] = cx.params();
     let OffsetRequest { offset } = cx.decode()?;
@@ -79,7 +79,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Requires configure permission on the stream.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/offsets/{consumer}",
     responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let id = find_configurable(&cx).await?;
     let [vhost, queue, consumer] = cx.params();
     execute(&*cx.node, id, OffsetCommand::Delete { name: consumer.to_owned() }).await?;
@@ -90,7 +90,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Checks configure permission on the queue in the path, and looks it up.
-async fn find_configurable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+async fn find_configurable(cx: &RequestContext) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
     cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
@@ -98,7 +98,7 @@ async fn find_configurable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<Que
 }
 
 /// Returns the offset that the next message of a stream will get.
-pub(super) async fn next_offset<N: AdminApi>(node: &N, queue: QueueId) -> ApiResult<u64> {
+pub(super) async fn next_offset(node: &dyn AdminApi, queue: QueueId) -> ApiResult<u64> {
     match node.stream_offsets(queue, OffsetCommand::NextOffset).await? {
         OffsetReply::NextOffset(offset) => Ok(offset),
         _ => Err(ApiError::unavailable("the stream did not report its next offset")),
@@ -106,8 +106,8 @@ pub(super) async fn next_offset<N: AdminApi>(node: &N, queue: QueueId) -> ApiRes
 }
 
 /// Returns the offsets for [`OffsetCommand::List`], and nothing for a change.
-pub(super) async fn execute<N: AdminApi>(
-    node: &N,
+pub(super) async fn execute(
+    node: &dyn AdminApi,
     queue: QueueId,
     command: OffsetCommand,
 ) -> ApiResult<Vec<TrackedOffset>> {

@@ -4,7 +4,7 @@
 //! path parameters and error responses are added in [`complete`].
 
 use admin_api::body::ErrorBody;
-use admin_api::{AdminApi, version};
+use admin_api::version;
 use axum::extract::State;
 use serde_json::json;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
@@ -30,15 +30,15 @@ not respond.
 
 An oversized path or header is refused with 414 or 431 and no body.";
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![Route::new(Access::Management, routes!(get))]
 }
 
 /// Returns this description of the API.
 #[utoipa::path(get, path = "/openapi.json", responses((status = 200, body = Object)))]
-async fn get<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+async fn get(State(api): State<Api>) -> ApiResponse {
     // Built on demand, because it occupies several megabytes and few nodes are ever asked for it.
-    let mut document = json!(router::describe::<N>(&api.config.path_prefix));
+    let mut document = json!(router::describe(&api.config.path_prefix));
     complete::complete(&mut document);
     ApiResponse::json(&document)
 }

@@ -3,9 +3,9 @@
 use admin_api::body::cluster::{Capability, Listener, ObjectTotals, Overview, Versions};
 use admin_api::body::statistics::{Churn, MessageStats, QueueTotals, Statistics as _};
 use admin_api::body::with_fields;
+use admin_api::version;
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueDepth;
-use admin_api::{AdminApi, version};
 use chrono::{DateTime, SecondsFormat, Utc};
 use model::counters::{ChurnCounters, MessageCounters};
 use serde_json::json;
@@ -24,7 +24,7 @@ use crate::http::list;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(get)),
         Route::new(Access::Public, routes!(get_version)),
@@ -36,7 +36,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Users without monitoring access get the totals of their own virtual hosts and no node details.
 #[utoipa::path(get, path = "/overview", params(RangeParams, list::ItemParams),
     responses((status = 200, body = Overview)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();

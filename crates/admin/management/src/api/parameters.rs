@@ -1,8 +1,8 @@
 //! `/parameters` and `/global-parameters`.
 
 use admin_api::body::definitions::{Parameter, ParameterValue};
+use admin_api::response;
 use admin_api::shovels::{COMPONENT as SHOVEL, Owner, StoredShovel};
-use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
@@ -16,7 +16,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Policymaker, routes!(list))
             .alias("/parameters/{component}")
@@ -43,7 +43,7 @@ response! {
 /// Lists virtual host parameters.
 #[utoipa::path(get, path = "/parameters", params(list::ListParams),
     responses((status = 200, body = Vec<Parameter>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let component = cx.param("component");
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(&cx, &vhost.name));
@@ -54,7 +54,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a virtual host parameter.
 #[utoipa::path(get, path = "/parameters/{component}/{vhost}/{name}", params(list::ItemParams),
     responses((status = 200, body = Parameter)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [component, vhost, name] = cx.params();
     let mut all = vhost_parameters(&cx, vhost).into_iter();
     let found = all.find(|item| item.component == component && item.name == name);
@@ -64,7 +64,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters. Only administrators and the owner of a shovel
 /// get the credentials in its URIs.
-pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Parameter> {
+pub(super) fn vhost_parameters(cx: &RequestContext, vhost: &str) -> Vec<Parameter> {
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
@@ -94,7 +94,7 @@ pub(super) fn parameter(component: &str, vhost: &str, name: &str, value: Value) 
 /// administrator.
 #[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}", request_body = ParameterValue,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [component, vhost, name] = cx.params();
     let ParameterValue { value } = cx.decode()?;
     // RabbitMQ models limits and operator policies as parameters; here they have dedicated
@@ -115,7 +115,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a parameter. The components `vhost-limits` and `operator_policy` need an administrator.
 #[utoipa::path(delete, path = "/parameters/{component}/{vhost}/{name}", responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [component, vhost, name] = cx.params();
     match component {
         "vhost-limits" => limits::delete_all(&cx, vhost).await,
@@ -135,14 +135,14 @@ pub(super) fn validation_error(reason: &str) -> ApiError {
 
 /// Whether the user may read a global parameter. Leveret's own tools keep their state under this
 /// prefix, and that state describes all virtual hosts.
-fn is_visible<N: AdminApi>(cx: &RequestContext<N>, parameter: &GlobalParameter) -> bool {
+fn is_visible(cx: &RequestContext, parameter: &GlobalParameter) -> bool {
     cx.user.is_administrator() || !parameter.name.starts_with("leveret_")
 }
 
 /// Lists global parameters. Only administrators see those whose names begin with `leveret_`.
 #[utoipa::path(get, path = "/global-parameters", params(list::ListParams),
     responses((status = 200, body = Vec<GlobalParameterBody<'_>>)))]
-async fn list_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_global(cx: RequestContext) -> ApiResult {
     let visible = cx.state.global_parameters().filter(|parameter| is_visible(&cx, parameter));
     list::respond(visible.map(|parameter| GlobalParameterBody::new(parameter)), &cx.query)
 }
@@ -150,7 +150,7 @@ async fn list_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a global parameter.
 #[utoipa::path(get, path = "/global-parameters/{name}", params(list::ItemParams),
     responses((status = 200, body = GlobalParameterBody<'_>)))]
-async fn get_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_global(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let found = cx
         .state
@@ -163,7 +163,7 @@ async fn get_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets a global parameter to `value`.
 #[utoipa::path(put, path = "/global-parameters/{name}", request_body = ParameterValue,
     responses((status = 201), (status = 204)))]
-async fn put_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_global(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let ParameterValue { value } = cx.decode()?;
     let command = Command::PutGlobalParameter(GlobalParameter { name: name.into(), value });
@@ -172,7 +172,7 @@ async fn put_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a global parameter.
 #[utoipa::path(delete, path = "/global-parameters/{name}", responses((status = 204)))]
-async fn delete_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_global(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     cx.state.global_parameter(name).ok_or_else(|| ApiError::missing("Global parameter", name))?;
     let command = Command::DeleteGlobalParameter { name: name.into() };

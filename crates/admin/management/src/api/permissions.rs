@@ -1,7 +1,7 @@
 //! `/permissions` and `/topic-permissions`.
 
 use admin_api::body::definitions::{PermissionSettings, TopicPermissionSettings};
-use admin_api::{AdminApi, response};
+use admin_api::response;
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
 use utoipa_axum::routes;
@@ -15,7 +15,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(list)),
         Route::new(Access::Administrator, routes!(list_for_vhost)),
@@ -61,14 +61,14 @@ response! {
 /// Lists all permissions.
 #[utoipa::path(get, path = "/permissions", params(list::ListParams),
     responses((status = 200, body = Vec<PermissionBody<'_>>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     respond(&cx, |_| true)
 }
 
 /// Lists the permissions in a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}/permissions", params(list::ListParams),
     responses((status = 200, body = Vec<PermissionBody<'_>>)))]
-async fn list_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_for_vhost(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     respond(&cx, |permission| &*permission.vhost == vhost)
@@ -77,7 +77,7 @@ async fn list_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the permissions of a user.
 #[utoipa::path(get, path = "/users/{user}/permissions", params(list::ListParams),
     responses((status = 200, body = Vec<PermissionBody<'_>>)))]
-async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_for_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
     respond(&cx, |permission| &*permission.user == user)
@@ -86,7 +86,7 @@ async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the permissions of a user in a virtual host.
 #[utoipa::path(get, path = "/permissions/{vhost}/{user}", params(list::ItemParams),
     responses((status = 200, body = PermissionBody<'_>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     let permission = cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(PermissionBody::new(permission), &cx.query))
@@ -95,7 +95,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets the `configure`, `write` and `read` patterns of a user in a virtual host.
 #[utoipa::path(put, path = "/permissions/{vhost}/{user}", request_body = PermissionSettings,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse(&cx.body, vhost, user)?;
@@ -104,7 +104,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Revokes the permissions of a user in a virtual host.
 #[utoipa::path(delete, path = "/permissions/{vhost}/{user}", responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     let command = Command::DeletePermission { vhost: vhost.into(), user: user.into() };
@@ -115,14 +115,14 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists all topic permissions.
 #[utoipa::path(get, path = "/topic-permissions", params(list::ListParams),
     responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
-async fn list_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_topics(cx: RequestContext) -> ApiResult {
     respond_topics(&cx, |_| true)
 }
 
 /// Lists the topic permissions in a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}/topic-permissions", params(list::ListParams),
     responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
-async fn list_topics_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_topics_for_vhost(cx: RequestContext) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     respond_topics(&cx, |permission| &*permission.vhost == vhost)
@@ -131,7 +131,7 @@ async fn list_topics_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult 
 /// Lists the topic permissions of a user.
 #[utoipa::path(get, path = "/users/{user}/topic-permissions", params(list::ListParams),
     responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
-async fn list_topics_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_topics_for_user(cx: RequestContext) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
     respond_topics(&cx, |permission| &*permission.user == user)
@@ -140,7 +140,7 @@ async fn list_topics_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists the topic permissions of a user in a virtual host.
 #[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}", params(list::ListParams),
     responses((status = 200, body = Vec<TopicPermissionBody<'_>>)))]
-async fn get_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_topics(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     let found = find_topics(&cx, vhost, user, None);
     if found.is_empty() {
@@ -153,7 +153,7 @@ async fn get_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}/{exchange}",
     params(list::ItemParams),
     responses((status = 200, body = TopicPermissionBody<'_>)))]
-async fn get_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_topic(cx: RequestContext) -> ApiResult {
     let [vhost, user, exchange] = cx.params();
     let found = find_topics(&cx, vhost, user, Some(exchange));
     let permission = found.first().ok_or_else(ApiError::not_found)?;
@@ -163,7 +163,7 @@ async fn get_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets the `write` and `read` routing key patterns of a user for `exchange`.
 #[utoipa::path(put, path = "/topic-permissions/{vhost}/{user}",
     request_body = TopicPermissionSettings, responses((status = 201), (status = 204)))]
-async fn put_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_topic(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse_topic(&cx.body, vhost, user)?;
@@ -173,7 +173,7 @@ async fn put_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Revokes topic permissions of a user.
 #[utoipa::path(delete, path = "/topic-permissions/{vhost}/{user}", responses((status = 204)))]
-async fn delete_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_topics(cx: RequestContext) -> ApiResult {
     let [vhost, user] = cx.params();
     let exchange = cx.param("exchange");
     if find_topics(&cx, vhost, user, exchange).is_empty() {
@@ -205,29 +205,22 @@ pub(super) fn parse_topic(
     Ok(TopicPermission { vhost: vhost.into(), user: user.into(), exchange, write, read })
 }
 
-fn require_vhost_and_user<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: &str,
-    user: &str,
-) -> ApiResult<()> {
+fn require_vhost_and_user(cx: &RequestContext, vhost: &str, user: &str) -> ApiResult<()> {
     match (cx.state.vhost(vhost), cx.state.user(user)) {
         (Some(_), Some(_)) => Ok(()),
         _ => Err(ApiError::bad_request("vhost_or_user_not_found")),
     }
 }
 
-fn respond<N: AdminApi>(
-    cx: &RequestContext<N>,
-    is_selected: impl Fn(&Permission) -> bool,
-) -> ApiResult {
+fn respond(cx: &RequestContext, is_selected: impl Fn(&Permission) -> bool) -> ApiResult {
     let vhosts = cx.state.vhosts();
     let permissions = vhosts.flat_map(|vhost| cx.state.permissions(&vhost.name));
     let items = permissions.filter(|permission| is_selected(permission)).map(PermissionBody::new);
     list::respond(items, &cx.query)
 }
 
-fn respond_topics<N: AdminApi>(
-    cx: &RequestContext<N>,
+fn respond_topics(
+    cx: &RequestContext,
     is_selected: impl Fn(&TopicPermission) -> bool,
 ) -> ApiResult {
     let vhosts = cx.state.vhosts();
@@ -236,8 +229,8 @@ fn respond_topics<N: AdminApi>(
     list::respond(selected.map(|permission| TopicPermissionBody::new(permission)), &cx.query)
 }
 
-fn find_topics<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
+fn find_topics<'a>(
+    cx: &'a RequestContext,
     vhost: &str,
     user: &str,
     exchange: Option<&str>,

@@ -3,7 +3,7 @@
 mod dry_run;
 
 use admin_api::body::definitions::PolicySettings;
-use admin_api::{AdminApi, response};
+use admin_api::response;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use utoipa_axum::routes;
@@ -16,7 +16,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list_regular)).alias("/policies/{vhost}"),
         Route::new(Access::Management, routes!(get_regular)),
@@ -45,7 +45,7 @@ response! {
 /// Lists policies.
 #[utoipa::path(get, path = "/policies", params(list::ListParams),
     responses((status = 200, body = Vec<PolicyBody<'_>>)))]
-async fn list_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_regular(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.policies(&vhost.name));
     list::respond(policies.map(PolicyBody::new), &cx.query)
@@ -54,7 +54,7 @@ async fn list_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a policy.
 #[utoipa::path(get, path = "/policies/{vhost}/{name}", params(list::ItemParams),
     responses((status = 200, body = PolicyBody<'_>)))]
-async fn get_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_regular(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let policy =
@@ -65,7 +65,7 @@ async fn get_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets a policy.
 #[utoipa::path(put, path = "/policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 201), (status = 204)))]
-async fn put_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_regular(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let policy = parse(&cx.body, vhost, name)?;
     if !cx.user.is_administrator() {
@@ -79,7 +79,7 @@ async fn put_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a policy.
 #[utoipa::path(delete, path = "/policies/{vhost}/{name}", responses((status = 204)))]
-async fn delete_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_regular(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.state.policy(vhost, name).ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;
     let command = Command::DeletePolicy { vhost: vhost.into(), name: name.into() };
@@ -90,7 +90,7 @@ async fn delete_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Lists operator policies.
 #[utoipa::path(get, path = "/operator-policies", params(list::ListParams),
     responses((status = 200, body = Vec<PolicyBody<'_>>)))]
-async fn list_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_operator(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.operator_policies(&vhost.name));
     list::respond(policies.map(PolicyBody::new), &cx.query)
@@ -99,7 +99,7 @@ async fn list_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns an operator policy.
 #[utoipa::path(get, path = "/operator-policies/{vhost}/{name}", params(list::ItemParams),
     responses((status = 200, body = PolicyBody<'_>)))]
-async fn get_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get_operator(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let policy = cx
@@ -112,7 +112,7 @@ async fn get_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Sets an operator policy.
 #[utoipa::path(put, path = "/operator-policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 201), (status = 204)))]
-async fn put_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put_operator(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let command = Command::PutOperatorPolicy(parse(&cx.body, vhost, name)?);
@@ -121,17 +121,13 @@ async fn put_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes an operator policy.
 #[utoipa::path(delete, path = "/operator-policies/{vhost}/{name}", responses((status = 204)))]
-async fn delete_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete_operator(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     remove_operator(&cx, vhost, name).await
 }
 
-pub(super) async fn remove_operator<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult {
+pub(super) async fn remove_operator(cx: &RequestContext, vhost: &str, name: &str) -> ApiResult {
     cx.state
         .operator_policy(vhost, name)
         .ok_or_else(|| ApiError::missing_in("Policy", vhost, name))?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::body::health::{Problem, ProblemList, ProblemObjectType, ProblemSeverity};
-use admin_api::request::JournalCopies;
+use admin_api::request::{JournalCopies, NodesExt as _};
 use admin_api::stats_query::StatsQuery;
 use axum::Extension;
 use parking_lot::Mutex;
@@ -39,7 +39,7 @@ const STARTUP_GRACE: Duration = Duration::from_millis(100);
 /// Longer than the timeout for other nodes, so it expires only if local queues do not respond.
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)),
         Route::new(Access::Monitoring, routes!(replica_overview)),
@@ -54,10 +54,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// 30 seconds old, unless `fresh=true`.
 #[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query)),
     responses((status = 200, body = ProblemList)))]
-async fn list<N: AdminApi>(
-    Extension(cache): Extension<AssessmentCache>,
-    cx: RequestContext<N>,
-) -> ApiResult {
+async fn list(Extension(cache): Extension<AssessmentCache>, cx: RequestContext) -> ApiResult {
     let assessment = cache.get(&cx).await?;
     let mut problems = visible_problems(&cx, &assessment.findings);
     let omitted = problems.len().saturating_sub(MAX_PROBLEMS);
@@ -71,9 +68,9 @@ async fn list<N: AdminApi>(
 /// The result can be 30 seconds old, unless `fresh=true`.
 #[utoipa::path(get, path = "/replicas", params(("fresh" = Option<bool>, Query)),
     responses((status = 200, body = ReplicaOverview)))]
-async fn replica_overview<N: AdminApi>(
+async fn replica_overview(
     Extension(cache): Extension<AssessmentCache>,
-    cx: RequestContext<N>,
+    cx: RequestContext,
 ) -> ApiResult {
     let assessment = cache.get(&cx).await?;
     let overview = assessment.replicas.for_user(|vhost| cx.can_view_vhost(vhost));
@@ -96,7 +93,7 @@ struct StopCheck {
 /// Unlike the health check `node-is-quorum-critical`, this does not exempt a single node or a
 /// drained node. The result is never cached.
 #[utoipa::path(get, path = "/nodes/{node}/stop-check", responses((status = 200, body = StopCheck)))]
-async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn stop_check(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
     let (health, copies, clients) = tokio::join!(
@@ -113,7 +110,7 @@ async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::json(&response))
 }
 
-fn visible_problems<N: AdminApi>(cx: &RequestContext<N>, findings: &Findings) -> Vec<Problem> {
+fn visible_problems(cx: &RequestContext, findings: &Findings) -> Vec<Problem> {
     let mut problems = findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost));
     if cx.authorize(Access::MonitoringOrPolicymaker).is_err() {
         problems.retain(|problem| problem.object.kind != ProblemObjectType::Shovel);
@@ -141,7 +138,7 @@ pub(super) struct AssessmentCache {
 }
 
 impl AssessmentCache {
-    async fn get<N: AdminApi>(&self, cx: &RequestContext<N>) -> ApiResult<Arc<Assessment>> {
+    async fn get(&self, cx: &RequestContext) -> ApiResult<Arc<Assessment>> {
         let (node, rates, fresh) = (&cx.node, Arc::clone(&cx.rates), cx.query.is_true("fresh"));
         let previous =
             self.latest().filter(|latest| !fresh && latest.finished_at.elapsed() < MAX_AGE);
@@ -165,9 +162,9 @@ impl AssessmentCache {
         self.latest.lock().clone()
     }
 
-    async fn refresh<N: AdminApi>(
+    async fn refresh(
         self,
-        node: Arc<N>,
+        node: Arc<dyn AdminApi>,
         rates: Arc<Rates>,
         requested_at: Instant,
         fresh: bool,
@@ -199,7 +196,7 @@ impl AssessmentCache {
 
 /// The links, alarms and maintenance modes of all nodes, which are known without a query. An
 /// assessment is not reused after they have changed.
-fn node_flags<N: AdminApi>(node: &N) -> Vec<bool> {
+fn node_flags(node: &dyn AdminApi) -> Vec<bool> {
     let (local, state) = (node.stats(), node.state());
     let mut flags = vec![local.memory_alarm, local.disk_alarm];
     for other in node.other_nodes() {
@@ -210,7 +207,7 @@ fn node_flags<N: AdminApi>(node: &N) -> Vec<bool> {
 }
 
 /// Sends all queries at once, so that an unresponsive node costs only one timeout.
-async fn collect_facts<N: AdminApi>(node: &N, rates: &Rates) -> Facts {
+async fn collect_facts(node: &dyn AdminApi, rates: &Rates) -> Facts {
     let before = node.state();
     sleep(STARTUP_GRACE).await;
     let started_at_ms = now_ms();

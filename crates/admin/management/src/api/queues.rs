@@ -4,7 +4,6 @@ mod row;
 
 use std::sync::Arc;
 
-use admin_api::AdminApi;
 use admin_api::body::with_fields;
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
@@ -29,7 +28,7 @@ use crate::http::{self, list, table};
 /// Estimated memory of the statistics of one queue, in bytes.
 const STATS_BYTES: usize = 1024;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list))
             .alias("/queues/detailed")
@@ -73,7 +72,7 @@ struct QueueAction {
             description = "Includes the statistics despite `disable_stats`."),
     ),
     responses((status = 200, body = Vec<row::Queue<'_>>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let mut history = HistoryWriter::new(&cx)?;
     let with_stats = !cx.query.is_true("disable_stats") || cx.query.is_true("enable_queue_totals");
@@ -111,11 +110,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     envelope.respond(rows.map(|(row, id)| history.serialize(row, Object::Queue(id))))
 }
 
-async fn row_builder<N: AdminApi>(
-    cx: &RequestContext<N>,
-    query: StatsQuery,
-    with_stats: bool,
-) -> RowBuilder {
+async fn row_builder(cx: &RequestContext, query: StatsQuery, with_stats: bool) -> RowBuilder {
     let cluster_stats = cx.cluster_stats(query).await;
     RowBuilder {
         cluster_stats,
@@ -128,7 +123,7 @@ async fn row_builder<N: AdminApi>(
 /// Returns a queue with its consumers.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}", params(RangeParams, list::ItemParams),
     responses((status = 200, body = row::Queue<'_>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let builder = row_builder(&cx, StatsQuery::queue(queue.id), true).await;
@@ -141,7 +136,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Declares a queue.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}", request_body = QueueDeclaration,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = http::name::validate_name("queue", name.to_owned())?;
     let QueueDeclaration { durable, auto_delete, arguments, queue_type } = cx.decode()?;
@@ -166,7 +161,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             description = "Fails with 400 if the queue has messages."),
     ),
     responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     let (if_unused, if_empty) = (cx.query.is_true("if-unused"), cx.query.is_true("if-empty"));
@@ -177,7 +172,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Purges the ready messages of a queue. Streams cannot be purged.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
-async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn purge(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     require_destructive_reads(find(&cx, vhost, name)?, "queue.purge")?;
     cx.node
@@ -189,7 +184,7 @@ async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Accepts and ignores an `action` for mirrored queues.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/actions", request_body = QueueAction,
     responses((status = 204)))]
-async fn run_action<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn run_action(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     match cx.decode::<QueueAction>()?.action.as_str() {
@@ -210,11 +205,7 @@ pub(super) fn require_destructive_reads(queue: &Queue, operation: &str) -> ApiRe
 }
 
 /// Looks up a queue that the user may view.
-pub(super) fn find<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<&'a Queue> {
+pub(super) fn find<'a>(cx: &'a RequestContext, vhost: &str, name: &str) -> ApiResult<&'a Queue> {
     cx.require_vhost_visible(vhost)?;
     cx.state
         .queue(vhost, name)

@@ -1,7 +1,6 @@
 //! `/queues/quorum/...`: Raft status, leadership transfer and snapshots of quorum queues and
 //! streams.
 
-use admin_api::AdminApi;
 use admin_api::body::TargetNode;
 use admin_api::body::members::{QueueResult, QueueSelection, QuorumMember};
 use admin_api::view::raft::MemberReport;
@@ -16,7 +15,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(status)),
         Route::new(Access::Administrator, routes!(transfer_leadership)),
@@ -28,7 +27,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Lists the Raft status of each member of a quorum queue.
 #[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/status", params(list::ListParams),
     responses((status = 200, body = Vec<QuorumMember>)))]
-async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn status(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let (reports, health) =
@@ -44,7 +43,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Transfers the leadership of a quorum queue to `node`.
 #[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", request_body = TargetNode,
     responses((status = 204)))]
-async fn transfer_leadership<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn transfer_leadership(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let to = replicas::resolve_node(&cx, &cx.decode::<TargetNode>()?.node)?;
@@ -54,7 +53,7 @@ async fn transfer_leadership<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Makes every member of a quorum queue take a snapshot and compact its log.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/checkpoint", responses((status = 204)))]
-async fn snapshot<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn snapshot(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     match cx.node.snapshot_queues(vec![queue.id]).await.remove(&queue.id) {
@@ -66,18 +65,14 @@ async fn snapshot<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Snapshots the queues that match `vhost_pattern` and `queue_pattern`; one row per queue.
 #[utoipa::path(post, path = "/queues/quorum/replicas/checkpoint", request_body = QueueSelection,
     responses((status = 200, body = Vec<QueueResult>)))]
-async fn snapshot_matching<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn snapshot_matching(cx: RequestContext) -> ApiResult {
     let queues = replicas::matching_queues(&cx, &cx.decode()?)?;
     let failed = cx.node.snapshot_queues(queues.iter().map(|queue| queue.id).collect()).await;
     let row = |queue: &Queue| QueueResult::new(queue, failed.get(&queue.id).map(String::as_str));
     Ok(ApiResponse::json(&queues.into_iter().map(row).collect::<Vec<_>>()))
 }
 
-pub(super) fn find<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult<&'a Queue> {
+pub(super) fn find<'a>(cx: &'a RequestContext, vhost: &str, name: &str) -> ApiResult<&'a Queue> {
     let queue = queues::find(cx, vhost, name)?;
     if queue.has_raft_group() {
         return Ok(queue);

@@ -35,8 +35,8 @@ const DIAGNOSTICS: &[&str] = &[
 /// # Errors
 /// Fails if the node is not ready, unless the request only reads diagnostics or came through
 /// the control socket, which has no user who could have been deleted.
-pub(super) async fn wait_until_ready<N: AdminApi>(
-    node: &N,
+pub(super) async fn wait_until_ready(
+    node: &dyn AdminApi,
     template: &str,
     request: &Parts,
 ) -> Result<(), Refusal> {

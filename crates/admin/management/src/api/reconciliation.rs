@@ -3,9 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
 use admin_api::body::members::ReconciliationResult;
-use admin_api::request::{ReconcileNow, Reconciliation};
+use admin_api::request::{NodesExt as _, ReconcileNow, Reconciliation};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use metadata::refusal::Refusal;
 use utoipa_axum::routes;
@@ -18,7 +17,7 @@ use crate::http::error::ApiResult;
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Monitoring, routes!(status)),
         Route::new(Access::Administrator, routes!(trigger)),
@@ -29,7 +28,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Returns one reconciliation report per responding node.
 #[utoipa::path(get, path = "/reconciliation", params(list::ListParams),
     responses((status = 200, body = Vec<ReconciliationReport>)))]
-async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn status(cx: RequestContext) -> ApiResult {
     let mut reports = cx.node.collect(Reconciliation).await;
     reports.sort_by(|a, b| a.node.cmp(&b.node));
     list::respond(reports, &cx.query)
@@ -38,7 +37,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Starts a reconciliation pass on every reachable node.
 #[utoipa::path(post, path = "/reconciliation/now",
     responses((status = 200, body = Vec<ReconciliationResult>)))]
-async fn trigger<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn trigger(cx: RequestContext) -> ApiResult {
     let names = cx.node.node_names();
     let not_connected = || Err(Refusal::unavailable("the node is not connected"));
     let outcomes = cx.node.broadcast(ReconcileNow).await;
@@ -54,7 +53,7 @@ async fn trigger<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns the reconciler's plan for a quorum queue.
 #[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/plan",
     responses((status = 200, body = PlanReport)))]
-async fn plan<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn plan(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let plan = cx.node.reconciliation_plan(queue.id).await?;

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 
-use admin_api::AdminApi;
 use admin_api::body::NumberOrText;
 use admin_api::body::members::{
     AddMemberRequest, ForceShrinkRequest, GrowRequest, MemberRequest, QueueResult, QueueSelection,
@@ -28,7 +27,7 @@ use crate::http::response::ApiResponse;
 
 pub(super) const MAX_CONCURRENT_CHANGES: usize = 16;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::ReplicaOperator, routes!(add)),
         Route::new(Access::ReplicaOperator, routes!(delete)),
@@ -43,7 +42,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Adds a member on `node` to a quorum queue.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/add",
     request_body = AddMemberRequest, responses((status = 204), (status = 405)))]
-async fn add<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn add(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let AddMemberRequest { node, membership } = cx.decode()?;
@@ -56,7 +55,7 @@ async fn add<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Removes the member on `node` from a quorum queue, optionally with `force`.
 #[utoipa::path(delete, path = "/queues/quorum/{vhost}/{name}/replicas/delete",
     request_body = MemberRequest, responses((status = 202), (status = 405)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let MemberRequest { node, force } = cx.decode()?;
@@ -71,7 +70,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// The `strategy` `even` selects only queues with an even member count.
 #[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/grow", request_body = GrowRequest,
     responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
-async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn grow(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let request: GrowRequest = cx.decode()?;
     validate_membership(request.membership.as_deref())?;
@@ -89,8 +88,8 @@ async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Adds members one at a time. Fails at the first error, or if `nodes` has fewer than `needed`.
-async fn add_members<N: AdminApi>(
-    cx: &RequestContext<N>,
+async fn add_members(
+    cx: &RequestContext,
     queue: &Queue,
     nodes: Vec<NodeId>,
     needed: usize,
@@ -118,14 +117,14 @@ async fn add_members<N: AdminApi>(
 }
 
 /// Whether `node` has a member that is not known to have lost its data.
-fn has_copy<N: AdminApi>(cx: &RequestContext<N>, queue: &Queue, node: NodeId) -> bool {
+fn has_copy(cx: &RequestContext, queue: &Queue, node: NodeId) -> bool {
     queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost)
         && cx.state.node(node).is_some_and(|node| !node.lost)
 }
 
 /// Removes members one at a time, stopping at the first error.
-async fn remove_members<N: AdminApi>(
-    cx: &RequestContext<N>,
+async fn remove_members(
+    cx: &RequestContext,
     queue: &Queue,
     nodes: Vec<NodeId>,
     force: bool,
@@ -146,7 +145,7 @@ async fn remove_members<N: AdminApi>(
 /// available, a queue grows as far as it can and its result is an error.
 #[utoipa::path(post, path = "/queues/quorum/replicas/grow", request_body = GrowRequest,
     responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
-async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn grow_to_count(cx: RequestContext) -> ApiResult {
     let request: GrowRequest = cx.decode()?;
     validate_membership(request.membership.as_deref())?;
     let count = request.count.filter(|count| *count > 0).map(|count| count as usize);
@@ -189,7 +188,7 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/queues/quorum/replicas/on/{node}/shrink",
     request_body = ShrinkRequest,
     responses((status = 202, body = Vec<QueueResult>), (status = 405)))]
-async fn shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn shrink(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let nodes = resolve_incarnations(&cx, name)?;
     let ShrinkRequest { force } = cx.decode()?;
@@ -198,8 +197,8 @@ async fn shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Removes the members on `nodes` from the selected queues. Returns one row per affected queue.
-pub(super) async fn shrink_all<N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn shrink_all(
+    cx: &RequestContext,
     nodes: &[NodeId],
     force: bool,
     is_selected: impl Fn(&Queue) -> bool,
@@ -217,7 +216,7 @@ pub(super) async fn shrink_all<N: AdminApi>(
 /// Reduces a queue that has permanently lost its majority to the member on `node`. Needs `force`.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/force-shrink",
     request_body = MemberRequest, responses((status = 204), (status = 405)))]
-async fn force_shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn force_shrink(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let MemberRequest { node, force } = cx.decode()?;
@@ -233,7 +232,7 @@ async fn force_shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/force-shrink",
     request_body = ForceShrinkRequest,
     responses((status = 200, body = Vec<QueueResult>), (status = 405)))]
-async fn force_shrink_all<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn force_shrink_all(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
     let request: ForceShrinkRequest = cx.decode()?;
@@ -294,19 +293,19 @@ fn to_api_error(error: MemberError) -> ApiError {
 }
 
 /// Whether every member is a running voter.
-async fn is_stable<N: AdminApi>(cx: &RequestContext<N>, queue: &Queue) -> bool {
+async fn is_stable(cx: &RequestContext, queue: &Queue) -> bool {
     let reports = cx.node.quorum_status(queue.id).await;
     let is_stable = |role| matches!(role, RaftRole::Leader | RaftRole::Follower);
     reports.iter().all(|report| report.member.as_ref().is_ok_and(|member| is_stable(member.role)))
 }
 
-fn quorum_queues<N: AdminApi>(cx: &RequestContext<N>) -> impl Iterator<Item = &Queue> {
+fn quorum_queues(cx: &RequestContext) -> impl Iterator<Item = &Queue> {
     let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
     queues.map(|queue| &**queue).filter(|queue| queue.has_raft_group())
 }
 
-pub(super) fn matching_queues<'a, N: AdminApi>(
-    cx: &'a RequestContext<N>,
+pub(super) fn matching_queues<'a>(
+    cx: &'a RequestContext,
     selection: &QueueSelection,
 ) -> ApiResult<Vec<&'a Queue>> {
     let compile = |key: &str, pattern: Option<&str>| {
@@ -336,16 +335,13 @@ fn validate_membership(membership: Option<&str>) -> ApiResult<()> {
 }
 
 /// Looks up a current cluster node by name.
-pub(super) fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
+pub(super) fn resolve_node(cx: &RequestContext, name: &str) -> ApiResult<NodeId> {
     cx.node.node_names().find(name).ok_or_else(|| ApiError::unknown_node(name))
 }
 
 /// Resolves a name to the node's current and previous incarnations. Also accepts a node ID (16
 /// hexadecimal digits), since a forgotten node has no name.
-pub(super) fn resolve_incarnations<N: AdminApi>(
-    cx: &RequestContext<N>,
-    name: &str,
-) -> ApiResult<Vec<NodeId>> {
+pub(super) fn resolve_incarnations(cx: &RequestContext, name: &str) -> ApiResult<Vec<NodeId>> {
     let mut nodes = cx.node.node_names().incarnations(name);
     let id = model::address::short_node_name(name);
     if let (16, Ok(number)) = (id.len(), u64::from_str_radix(id, 16)) {

@@ -5,7 +5,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use admin_api::AdminApi;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{Method, Uri, header};
@@ -26,8 +25,8 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::{encode, split_path};
 
 /// A handler with its paths, its description and the access that it requires.
-pub(super) struct Route<N> {
-    handler: UtoipaMethodRouter<Api<N>>,
+pub(super) struct Route {
+    handler: UtoipaMethodRouter<Api>,
     aliases: Vec<String>,
     options: RouteOptions,
     is_documented: bool,
@@ -52,9 +51,9 @@ pub(super) enum BodyKind {
     Backup,
 }
 
-impl<N> Route<N> {
+impl Route {
     /// Creates a route from `routes!` with a single handler.
-    pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api<N>>) -> Self {
+    pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api>) -> Self {
         let options = RouteOptions {
             access,
             body: BodyKind::Object,
@@ -91,10 +90,10 @@ impl<N> Route<N> {
 }
 
 /// A tag in the API description, and the function that returns the routes with that tag.
-type Module<N> = (&'static str, fn() -> Vec<Route<N>>);
+type Module = (&'static str, fn() -> Vec<Route>);
 
 /// The routes are created one module at a time, because their schemas take much memory.
-fn modules<N: AdminApi>() -> Vec<Module<N>> {
+fn modules() -> Vec<Module> {
     vec![
         ("activation", super::activation::routes),
         ("authentication", super::authentication::routes),
@@ -135,9 +134,9 @@ fn modules<N: AdminApi>() -> Vec<Module<N>> {
 }
 
 /// Builds the API description.
-pub(super) fn describe<N: AdminApi>(path_prefix: &str) -> OpenApi {
+pub(super) fn describe(path_prefix: &str) -> OpenApi {
     let mut description = openapi::new_description(path_prefix);
-    for (tag, routes) in modules::<N>() {
+    for (tag, routes) in modules() {
         for Route { handler: (schemas, mut paths, _), aliases, options, is_documented } in routes()
         {
             let known = &mut description.components.get_or_insert_default().schemas;
@@ -156,14 +155,14 @@ pub(super) fn describe<N: AdminApi>(path_prefix: &str) -> OpenApi {
 }
 
 /// Builds the router for `/api` below the path prefix.
-pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
+pub(crate) fn build(api: Api) -> Router {
     let config = Arc::clone(&api.config);
-    let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, Methods)> = BTreeMap::new();
-    for route in modules::<N>().into_iter().flat_map(|(_, routes)| routes()) {
+    let mut resources: BTreeMap<String, (MethodRouter<Api>, Methods)> = BTreeMap::new();
+    for route in modules().into_iter().flat_map(|(_, routes)| routes()) {
         let Route { handler: (_, mut paths, handler), aliases, options, .. } = route;
         let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
         for path in aliases.into_iter().chain([primary]) {
-            let guard = from_fn_with_state((api.clone(), path.clone(), options), guard::<N>);
+            let guard = from_fn_with_state((api.clone(), path.clone(), options), guard);
             let (methods, allowed) = resources.entry(path).or_default();
             *methods = std::mem::take(methods).merge(handler.clone().route_layer(guard));
             allowed.add(&item);

@@ -1,6 +1,5 @@
 //! `/exchanges/VHOST/NAME/route`: shows where a message would go, without publishing it.
 
-use admin_api::AdminApi;
 use admin_api::body::messages::{
     RouteTestBinding, RouteTestKey, RouteTestRequest, RouteTestResult, RouteTestSelection,
     RouteTestStep,
@@ -24,7 +23,7 @@ use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::table;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![Route::new(Access::VhostPermission, routes!(test_route))]
 }
 
@@ -65,7 +64,7 @@ impl Content for TestMessage {
 /// Publishes nothing and changes no counter.
 #[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/route", request_body = RouteTestRequest,
     responses((status = 200, body = RouteTestResult)))]
-async fn test_route<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn test_route(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = exchanges::find(&cx, vhost, name)?;
     let request: RouteTestRequest = cx.decode()?;

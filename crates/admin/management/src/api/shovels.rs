@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::AdminApi;
 use admin_api::body::definitions::Parameter;
 use admin_api::body::messages::Shovel;
-use admin_api::request::{RestartShovel, Shovels};
+use admin_api::request::{NodesExt as _, RestartShovel, Shovels};
 use admin_api::shovels::{
     COMPONENT, EndpointUri, Owner, ShovelProgress, ShovelSpec, ShovelStatus, StoredShovel,
 };
@@ -29,7 +29,7 @@ use crate::http::list;
 use crate::http::name::validate_name;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::MonitoringOrPolicymaker, routes!(list)).alias("/shovels/{vhost}"),
         Route::new(Access::MonitoringOrPolicymaker, routes!(get)),
@@ -43,7 +43,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Needs the `monitoring` or `policymaker` tag, and covers the user's virtual hosts.
 #[utoipa::path(get, path = "/shovels", params(list::ListParams),
     responses((status = 200, body = Vec<Shovel>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let mut reported = BTreeMap::new();
     for status in collect(&*cx.node).await {
@@ -70,7 +70,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Names the nodes that are suspended, for a shovel that no node runs. `None` if there are none.
-async fn describe_suspension<N: AdminApi>(cx: &RequestContext<N>) -> Option<String> {
+async fn describe_suspension(cx: &RequestContext) -> Option<String> {
     let nodes = cx.cluster_stats(StatsQuery::NODES).await.nodes.into_values();
     let suspended = nodes.filter_map(|info| info.stats).filter(|stats| stats.shovels_suspended);
     let names = suspended.map(|stats| stats.name).collect::<Vec<_>>().join(", ");
@@ -83,7 +83,7 @@ async fn describe_suspension<N: AdminApi>(cx: &RequestContext<N>) -> Option<Stri
 /// Needs the `monitoring` or `policymaker` tag, and access to the virtual host.
 #[utoipa::path(get, path = "/shovels/vhost/{vhost}/{name}", params(list::ItemParams),
     responses((status = 200, body = Parameter)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let stored =
@@ -94,14 +94,14 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a shovel. Its unconfirmed messages return to the source queue.
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}", responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     remove(&cx, vhost, name).await
 }
 
 /// Restarts a shovel, which reconnects both endpoints and resets its counters.
 #[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}/restart", responses((status = 204)))]
-async fn restart<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn restart(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx.state, vhost, name).ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;
     let request = RestartShovel { vhost: vhost.to_owned(), name: name.to_owned() };
@@ -116,7 +116,7 @@ async fn restart<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Collects the shovels of all nodes that respond.
-pub(super) async fn collect(node: &impl AdminApi) -> Vec<ShovelStatus> {
+pub(super) async fn collect(node: &dyn AdminApi) -> Vec<ShovelStatus> {
     // Most clusters have no shovels, and need not ask their nodes.
     let state = node.state();
     let has_shovels =
@@ -139,8 +139,8 @@ pub(super) fn validate(name: &str, definition: &Value) -> Result<ShovelSpec, Str
 }
 
 /// Creates or replaces a shovel, which the user then owns. The caller checks access to `vhost`.
-pub(super) async fn put<N: AdminApi>(
-    cx: &RequestContext<N>,
+pub(super) async fn put(
+    cx: &RequestContext,
     vhost: &str,
     name: &str,
     definition: Value,
@@ -181,7 +181,7 @@ pub(super) fn imported_owner(
 }
 
 /// Checks that a user who is not an administrator may use `uri`.
-fn authorize_uri<N: AdminApi>(cx: &RequestContext<N>, uri: &EndpointUri) -> Result<(), String> {
+fn authorize_uri(cx: &RequestContext, uri: &EndpointUri) -> Result<(), String> {
     let (user, vhost) = (cx.username(), uri.vhost.as_str());
     if let Some(remote) = &uri.remote {
         // These files could give the user the identity of the node.
@@ -201,11 +201,7 @@ fn authorize_uri<N: AdminApi>(cx: &RequestContext<N>, uri: &EndpointUri) -> Resu
 }
 
 /// Deletes a shovel. The caller checks access to `vhost`.
-pub(super) async fn remove<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: &str,
-    name: &str,
-) -> ApiResult {
+pub(super) async fn remove(cx: &RequestContext, vhost: &str, name: &str) -> ApiResult {
     cx.state
         .parameter(COMPONENT, vhost, name)
         .ok_or_else(|| ApiError::missing_in("Shovel", vhost, name))?;

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use admin_api::AdminApi;
 use admin_api::cluster_stats::{self, ClusterStats};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::report::{NodeReport, QueueSum};
@@ -20,8 +19,8 @@ use tokio::time::sleep;
 use super::context::RequestContext;
 use super::user_scheduler::CANCELLATION_DELAY;
 
-impl<N: AdminApi> RequestContext<N> {
-    /// Like [`AdminApi::collect_reports`], within the limits of the user.
+impl RequestContext {
+    /// Like [`admin_api::AdminApi::collect_reports`], within the limits of the user.
     pub(super) async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
         let node = Arc::clone(&self.node);
         let Some(scheduler) = &self.scheduler else { return node.collect_reports(query).await };
@@ -33,7 +32,7 @@ impl<N: AdminApi> RequestContext<N> {
         scheduler.collections.join(query, collect).await
     }
 
-    /// Like [`AdminApi::cluster_stats`], within the limits of the user.
+    /// Like [`admin_api::AdminApi::cluster_stats`], within the limits of the user.
     pub(super) async fn cluster_stats(&self, query: StatsQuery) -> ClusterStats {
         let (state, names) = (self.node.state(), self.node.node_names());
         let reports = self.collect_reports(query.clone()).await;

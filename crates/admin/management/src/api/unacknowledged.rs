@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use admin_api::AdminApi;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
 use axum::extract::OriginalUri;
@@ -23,7 +22,7 @@ const DEFAULT_COUNT: usize = 100;
 /// An estimate of the memory for a full page with long names.
 const PAGE_BYTES: usize = 1 << 20;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![Route::new(Access::Management, routes!(list))]
 }
 
@@ -92,7 +91,7 @@ enum MessageHolderKind {
 /// Lists the unacknowledged messages of a queue with their holders, without their content.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/unacknowledged", params(UnacknowledgedParams),
     responses((status = 200, body = UnacknowledgedList)))]
-async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
     queues::require_destructive_reads(queue, "listing unacknowledged messages")?;
@@ -124,8 +123,8 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
 }
 
 /// `connections` are those that the user may view, by ID.
-fn describe_holder<N: AdminApi>(
-    cx: &RequestContext<N>,
+fn describe_holder(
+    cx: &RequestContext,
     holder: Holder,
     connections: &BTreeMap<u64, ConnectionInfo>,
 ) -> MessageHolder {

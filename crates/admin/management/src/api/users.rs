@@ -23,7 +23,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Administrator, routes!(list)),
         Route::new(Access::Administrator, routes!(list_without_permissions)),
@@ -55,14 +55,14 @@ response! {
 /// Lists users.
 #[utoipa::path(get, path = "/users", params(list::ListParams),
     responses((status = 200, body = Vec<definitions::User>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     list::respond(cx.state.users().map(|user| describe(&cx, user)), &cx.query)
 }
 
 /// Lists the users that have no permissions in any virtual host.
 #[utoipa::path(get, path = "/users/without-permissions", params(list::ListParams),
     responses((status = 200, body = Vec<definitions::User>)))]
-async fn list_without_permissions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_without_permissions(cx: RequestContext) -> ApiResult {
     let has_permissions = |user: &User| {
         cx.state.vhosts().any(|vhost| cx.state.permission(&vhost.name, &user.name).is_some())
     };
@@ -73,7 +73,7 @@ async fn list_without_permissions<N: AdminApi>(cx: RequestContext<N>) -> ApiResu
 /// Returns a user.
 #[utoipa::path(get, path = "/users/{user}", params(list::ItemParams),
     responses((status = 200, body = definitions::User)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     Ok(list::respond_one(describe(&cx, find(&cx, name)?), &cx.query))
 }
@@ -83,7 +83,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Omitting the password clears any existing password.
 #[utoipa::path(put, path = "/users/{user}", request_body = UserSettings,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let NewUser { mut user, password, limits } = parse(&cx.body, name)?;
     set_password(&*cx.node, &mut user, password.as_deref()).await?;
@@ -97,7 +97,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a user.
 #[utoipa::path(delete, path = "/users/{user}", responses((status = 204)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     find(&cx, name)?;
     cx.submit(Command::DeleteUser { name: name.into() }).await?;
@@ -107,7 +107,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Deletes the users named in `users`, skipping unknown names.
 #[utoipa::path(post, path = "/users/bulk-delete", request_body = UserNames,
     responses((status = 204)))]
-async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn bulk_delete(cx: RequestContext) -> ApiResult {
     for name in cx.decode::<UserNames>()?.users {
         if cx.state.user(&name).is_some() {
             cx.submit(Command::DeleteUser { name: name.into() }).await?;
@@ -118,14 +118,14 @@ async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Returns the authenticated user.
 #[utoipa::path(get, path = "/whoami", responses((status = 200, body = CurrentUser<'_>)))]
-async fn whoami<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
+async fn whoami(cx: RequestContext) -> ApiResponse {
     ApiResponse::json(&CurrentUser::new(&cx.user))
 }
 
 /// Returns a salted hash of a password.
 #[utoipa::path(method(get, put), path = "/auth/hash_password/{password}",
     responses((status = 200, body = PasswordHash)))]
-async fn hash_password<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn hash_password(cx: RequestContext) -> ApiResult {
     let [text] = cx.params();
     let (_, hash) = cx.node.hash_password(text).await?;
     Ok(ApiResponse::json(&PasswordHash { ok: hash }))
@@ -190,7 +190,7 @@ pub(super) fn parse(body: &JsonObject, name: &str) -> ApiResult<NewUser> {
 }
 
 pub(super) async fn set_password(
-    node: &impl AdminApi,
+    node: &dyn AdminApi,
     user: &mut User,
     password: Option<&str>,
 ) -> ApiResult<()> {
@@ -200,11 +200,11 @@ pub(super) async fn set_password(
     Ok(())
 }
 
-pub(super) fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
+pub(super) fn find<'a>(cx: &'a RequestContext, name: &str) -> ApiResult<&'a User> {
     cx.state.user(name).map(AsRef::as_ref).ok_or_else(|| ApiError::missing("User", name))
 }
 
-pub(super) fn describe<N>(cx: &RequestContext<N>, user: &User) -> definitions::User {
+pub(super) fn describe(cx: &RequestContext, user: &User) -> definitions::User {
     let limits = cx.state.user_limits(&user.name);
     let limits = limits.map(|(limit, value)| (limit.as_str().to_owned(), value));
     let settings = UserSettings {

@@ -7,8 +7,8 @@ use admin_api::body::statistics::{
     MessageStats, QueueTotals, SamplePair, Statistics as _, Traffic,
 };
 use admin_api::cluster_stats::NodeInfo;
+use admin_api::response;
 use admin_api::view::queue::QueueDepth;
-use admin_api::{AdminApi, response};
 use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
@@ -27,7 +27,7 @@ use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::sampler::Sample;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(Access::Management, routes!(list)),
         Route::new(Access::Administrator, routes!(get)),
@@ -79,7 +79,7 @@ response! {
 /// Lists the virtual hosts that the user may monitor.
 #[utoipa::path(get, path = "/vhosts", params(list::ListParams, RangeParams),
     responses((status = 200, body = Vec<VhostBody<'_>>)))]
-async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list(cx: RequestContext) -> ApiResult {
     let totals = VhostTotals::by_vhost(&cx).await;
     let nodes = running_nodes(&cx);
     HistoryWriter::new(&cx)?.respond(
@@ -92,7 +92,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Returns a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}", params(RangeParams, list::ItemParams),
     responses((status = 200, body = VhostBody<'_>)))]
-async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn get(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     let totals = VhostTotals::by_vhost(&cx).await;
@@ -106,7 +106,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// The creator gets full permissions in the virtual host.
 #[utoipa::path(put, path = "/vhosts/{vhost}", request_body = VhostSettings,
     responses((status = 201), (status = 204)))]
-async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn put(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
     let is_new = cx.submit(Command::PutVhost(vhost)).await?;
@@ -126,7 +126,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes a virtual host with all its objects.
 #[utoipa::path(delete, path = "/vhosts/{vhost}", responses((status = 204), (status = 412)))]
-async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn delete(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     if vhost.protected {
@@ -140,17 +140,17 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Protects a virtual host from deletion.
 #[utoipa::path(post, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
-async fn protect<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn protect(cx: RequestContext) -> ApiResult {
     set_protection(&cx, true).await
 }
 
 /// Lifts the deletion protection of a virtual host.
 #[utoipa::path(delete, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
-async fn unprotect<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn unprotect(cx: RequestContext) -> ApiResult {
     set_protection(&cx, false).await
 }
 
-async fn set_protection<N: AdminApi>(cx: &RequestContext<N>, protected: bool) -> ApiResult {
+async fn set_protection(cx: &RequestContext, protected: bool) -> ApiResult {
     let [name] = cx.params();
     let vhost = Vhost { protected, ..find(cx, name)?.clone() };
     cx.submit(Command::PutVhost(vhost)).await?;
@@ -159,7 +159,7 @@ async fn set_protection<N: AdminApi>(cx: &RequestContext<N>, protected: bool) ->
 
 /// Does nothing, since virtual hosts are always running.
 #[utoipa::path(post, path = "/vhosts/{vhost}/start/{node}", responses((status = 204)))]
-async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn start(cx: RequestContext) -> ApiResult {
     let [name, node] = cx.params();
     find(&cx, name)?;
     if !cx.node.running_nodes().contains(&super::replicas::resolve_node(&cx, node)?) {
@@ -199,7 +199,7 @@ pub(super) fn parse(body: &JsonObject, existing: Option<&Vhost>, name: &str) -> 
     Ok(vhost)
 }
 
-fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {
+fn find<'a>(cx: &'a RequestContext, name: &str) -> ApiResult<&'a Vhost> {
     cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(|| ApiError::missing("Virtual host", name))
 }
 
@@ -212,7 +212,7 @@ pub(super) struct VhostTotals {
 }
 
 impl VhostTotals {
-    async fn by_vhost<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
+    async fn by_vhost(cx: &RequestContext) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
         let (cluster_stats, queue_sums) = cx.cluster_totals().await;
         for sum in queue_sums {
@@ -235,8 +235,8 @@ impl VhostTotals {
     }
 
     /// The sums over the clients and queues of these virtual hosts in a sample.
-    pub(super) fn sampled_for_vhosts<N: AdminApi>(
-        cx: &RequestContext<N>,
+    pub(super) fn sampled_for_vhosts(
+        cx: &RequestContext,
         vhosts: &[&Vhost],
         sample: &Sample,
     ) -> Self {
@@ -270,13 +270,13 @@ impl VhostTotals {
     }
 }
 
-fn running_nodes<N: AdminApi>(cx: &RequestContext<N>) -> Vec<String> {
+fn running_nodes(cx: &RequestContext) -> Vec<String> {
     let others = cx.node.other_nodes().into_iter().filter(|other| other.running);
     std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name)).collect()
 }
 
-fn describe<'a, N: AdminApi>(
-    cx: &RequestContext<N>,
+fn describe<'a>(
+    cx: &RequestContext,
     vhost: &'a Vhost,
     totals: &BTreeMap<String, VhostTotals>,
     nodes: &'a [String],

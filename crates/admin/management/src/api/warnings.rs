@@ -2,8 +2,7 @@
 
 use std::cmp::Reverse;
 
-use admin_api::AdminApi;
-use admin_api::request::RecentWarnings;
+use admin_api::request::{NodesExt as _, RecentWarnings};
 use admin_api::view::log::LogEvent;
 use utoipa_axum::routes;
 
@@ -13,7 +12,7 @@ use super::router::Route;
 use crate::http::error::ApiResult;
 use crate::http::list;
 
-pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+pub(super) fn routes() -> Vec<Route> {
     vec![Route::new(Access::Administrator, routes!(list_warnings))]
 }
 
@@ -22,7 +21,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// A node remembers 500 since its start, and at most 20 of one kind.
 #[utoipa::path(get, path = "/warnings", params(list::ListParams),
     responses((status = 200, body = Vec<LogEvent>)))]
-async fn list_warnings<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn list_warnings(cx: RequestContext) -> ApiResult {
     let mut events = cx.node.collect(RecentWarnings).await.concat();
     events.sort_by_key(|event| Reverse(event.timestamp));
     list::respond(events, &cx.query)

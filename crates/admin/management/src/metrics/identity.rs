@@ -6,7 +6,7 @@ use super::family::MetricFamilies;
 
 /// Writes `rabbitmq_identity_info` (exactly one series) and `rabbitmq_build_info`. `endpoint` is
 /// `aggregated`, `per-object` or `detailed`.
-pub fn write<N: AdminApi>(node: &N, families: &mut MetricFamilies, endpoint: &str) {
+pub fn write(node: &dyn AdminApi, families: &mut MetricFamilies, endpoint: &str) {
     let (stats, state) = (node.stats(), node.state());
     // Stays the same when the cluster is renamed.
     let cluster_id = state.global_parameter("internal_cluster_id").and_then(|id| id.value.as_str());

@@ -5,14 +5,14 @@ use axum::http::Request;
 use management::config::ManagementConfig;
 use serde_json::json;
 
-use crate::support::{TestApi, api_state, test_api, test_config};
+use crate::support::{TestApi, test_api, test_config};
 
 const ORIGIN: &str = "https://tools.example";
 const GZIP: (&str, &str) = ("accept-encoding", "gzip, br");
 
 fn api_allowing(origin: &str) -> TestApi {
     let config = ManagementConfig { cors_origins: vec![origin.into()], ..test_config() };
-    TestApi::new(api_state(test_api().node, config, ""))
+    TestApi::new(test_api().node, config, "")
 }
 
 /// Passes with and without a built console.
@@ -46,7 +46,7 @@ async fn console_is_public_and_only_its_hashed_files_are_cached() {
 #[tokio::test]
 async fn everything_is_served_below_the_path_prefix() {
     let config = ManagementConfig { path_prefix: "/tools/mq".into(), ..test_config() };
-    let api = TestApi::new(api_state(test_api().node, config, ""));
+    let api = TestApi::new(test_api().node, config, "");
     for (path, status) in [
         ("/", 404),
         ("/api/overview", 404),

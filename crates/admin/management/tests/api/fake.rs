@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
@@ -11,7 +12,7 @@ use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
-use admin_api::request::{self, Nodes as _, Payload as _};
+use admin_api::request::{AdminRequest, Nodes as _, Payload as _};
 use admin_api::shovels::{ShovelStatus, check};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
@@ -24,7 +25,9 @@ use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use amq_protocol_types::{AMQPValue, FieldTable};
+use async_trait::async_trait;
 use auth::{Authenticator, Login, Principal, Secret};
+use bytes::Bytes;
 use client_api::request::{PublishOutcome, Request};
 use journal_activation::status::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use metadata::access::{Access, LoginRefusal};
@@ -420,6 +423,7 @@ fn queue_stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
     }
 }
 
+#[async_trait]
 impl AdminApi for FakeNode {
     fn state(&self) -> Arc<State> {
         Arc::new(self.inner.lock().state.clone())
@@ -499,13 +503,14 @@ impl AdminApi for FakeNode {
         self.perform_as(&access, request)
     }
 
-    async fn call_audited<R: request::Request>(
+    async fn send_audited(
         &self,
         node: NodeId,
-        request: R,
+        request: AdminRequest,
+        timeout: Duration,
         _: &str,
-    ) -> request::Outcome<R> {
-        self.call(node, request).await
+    ) -> Result<Bytes, Refusal> {
+        self.send(node, request, timeout).await
     }
 
     async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal> {

@@ -118,7 +118,8 @@ async fn administrators_and_probes_do_not_wait_for_the_thread_of_other_users() {
     let [admin, ..] = three_users().await;
     let stalled = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let scheduler = Arc::new(UserScheduler::new(stalled.handle().clone()));
-    let admin = TestApi::new(Api { scheduler, ..api_state(admin.node, test_config(), "") });
+    let api = Api { scheduler, ..api_state(Arc::clone(&admin.node), test_config(), "") };
+    let admin = TestApi::with_state(admin.node, api);
     let user = admin.with_credentials("hostile", "pw");
     timeout(Duration::from_secs(1), user.get("whoami")).await.unwrap_err();
     assert_eq!(admin.get("whoami").await.status, 200);

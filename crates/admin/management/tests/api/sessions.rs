@@ -9,7 +9,7 @@ use management::config::ManagementConfig;
 use model::address::ClientAddress;
 use serde_json::json;
 
-use crate::support::{TestApi, TestResponse, api_state, test_api, test_config};
+use crate::support::{TestApi, TestResponse, test_api, test_config};
 
 const SCRIPTED: (&str, &str) = ("x-requested-with", "test");
 
@@ -69,7 +69,7 @@ async fn login_sets_a_cookie_and_logout_clears_it() {
 #[tokio::test]
 async fn cookie_is_accepted_only_from_scripts_of_the_same_origin() {
     let config = ManagementConfig { cors_origins: vec!["*".into()], ..test_config() };
-    let api = TestApi::new(api_state(test_api().node, config, "")).anonymous();
+    let api = TestApi::new(test_api().node, config, "").anonymous();
     let cookie = log_in(&api, "guest", "guest").await;
     for (mut headers, status) in [
         (vec![], 401),
@@ -95,7 +95,7 @@ async fn session_takes_precedence_over_remembered_basic_credentials() {
 #[tokio::test]
 async fn session_needs_the_same_secret_and_expires() {
     let node = test_api().node;
-    let start = |config, secret: &str| TestApi::new(api_state(Arc::clone(&node), config, secret));
+    let start = |config, secret: &str| TestApi::new(Arc::clone(&node), config, secret);
     let cookie = log_in(&start(test_config(), "secret"), "guest", "guest").await;
     assert!(session_user(&start(test_config(), "secret"), &cookie).await.is_some());
     assert_eq!(session_user(&start(test_config(), "other"), &cookie).await, None);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use admin_api::AdminApi;
 use management::server::{serve, serve_metrics};
 use management::session::SessionKey;
 use runtime::net::TcpListener;
@@ -32,11 +33,11 @@ async fn http_get(address: std::net::SocketAddr, path: &str) -> String {
 
 #[tokio::test]
 async fn listeners_serve_until_they_are_stopped() {
-    let node = Arc::new(FakeNode::new());
+    let node: Arc<dyn AdminApi> = Arc::new(FakeNode::new());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let stopped = async { drop(stopped.await) };
+    let stopped = Box::pin(async { drop(stopped.await) });
     let (key, sockets) = (SessionKey::new(""), SocketBudget::default());
     let server = tokio::spawn(serve(
         Arc::clone(&node),
@@ -56,7 +57,7 @@ async fn listeners_serve_until_they_are_stopped() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
-    let stopped = async { drop(stopped.await) };
+    let stopped = Box::pin(async { drop(stopped.await) });
     let server =
         tokio::spawn(serve_metrics(node, plain(listener), SocketBudget::default(), stopped));
     assert!(http_get(address, "/metrics").await.contains("rabbitmq_identity_info"));

@@ -43,7 +43,7 @@ pub(crate) struct TestResponse {
 
 /// Creates a fake node and returns a client authenticated as its administrator.
 pub(crate) fn test_api() -> TestApi {
-    TestApi::new(api_state(Arc::new(FakeNode::new()), test_config(), ""))
+    TestApi::new(Arc::new(FakeNode::new()), test_config(), "")
 }
 
 pub(crate) fn test_config() -> ManagementConfig {
@@ -60,7 +60,7 @@ pub(crate) fn api_state(
     node: Arc<FakeNode>,
     config: ManagementConfig,
     cluster_secret: &str,
-) -> Api<FakeNode> {
+) -> Api {
     Api {
         node,
         config: Arc::new(config),
@@ -73,9 +73,15 @@ pub(crate) fn api_state(
 
 impl TestApi {
     /// Returns a client authenticated as the administrator.
-    pub(crate) fn new(api: Api<FakeNode>) -> Self {
+    pub(crate) fn new(node: Arc<FakeNode>, config: ManagementConfig, cluster_secret: &str) -> Self {
+        let api = api_state(Arc::clone(&node), config, cluster_secret);
+        Self::with_state(node, api)
+    }
+
+    /// Like [`Self::new`], with a modified [`api_state`] of `node`.
+    pub(crate) fn with_state(node: Arc<FakeNode>, api: Api) -> Self {
         let credentials = Some(("guest".into(), "guest".into()));
-        Self { router: router(api.clone()), node: api.node, rates: api.rates, credentials }
+        Self { router: router(api.clone()), node, rates: api.rates, credentials }
     }
 
     pub(crate) fn with_credentials(&self, user: &str, password: &str) -> Self {
@@ -104,7 +110,7 @@ impl TestApi {
 
     /// Records a rate sample with the given timestamp, in place of the periodic sampler.
     pub(crate) async fn sample_at(&self, at_ms: u64) {
-        let mut sample = take_sample(self.node.as_ref()).await;
+        let mut sample = take_sample(&*self.node).await;
         sample.at_ms = at_ms;
         self.rates.push(sample, self.node.sample_history_bytes());
     }
@@ -193,7 +199,8 @@ impl TestApi {
     /// Sends a GET request to the metrics router.
     pub(crate) async fn scrape(&self, path: &str) -> TestResponse {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
-        dispatch(metrics_router(Arc::clone(&self.node)), request).await
+        let node = Arc::clone(&self.node);
+        dispatch(metrics_router(node), request).await
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use admin_api::browse::{
     BrowseError, BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len,
 };
-use admin_api::request::{Browse, Browsed, Nodes as _, Request, Unacknowledged};
+use admin_api::request::{Browse, Browsed, NodesExt as _, Request, Unacknowledged};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;

@@ -2,7 +2,7 @@
 
 use admin_api::browse::{BrowseQuery, Page};
 use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedQuery};
-use admin_api::request::{Delayed, Nodes as _};
+use admin_api::request::{Delayed, NodesExt as _};
 use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use metadata::refusal::Refusal;

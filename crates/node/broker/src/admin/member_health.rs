@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
-use admin_api::request::{Nodes as _, Progress};
+use admin_api::request::{NodesExt as _, Progress};
 use futures_util::future::join_all;
 use model::id::{NodeId, QueueId};
 use raft::api::Role;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
-use admin_api::request::{Move, Nodes as _};
+use admin_api::request::{Move, NodesExt as _};
 use auth::Principal;
 use metadata::access::Access;
 use metadata::refusal::Refusal;

@@ -1,6 +1,6 @@
 //! Admin operations on the reconciler.
 
-use admin_api::request::{Nodes as _, ReconciliationPlan};
+use admin_api::request::{NodesExt as _, ReconciliationPlan};
 use admin_api::view::reconciliation::PlanReport;
 use metadata::refusal::Refusal;
 use model::address::qualified_node_name;

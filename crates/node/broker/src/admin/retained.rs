@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use admin_api::browse::{BrowseError, Page};
-use admin_api::request::{Nodes as _, Retained};
+use admin_api::request::{NodesExt as _, Retained};
 use client_api::request::Reply;
 use futures_util::future::BoxFuture;
 use gateway::mqtt::retained::RetainedReader;

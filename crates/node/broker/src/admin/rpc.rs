@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::request::{
-    AdminRequest, MemberStatus, Nodes, Report, Request as _, Snapshot, TransferLeadership,
+    AdminRequest, MemberStatus, Nodes, NodesExt as _, Report, Request as _, Snapshot,
+    TransferLeadership,
 };
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::report::NodeReport;
+use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::channel::{self, ChannelHandler};
 use futures_util::FutureExt as _;
@@ -151,6 +153,7 @@ fn member_nodes(node: &Node, queue: QueueId, leader: Option<NodeId>) -> Vec<Node
     members
 }
 
+#[async_trait]
 impl Nodes for Node {
     async fn send(
         &self,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use admin_api::AdminApi;
-use admin_api::request::{CloseConnection, Nodes as _};
+use admin_api::request::{CloseConnection, NodesExt as _};
 use admin_api::shovels::{Owner, ShovelProgress, ShovelState, StoredShovel};
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;

@@ -23,7 +23,7 @@ use crate::api::router::{BodyKind, Route};
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 
-pub(super) fn route<N: AdminApi>() -> Route<N> {
+pub(super) fn route() -> Route {
     Route::new(Access::Administrator, routes!(dry_run))
         .body(BodyKind::Definitions)
         .alias("/dry-run/definitions/{vhost}")
@@ -41,7 +41,7 @@ pub(super) fn route<N: AdminApi>() -> Route<N> {
         content((Definitions<'_> = "application/json"), (DefinitionsForm = "multipart/form-data")),
     ),
     responses((status = 200, body = ImportDryRun), (status = 415)))]
-async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+async fn dry_run(cx: RequestContext) -> ApiResult {
     let ImportPlan { commands, skipped, reserved: reserved_names, skips_invalid, .. } =
         plan_request(&cx)?.hash_passwords(&*cx.node).await?;
     let mut objects = Vec::new();
@@ -70,8 +70,8 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::json(&ImportDryRun { would_succeed, objects }))
 }
 
-fn apply<N: AdminApi>(
-    node: &N,
+fn apply(
+    node: &dyn AdminApi,
     state: &mut State,
     command: &Command,
     is_skipped: impl Fn(RefusalKind) -> bool,

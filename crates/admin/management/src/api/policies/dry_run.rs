@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use admin_api::AdminApi;
 use admin_api::body::definitions::PolicySettings;
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::queue::{QueueState, QueueStats};
@@ -66,18 +65,18 @@ enum PolicyResult {
 /// Reports what setting a policy would do, without changing anything.
 #[utoipa::path(post, path = "/dry-run/policies/{vhost}/{name}", request_body = PolicySettings,
     responses((status = 200, body = PolicyDryRun)))]
-pub(super) async fn regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+pub(super) async fn regular(cx: RequestContext) -> ApiResult {
     dry_run(&cx, false).await
 }
 
 /// Reports what setting an operator policy would do, without changing anything.
 #[utoipa::path(post, path = "/dry-run/operator-policies/{vhost}/{name}",
     request_body = PolicySettings, responses((status = 200, body = PolicyDryRun)))]
-pub(super) async fn operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+pub(super) async fn operator(cx: RequestContext) -> ApiResult {
     dry_run(&cx, true).await
 }
 
-async fn dry_run<N: AdminApi>(cx: &RequestContext<N>, is_operator: bool) -> ApiResult {
+async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let policy = super::parse(&cx.body, vhost, name)?;

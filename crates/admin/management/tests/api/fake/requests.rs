@@ -8,6 +8,7 @@ use admin_api::body::cluster::{DrainFailure, DrainReport};
 use admin_api::request::{AdminRequest, Nodes, Request as _};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::raft::RaftMember;
+use async_trait::async_trait;
 use bytes::Bytes;
 use client_api::request::{self, Request};
 use metadata::access::{Access, Right};
@@ -159,6 +160,7 @@ impl FakeNode {
     }
 }
 
+#[async_trait]
 impl Nodes for FakeNode {
     async fn send(
         &self,
