@@ -10,6 +10,20 @@
 //! | Consume with `no_ack`, or from an auto-delete queue | `probe` waits for the queue, unless it is local | `reauthorize`, before the request |
 //! | Any other consume | The request is sent at once | [`revocation`], which cancels the consumer |
 //! | Get | The request is sent at once | `reauthorize`, after the reply |
+//!
+//! # Adding a request that waits
+//!
+//! `queue_purge` is a short example.
+//!
+//! 1. Add an arm to `dispatch_call`. If the request changes definitions, add it to
+//!    `changes_definitions`. If it otherwise needs current metadata, start with `wait_current`.
+//! 2. Authorise it, for example with `check_readable`.
+//! 3. If it cannot be undone, wait for the queue with `probe` or `prepare_removal`, and then
+//!    authorise it again.
+//! 4. Send it with `call_shard`. After an error it may still take effect. Wrap any other wait in
+//!    `until_closed`, so that a forced close ends it.
+//! 5. If the reply can hand a message to this connection, call `Consumers::track_use` first, and
+//!    keep `requests_in_doubt` raised across any later wait, as `accept_fetched` does.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +55,17 @@ const DEFAULT_QUORUM_FLOW: Flow = Flow::Prefetch(2000);
 /// How long a purge or deletion waits for dead letters. It covers an election.
 const FORWARDING_TIMEOUT: Duration = Duration::from_secs(10);
 const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How [`Gateway::prepare_removal`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Preparation {
+    /// Nothing is left to wait for.
+    Ready,
+    /// The queue still forwards dead letters. The removal proceeds, and drops them.
+    GaveUp,
+    /// The queue has not responded within the request timeout, so the request must not be sent.
+    Unresponsive,
+}
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
@@ -108,11 +133,11 @@ impl Gateway {
     ) -> Result<QueueReply, Error> {
         let request = |reply_to| Command::request(queue, command, reply_to);
         let record = Arc::clone(&self.record);
-        record.until_closed(self.try_call_shard(queue, request)).await
+        record.until_closed(self.call_shard_ignoring_close(queue, request)).await
     }
 
-    /// Like [`Self::call_shard`], but outlasts a forced close.
-    pub(super) async fn try_call_shard(
+    /// Like [`Self::call_shard`], but keeps waiting after a forced close.
+    pub(super) async fn call_shard_ignoring_close(
         &mut self,
         queue: QueueId,
         request: impl FnOnce(ReplyTo) -> Command,
@@ -122,9 +147,9 @@ impl Gateway {
         let commands = vec![request(reply_to)];
         let connection = Some(Arc::clone(&self.record.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
-        // An abandoned request stays counted: its reply may carry a message, which must be requeued
-        // when the gateway is dropped.
-        self.pending_requests += 1;
+        // After a timeout (`?`) or a cancellation, the request stays counted: its reply may carry a
+        // message, which must be requeued when the gateway is dropped.
+        self.requests_in_doubt += 1;
         let state = self.cx.router.state();
         let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
         let replicated = state.queue_by_id(queue).filter(may_wait);
@@ -134,7 +159,7 @@ impl Gateway {
         } else {
             reply_rx.await
         };
-        self.pending_requests -= 1;
+        self.requests_in_doubt -= 1;
         let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
         reply.map_err(stopping)
     }
@@ -148,7 +173,7 @@ impl Gateway {
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
         self.wait_current().await?;
         let record = self.check_removable(queue, "queue.purge").await?;
-        if !self.prepare_removal(&record).await? {
+        if self.prepare_removal(&record).await? == Preparation::Unresponsive {
             return Err(timeout_error(&record));
         }
         self.reauthorize_removal(Right::Read, queue).await?;
@@ -160,13 +185,13 @@ impl Gateway {
 
     /// Waits until a queue responds and has forwarded its dead letters, which a purge or deletion
     /// would drop. Letters that have no target, or whose target refuses them, are not waited for.
-    /// Returns `false` if the queue does not respond in time.
-    pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<bool, Error> {
+    /// Gives up on the others after [`FORWARDING_TIMEOUT`].
+    pub(super) async fn prepare_removal(&mut self, queue: &Queue) -> Result<Preparation, Error> {
         // Such a queue refuses the removal at once, but would make the count wait.
         if self.cx.lacks_active_node(queue)
             && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
         {
-            return Ok(true);
+            return Ok(Preparation::Ready);
         }
         self.flush_all().await;
         let mut deadline = None;
@@ -176,12 +201,13 @@ impl Gateway {
             self.record.check_open()?;
             match self.record.until_closed(request.map(Ok)).await? {
                 Ok(Ok(QueueReply::Counted(counts))) if counts.is_forwarding => {}
-                reply => return Ok(reply.is_ok()),
+                Ok(_) => return Ok(Preparation::Ready),
+                Err(_) => return Ok(Preparation::Unresponsive),
             }
             deadline.get_or_insert(Instant::now() + FORWARDING_TIMEOUT);
             tokio::time::sleep(FORWARDING_POLL_INTERVAL).await;
         }
-        Ok(true)
+        Ok(Preparation::GaveUp)
     }
 
     /// The 404 error for a queue that its shard cannot find: either the queue was deleted after
@@ -306,9 +332,9 @@ impl Gateway {
     /// acknowledges it on behalf of a `no_ack` client.
     async fn accept_fetched(&mut self, queue: &Queue, seq: Seq, no_ack: bool) -> Result<(), Error> {
         // If the get is cancelled meanwhile, dropping the gateway returns the message.
-        self.pending_requests += 1;
+        self.requests_in_doubt += 1;
         let result = self.reauthorize(Right::Read, &queue.name).await;
-        self.pending_requests -= 1;
+        self.requests_in_doubt -= 1;
         let outcome = match result {
             Ok(()) if no_ack => Settlement::AutoAck,
             Ok(()) => return result,
@@ -430,7 +456,7 @@ impl Gateway {
         self.record.add_consumer(id, consumer);
         self.record.check_open()?;
         let record = Arc::clone(&self.record);
-        let reply = record.until_closed(self.try_call_shard(queue, request)).await;
+        let reply = record.until_closed(self.call_shard_ignoring_close(queue, request)).await;
         if reply.is_err() {
             // The queue may yet accept the consumer, whose deliveries the session would drop.
             self.consumers.detach(&mut self.outbox, id, queue);

@@ -55,26 +55,14 @@ impl Gateway {
         Ok(reply)
     }
 
-    /// Waits until the snapshot of this connection has every change that has completed.
-    pub(super) async fn wait_current(&mut self) -> Result<(), Error> {
-        if !self.cx.cluster.has_current_metadata() {
-            self.is_current = false;
-            if !self.wait_for_lease().await {
-                return Err(self.outdated_error());
-            }
-        }
-        self.refresh_metadata();
-        Ok(())
-    }
-
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable. It is refused if the connection has lost its MQTT client ID.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
         let (store, fence) = (&self.cx.metadata_store, self.claim().cloned());
-        let result = store.submit_unsynced(command, fence, self.time_out()).await;
+        let result = store.submit_unsynced(command, fence, self.wait_for_majority_timeout()).await;
         // An exclusive queue may yet be created, and must then be deleted.
         let is_unknown = result.as_ref().is_err_and(|it| it.kind == RefusalKind::Unavailable);
-        self.pending_requests += u32::from(is_unknown);
+        self.requests_in_doubt += u32::from(is_unknown);
         let (outcome, lsn) = result?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)

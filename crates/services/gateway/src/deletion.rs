@@ -21,7 +21,7 @@ use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::spec::journal_owner;
 
-use crate::calls::timeout_error;
+use crate::calls::{Preparation, timeout_error};
 use crate::context::GatewayContext;
 use crate::{Gateway, VhostSession};
 
@@ -54,12 +54,12 @@ impl Gateway {
             return self.force_delete(&queue).await;
         }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let reply = if self.prepare_removal(&queue).await? {
+        let reply = if self.prepare_removal(&queue).await? == Preparation::Unresponsive {
+            Err(timeout_error(&queue))
+        } else {
             self.check_deletable(&queue).await?;
             let delete = |to| ShardCommand::request(queue.id, QueueCommand::Delete(conditions), to);
-            self.try_call_shard(queue.id, delete).await
-        } else {
-            Err(timeout_error(&queue))
+            self.call_shard_ignoring_close(queue.id, delete).await
         };
         match reply {
             Ok(QueueReply::Deleted(DeleteResult::InUse)) => Err(refuse(&queue, "in use")),
@@ -93,7 +93,7 @@ impl Gateway {
         tokio::select! {
             biased;
             () = self.cx.metadata_store.local_node.proposer.wait_available() => {}
-            () = self.time_out() => return Err(no_majority()),
+            () = self.wait_for_majority_timeout() => return Err(no_majority()),
         }
         self.reauthorize_removal(Right::Configure, &queue.name).await
     }
@@ -112,7 +112,7 @@ impl Gateway {
         let lsn = tokio::select! {
             biased;
             lsn = self.cx.metadata_store.wait_removed(queue, term) => lsn,
-            () = self.time_out() => return Err(Error::unavailable(format!(
+            () = self.wait_for_majority_timeout() => return Err(Error::unavailable(format!(
                 "queue '{}' in vhost '{}' has stopped for its deletion, but its node has failed or \
                  cannot reach a majority of the cluster; try again",
                 queue.name, queue.vhost

@@ -23,6 +23,19 @@
 //! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
 //! `queue_reaper` deletes unused queues, and [`revocation`] applies access changes to open
 //! connections.
+//!
+//! # Current metadata
+//!
+//! A gateway works on a snapshot, which can be older than the node's metadata. The node in turn can
+//! be behind the cluster, unless it holds its read lease. Each request uses the cheapest method
+//! whose guarantee it needs:
+//!
+//! | Method | Guarantee | Waits | Used by |
+//! |---|---|---|---|
+//! | `refresh_metadata` | The snapshot has what this node has applied | No | Consume, get and passive declarations, which work without a majority |
+//! | `check_lease` | The next refresh has every change that completed before the batch was received | No | Publishes on the fast path |
+//! | `wait_for_lease` | As `check_lease` | Yes | Publishes that can wait |
+//! | `wait_current` | The snapshot has every change that completed before the call | Yes | Changes of definitions, purges and retained publishes |
 
 mod calls;
 pub mod connection_limits;
@@ -142,14 +155,17 @@ pub struct Gateway {
     meters: Meters,
     /// Present once an MQTT client has asked for its client ID.
     mqtt: Option<Box<mqtt::OpenedSession>>,
-    /// Whether the node has held its read lease since the requests of this batch were received.
-    is_current: bool,
+    /// Whether the node has held its read lease at some time since the requests of this batch were
+    /// received. This says nothing about the age of the snapshot.
+    batch_has_lease: bool,
     /// Replies are withheld until this LSN is durable.
     unsynced_lsn: Option<Lsn>,
     /// Whether an exclusive queue has been requested. Its declaration may still be pending.
     may_own_queues: bool,
     /// Number of requests that may have taken effect without this gateway handling their reply.
-    pending_requests: u32,
+    /// A request that times out or is cancelled deliberately stays counted, because any value but 0
+    /// makes `Drop` call [`Self::clean_up_after_abort`].
+    requests_in_doubt: u32,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
     /// The permits of the node and of the user, and the memory, for each open channel.
@@ -168,10 +184,10 @@ impl Gateway {
             routing: Routing::default(),
             meters: Meters::default(),
             mqtt: None,
-            is_current: false,
+            batch_has_lease: false,
             unsynced_lsn: None,
             may_own_queues: false,
-            pending_requests: 0,
+            requests_in_doubt: 0,
             client_name: None,
             channel_permits: Vec::new(),
         }
@@ -281,26 +297,10 @@ impl Gateway {
         }
     }
 
-    /// Returns whether the next snapshot has every change that preceded the requests of this batch.
-    #[inline]
-    fn check_lease(&mut self) -> bool {
-        self.is_current = self.is_current || self.cx.metadata_store.read_lease.is_valid();
-        self.is_current
-    }
-
-    /// Like [`Self::check_lease`], after waiting for the lease.
-    async fn wait_for_lease(&mut self) -> bool {
-        if !self.check_lease() {
-            self.flush();
-            let valid = self.cx.metadata_store.read_lease.wait_valid().map(Ok);
-            self.is_current = self.record.until_closed(valid).await == Ok(true);
-        }
-        self.is_current
-    }
-
-    /// Completes when a request should stop waiting for a majority. A management request, whose
-    /// failure closes no connection, and the login of an MQTT client wait only for an election.
-    fn time_out(&self) -> impl Future<Output = ()> {
+    /// Completes when a request should stop waiting for a majority, or soon after a forced close.
+    /// A management request, whose failure closes no connection, and the login of an MQTT client
+    /// wait only for an election.
+    fn wait_for_majority_timeout(&self) -> impl Future<Output = ()> {
         let LocalNode { proposer, outage_timeout, .. } = &self.cx.metadata_store.local_node;
         let is_login = self.record.peer.protocol == ClientProtocol::Mqtt && self.mqtt.is_none();
         let is_brief = self.kind == Kind::Admin || is_login;
@@ -308,8 +308,40 @@ impl Gateway {
         self.record.until_closed(proposer.time_out(max_wait).map(Ok)).map(drop)
     }
 
-    /// Switches to the current metadata snapshot and invalidates the caches derived from the old
-    /// snapshot.
+    /// Returns whether the next snapshot has every change that preceded the requests of this batch.
+    /// Call [`Self::refresh_metadata`] afterwards, not before.
+    #[inline]
+    fn check_lease(&mut self) -> bool {
+        self.batch_has_lease = self.batch_has_lease || self.cx.metadata_store.read_lease.is_valid();
+        self.batch_has_lease
+    }
+
+    /// Like [`Self::check_lease`], after waiting for the lease. Returns `false` after the outage
+    /// timeout or a forced close.
+    async fn wait_for_lease(&mut self) -> bool {
+        if !self.check_lease() {
+            self.flush();
+            let valid = self.cx.metadata_store.read_lease.wait_valid().map(Ok);
+            self.batch_has_lease = self.record.until_closed(valid).await == Ok(true);
+        }
+        self.batch_has_lease
+    }
+
+    /// Waits until the snapshot of this connection has every change that has completed by now. A
+    /// lease from earlier in the batch is not enough. The only voter needs none.
+    async fn wait_current(&mut self) -> Result<(), Error> {
+        if !self.cx.cluster.has_current_metadata() {
+            self.batch_has_lease = false;
+            if !self.wait_for_lease().await {
+                return Err(self.outdated_error());
+            }
+        }
+        self.refresh_metadata();
+        Ok(())
+    }
+
+    /// Switches to this node's latest snapshot, which may be behind the cluster, and invalidates
+    /// the caches derived from the old one.
     fn refresh_metadata(&mut self) {
         if let Phase::Open(session) = &mut self.phase
             && !self.cx.router.is_current(&session.state)
@@ -415,7 +447,7 @@ impl ClientSession for Gateway {
     }
 
     fn end_of_batch(&mut self) {
-        self.is_current = false;
+        self.batch_has_lease = false;
         self.routing.end_of_batch();
         self.flush();
     }
@@ -535,7 +567,7 @@ impl Drop for Gateway {
         self.consumers.cancel_all_replies();
         self.flush();
         self.outbox.post_paced(usize::MAX);
-        if self.pending_requests > 0 || !self.has_ended_cleanly() {
+        if self.requests_in_doubt > 0 || !self.has_ended_cleanly() {
             self.clean_up_after_abort();
         }
         if self.kind != Kind::Admin {

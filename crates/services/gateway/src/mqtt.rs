@@ -288,7 +288,7 @@ impl Gateway {
         for queue in self.consumers.used_queues().clone() {
             if self.cx.router.state().queue_by_id(queue).is_some() {
                 let count = |reply_to| ShardCommand::request(queue, QueueCommand::Count, reply_to);
-                self.try_call_shard(queue, count).await?;
+                self.call_shard_ignoring_close(queue, count).await?;
             }
         }
         self.refresh_metadata();

@@ -108,7 +108,7 @@ impl ClosedSession {
             let result = async {
                 let mut gateway = Box::new(Gateway::for_admin(cx, &user, &claim.vhost).await?);
                 // The check of the client ID has shown this, possibly before the lease returns.
-                gateway.is_current = true;
+                gateway.batch_has_lease = true;
                 gateway.complete_publish(restart_expiry(publish)).await
             };
             match result.await {
