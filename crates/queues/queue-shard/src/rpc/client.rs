@@ -14,9 +14,10 @@
 //! A command stays in `resend_buffer` until the leader reports it as applied. A publish is then
 //! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
 //! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss
-//! of a leader means for the commands and consumers.
+//! of a leader means for the commands and consumers, and `retry` has the rules for each command.
 
 pub(super) mod failover;
+mod retry;
 pub mod waiter;
 mod window;
 
@@ -38,6 +39,7 @@ use crate::credit::BaseCredit;
 use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
 use crate::rpc::client::failover::Failover;
+use crate::rpc::client::retry::{LostReply, retry_policy};
 use crate::rpc::client::waiter::nack_refused;
 pub use crate::rpc::client::waiter::{PendingPublish, Waiter};
 use crate::rpc::client::window::SendWindow;
@@ -103,8 +105,7 @@ struct Request {
 
 /// Whether the caller has stopped waiting for a command that is pointless without its reply.
 fn is_abandoned(command: &QueueCommand, reply_to: &ReplyTo) -> bool {
-    use QueueCommand::{Cancel, Consume, Move};
-    reply_to.is_closed() && !matches!(command, Consume(_) | Cancel { .. } | Move(_))
+    reply_to.is_closed() && !retry_policy(command).outlives_caller
 }
 
 /// The consumer that a command subscribes.
@@ -314,6 +315,8 @@ impl QueueClient {
         self.resend_buffer.next_number() == 1
     }
 
+    /// Buffers a command and returns its number. The number is provisional until the command is
+    /// first sent: whoever stores it must update it in [`Self::move_publishes_last`].
     fn push(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) -> u64 {
         if self.resend_buffer.len() == 0 {
             self.last_progress = now;
@@ -490,6 +493,15 @@ impl QueueClient {
     }
 
     /// Handles a response from the leader.
+    ///
+    /// For example, if commands 5 to 9 are pending and have been sent:
+    ///
+    /// | The response reports | Meaning | Effect |
+    /// |---|---|---|
+    /// | Applied 5 to 7 | The normal case | 5 to 7 are acknowledged |
+    /// | Applied 7 to 9 | The response for 5 and 6 was lost | All are resent, to learn their results |
+    /// | Resend from 8 | The leader has not received 8 | 8 and 9 are resent |
+    /// | Resend from 3 | The queue has forgotten 3 and 4 | All are resent, and the queue skips to 5 |
     pub fn on_response(
         &mut self,
         now: Timestamp,
@@ -501,21 +513,22 @@ impl QueueClient {
             return;
         }
         (self.last_progress, self.leader) = (now, KnownLeader::Confirmed(leader));
-        let QueueResponse { first, up_to, expected, events, .. } = response;
-        if up_to > 0 && first <= self.resend_buffer.first_number() {
-            self.on_applied(up_to, &events);
-        } else if up_to > 0 {
-            // Responses to earlier commands were lost, and may have contained refusals.
-            self.resend_buffer.rewind();
+        if let Some((first, last)) = response.applied() {
+            if first <= self.resend_buffer.first_number() {
+                self.on_applied(last, &response.events);
+            } else {
+                // Responses to earlier commands were lost, and may have contained refusals.
+                self.resend_buffer.rewind();
+            }
         }
-        if expected > 0 {
+        if let Some(expected) = response.resend_from() {
             self.resend_buffer.rewind_to(expected);
             let first_pending = self.resend_buffer.first_number();
             self.skip_to = (expected < first_pending).then_some(first_pending);
         }
         // The deliveries that this node acknowledges on behalf of `no_ack` consumers.
         let mut auto_acks = Vec::new();
-        for event in events {
+        for event in response.events {
             self.on_event(now, outboxes, event, &mut auto_acks);
         }
         if !auto_acks.is_empty() {
@@ -719,13 +732,14 @@ impl QueueClient {
         request: Request,
         reply: Reply,
     ) {
-        match (&request.command, &reply) {
-            (QueueCommand::Get { .. } | QueueCommand::Offsets(_), Reply::Lost) => {
-                self.retry(now, request);
+        match reply {
+            // Unless the request is retried, dropping it closes its channel.
+            Reply::Lost => {
+                if matches!(retry_policy(&request.command).lost_reply, LostReply::AlwaysRetry) {
+                    self.retry(now, request);
+                }
             }
-            // The queue could not decode the command. Dropping the request closes its channel.
-            (_, Reply::Lost) => {}
-            (_, &Reply::GetOk { seq, .. }) => {
+            Reply::GetOk { seq, .. } => {
                 // A caller that has stopped waiting will never settle the message.
                 if !request.reply_to.try_send(reply) {
                     self.requeue(now, None, seq);
@@ -832,17 +846,17 @@ impl QueueClient {
     fn resolve_lost_replies(&mut self, now: Timestamp, outboxes: &mut Outboxes, number: u64) {
         let later = self.awaiting_reply.split_off(&number);
         for request in std::mem::replace(&mut self.awaiting_reply, later).into_values() {
-            let reply = match &request.command {
+            let reply = match retry_policy(&request.command).lost_reply {
                 // Had the subscription been refused, the attach would have cancelled the consumer.
-                QueueCommand::Consume(spec) if self.is_active(spec.consumer) => {
+                LostReply::GuessFromConsumer(consumer) if self.is_active(consumer) => {
                     Reply::Consumed(ConsumeResult::Subscribed)
                 }
-                QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
-                QueueCommand::Cancel { .. } => Reply::Cancelled(false),
-                QueueCommand::Purge => Reply::Purged(0),
-                // Dropping the request makes its caller repeat the step.
-                QueueCommand::Move(_) | QueueCommand::CancelDelayed { .. } => continue,
-                _ => {
+                // The real reason is unknown. Every refusal leaves the session without a consumer,
+                // so a wrong guess changes only the error that it reports.
+                LostReply::GuessFromConsumer(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
+                LostReply::Guess(reply) => reply,
+                LostReply::Fail => continue,
+                LostReply::Retry | LostReply::AlwaysRetry => {
                     self.retry(now, request);
                     continue;
                 }

@@ -98,6 +98,16 @@ pub enum Reply {
 }
 
 impl QueueResponse {
+    /// The numbers of the first and the last command that are reported as applied, if any.
+    pub(crate) fn applied(&self) -> Option<(u64, u64)> {
+        (self.up_to > 0).then_some((self.first, self.up_to))
+    }
+
+    /// The number of the command that the queue expects next, if it has found a gap.
+    pub(crate) fn resend_from(&self) -> Option<u64> {
+        (self.expected > 0).then_some(self.expected)
+    }
+
     /// An upper bound of the encoded size of the events in bytes.
     pub fn size_hint(&self) -> usize {
         self.events.iter().map(QueueEvent::size_hint).sum()

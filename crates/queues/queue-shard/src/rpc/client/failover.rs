@@ -14,6 +14,7 @@ use std::mem::discriminant;
 use model::cancel::CancelReason;
 use model::time::{Millis, Timestamp};
 
+use super::retry::retry_policy;
 use super::{Leader, QueueClient, Request, Waiter, subscriber};
 use crate::outboxes::Outboxes;
 use crate::rpc::command::QueueCommand;
@@ -143,8 +144,9 @@ impl QueueClient {
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             let is_kept = match &pending.waiter {
                 Waiter::Publisher(publish) => publish.has_confirm() || number >= self.first_unsent,
-                // Keep `Hello`, so that the queue recognizes the new boot.
-                _ => matches!(pending.command, QueueCommand::Count | QueueCommand::Hello),
+                // It must wait for the resubscriptions, so it is deferred below if it survives.
+                _ if depends_on_consumers(&pending.command) => false,
+                _ => retry_policy(&pending.command).survives_failover,
             };
             if is_kept {
                 continue;
@@ -198,7 +200,7 @@ impl QueueClient {
 /// Whether a request waits for the next active node of a journal pair. A resubscription does not,
 /// because it is repeated in any case.
 fn survives_failover(Request { command, reply_to }: &Request) -> bool {
-    matches!(command, QueueCommand::Consume(_) | QueueCommand::Count) && !reply_to.is_none()
+    retry_policy(command).survives_failover && !reply_to.is_none()
 }
 
 /// Whether the result of a command depends on the consumers that the queue has.

@@ -38,10 +38,16 @@ impl QueueClient {
     /// the publishes that are held. By default there is no limit.
     pub fn set_send_window(&mut self, bytes: usize) {
         self.window.limit = Some(bytes);
-        if bytes > 0 {
-            return;
+        if bytes == 0 {
+            self.drop_abandoned();
+            self.move_publishes_last();
         }
-        self.drop_abandoned();
+    }
+
+    /// Moves the publishes that have never been sent behind the other unsent commands, and keeps
+    /// the order within both groups. This renumbers them, so it also updates the number of the
+    /// attach, which is the only one stored before its command is sent.
+    pub(super) fn move_publishes_last(&mut self) {
         let first = self.first_unsent.max(self.resend_buffer.first_number());
         let unsent = self.resend_buffer.items_from(first);
         unsent.sort_by_key(|pending| match &pending.command {
