@@ -15,6 +15,17 @@
 //! therefore never removed before the need for a replacement is recorded. A new member does not
 //! start while the group still contains an earlier member on the same node.
 //!
+//! A change that fails is continued in the same way, unless `should_roll_back` has it undone:
+//!
+//! | The member was left | `Standing` | The next reconciliation |
+//! |---|---|---|
+//! | Recorded as unstarted, outside the group | `Recorded` | Adds it as a learner and promotes it |
+//! | As a learner, started or not | `Learner` | Waits for it to catch up and promotes it |
+//! | As a voter, beside the member that it relocates | `Voter` | Deletes that other member |
+//! | Recorded as lost | `Lost` | Replaces it, with a new keyspace |
+//! | Recorded as started, outside the group | `Removed` | Removes its record |
+//! | In the group without a record | `Unrecorded` | Removes it from the group |
+//!
 //! Raft identifies a member only by its node, and a node with outdated metadata may still run the
 //! replica of an earlier member, which it is about to delete. A learner is therefore added only
 //! once its node runs the new keyspace, and promoted only once that keyspace has the log. The node
@@ -26,8 +37,10 @@
 //! predecessor frees.
 //!
 //! The `group_view` module names the states of a member and chooses the steps. This one performs
-//! them: `Health` says which voters count, and every wait goes through `poll_until`.
+//! them: `Health` says which voters count, and every wait goes through `poll_until`. The forced
+//! shrink, which follows other rules, is in `force_shrink`.
 
+mod force_shrink;
 mod group_view;
 
 use std::collections::BTreeSet;
@@ -54,7 +67,7 @@ use reconciler_planner::step::{Action, Step};
 use tokio::time::{Instant, timeout};
 
 use self::group_view::{Addition, BeforeRemoval, GroupView, Standing, check_quorum, is_majority};
-use crate::membership_backend::{MembershipBackend, POLL_TIMEOUT};
+use crate::membership_backend::MembershipBackend;
 use crate::observer::observe;
 
 /// Timeout for committing a Raft membership change.
@@ -226,106 +239,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         self.busy.lock().contains(&queue)
     }
 
-    /// Makes the local replica the only member of a queue that has permanently lost its majority.
-    ///
-    /// The metadata is updated first and assigns a new group address, which fences off the former
-    /// members if they return.
-    pub async fn force_shrink(&self, id: QueueId) -> MemberChangeResult {
-        let local_id = self.backend.local_id();
-        self.validate(id, local_id, MemberChange::Delete { force: true })?;
-        let _guard = self.try_lock(id).ok_or(MemberError::ChangeInProgress)?;
-        if self.check_survivor(id).await?.is_some() {
-            // The other members delete their data as soon as they apply the command.
-            self.backend.restore_replica(id).await.map_err(|error| {
-                MemberError::Unavailable(format!(
-                    "failed to copy records from other members: {error}"
-                ))
-            })?;
-        }
-        // A majority can return and confirm messages while the restore reads the whole queue.
-        let Some(member) = self.check_survivor(id).await? else {
-            return Ok(MemberChangeOutcome { changed: false, size: 1 });
-        };
-        let queue = self.queue(id)?;
-        let newer = self.backend.find_newer_replica(&queue).await;
-        if let Ok(Some(node)) | Err(node) = newer {
-            let name = self.backend.state().node_name(node);
-            let reason = if newer.is_ok() {
-                "has a more recent log, whose messages would be lost; shrink the queue to that member"
-            } else {
-                "has not responded, and may have a more recent log; try again, or stop that node"
-            };
-            return Err(MemberError::Failed(format!("the member on node '{name}' {reason}")));
-        }
-        let (last, committed) =
-            self.backend.status(id).map_or((None, None), |status| (status.last, status.committed));
-        tracing::warn!(
-            queue = %queue.name, vhost = %queue.vhost, last, committed, members = queue.members.len(),
-            "force-shrinking quorum queue to the local member"
-        );
-        self.commit_forced_shrink(id, &member).await
-    }
-
-    /// Returns the local member if a forced shrink is allowed, or `None` if it is unnecessary.
-    async fn check_survivor(&self, id: QueueId) -> StepResult<Option<Member>> {
-        let queue = self.queue(id)?;
-        if self.backend.can_salvage(id) {
-            return self.check_lost_survivor(&queue).await.map(Some);
-        }
-        let status = self.backend.status(id).ok_or(MemberError::NoLocalMember)?;
-        let view = GroupView { queue, status };
-        // The log shows whether the member has data, because its start is recorded only afterwards.
-        let Standing::Voter(member) = view.standing(self.backend.local_id()) else {
-            return Err(MemberError::NoLocalMember);
-        };
-        let voters = view.voters();
-        if voters.len() == 1 && view.queue.members.len() == 1 {
-            return Ok(None);
-        }
-        let running = self.count_voting(&view, &voters).await;
-        if is_majority(running, voters.len()) && !self.is_blocked_by_damage(&view).await {
-            return Err(MemberError::HasQuorum { running, voters: voters.len() });
-        }
-        Ok(Some(member))
-    }
-
-    /// Returns whether the local member is damaged, follows no leader, and fails to replicate its
-    /// log to a majority. Match indexes cannot be used, because an elected member reports them only
-    /// after its first commit.
-    async fn is_blocked_by_damage(&self, view: &GroupView) -> bool {
-        let (id, voters, last) = (view.queue.id, view.voters(), view.status.last.unwrap_or(0));
-        let is_available = || async {
-            let mut current = voters.clone();
-            for &node in &voters {
-                let replica = timeout(POLL_TIMEOUT, self.backend.fetch_replica(id, node)).await;
-                if replica.ok().flatten().is_some_and(|replica| replica.last_index < last) {
-                    current.remove(&node);
-                }
-            }
-            let leader = self.backend.status(id).and_then(|status| status.leader);
-            let can_commit = leader.is_some_and(|leader| leader != self.backend.local_id())
-                || is_majority(self.count_voting(view, &current).await, voters.len());
-            Ok(if can_commit { Progress::Done } else { Progress::NeedsWake })
-        };
-        self.poll_until(id, Some(MATCH_TIMEOUT), is_available).await.is_err()
-            && self.backend.verify_replica(id).await.is_err()
-    }
-
-    /// Returns the local member, whose replica is lost, unless the others are a voting majority.
-    async fn check_lost_survivor(&self, queue: &Queue) -> StepResult<Member> {
-        let local = queue.member(self.backend.local_id()).ok_or(MemberError::NoLocalMember)?;
-        let (voters, mut running) = (self.voters(queue).await, 0);
-        for &node in &voters {
-            if node != local.node && queue.member(node).is_some() {
-                running += usize::from(self.health(queue, node).await == Health::Voting);
-            }
-        }
-        if is_majority(running, voters.len()) {
-            return Err(MemberError::HasQuorum { running, voters: voters.len() });
-        }
-        Ok(*local)
-    }
-
     /// Returns the voters of `queue`, also if the local replica has stopped. The records only stand
     /// in if no replica knows them, because an unstarted member may or may not be a voter.
     pub(crate) async fn voters(&self, queue: &Queue) -> Vec<NodeId> {
@@ -335,17 +248,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         let started = queue.members.iter().filter(|member| member.stage != MemberStage::Unstarted);
         started.map(|member| member.node).collect()
-    }
-
-    async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
-        let command = Command::ForceShrink(MemberRef::new(id, member));
-        self.backend.submit(command).await.map_err(unavailable_error)?;
-        let is_shrunk = || async {
-            let leads_alone = self.leader_status(id).is_ok_and(|status| status.members.len() == 1);
-            Ok(if leads_alone { Progress::Done } else { Progress::Pending })
-        };
-        self.poll_until(id, Some(CHANGE_TIMEOUT), is_shrunk).await?;
-        Ok(MemberChangeOutcome { changed: true, size: 1 })
     }
 
     /// Gives `node` a working voter. In a relocation, `outgoing` is the node that it replaces.
@@ -375,6 +277,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             // Reading a long queue takes time.
             self.wait_for_other_voters(id, node).await?;
         }
+        // The group may have changed during the waits above.
+        let view = self.leader_view(id)?;
         let previous = view.previous_incarnations(&self.backend.state(), node);
         for &replaced in &previous {
             self.check_removal(&view, replaced, false).await?;
@@ -389,10 +293,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let view = GroupView { queue: self.queue(id)?, status: view.status };
         let (member, is_new) = self.ensure_record(&view, node, outgoing).await?;
         if let Err(error) = self.promote(id, &member, &previous).await {
-            // After a timeout the change may still commit, so it is left to the reconciler. That
-            // also retries an addition that it has resumed, unless it does not fit.
-            let may_roll_back = error != MemberError::TimedOut && member.is_addition;
-            if may_roll_back && (is_new || self.backend.has_disk_alarm(node)) {
+            if self.should_roll_back(&error, &member, is_new) {
                 self.roll_back_add(id, &member).await;
             }
             return Err(error);
@@ -588,6 +489,21 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
+    /// Returns whether to withdraw a member whose promotion has failed with `error`. `is_new` is
+    /// whether this attempt has created its record. The first case that matches applies:
+    ///
+    /// | Case | Withdrawn | Reason |
+    /// |---|---|---|
+    /// | `TimedOut` | No | The change may still commit. |
+    /// | Not [`Member::is_addition`] | No | The queue would be left with fewer members than it had. |
+    /// | `is_new` | Yes | A failed request should leave nothing behind. |
+    /// | Its node has a disk alarm | Yes | The copy does not fit, and would block all publishers. |
+    /// | Any other resumed addition | No | The reconciler tries again. |
+    fn should_roll_back(&self, error: &MemberError, member: &Member, is_new: bool) -> bool {
+        let may_roll_back = *error != MemberError::TimedOut && member.is_addition;
+        may_roll_back && (is_new || self.backend.has_disk_alarm(member.node))
+    }
+
     /// Removes a member after a failed add. Does nothing if leadership was lost: the new leader
     /// finds the unstarted record and may already be completing the add.
     async fn roll_back_add(&self, id: QueueId, member: &Member) {
@@ -611,6 +527,14 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Takes the member on `node` to [`Standing::Absent`].
+    ///
+    /// # Errors
+    /// Two errors do not mean that nothing has happened:
+    ///
+    /// - `NotLeader` is also the result of a *successful* leadership transfer, if `node` was the
+    ///   leader. The caller repeats the request on the new leader, which removes the member.
+    /// - `TimedOut` also stands for any failure to remove the record. The member has left the group
+    ///   by then, and this is the error that tells the caller that the change may still complete.
     async fn delete_member(&self, id: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
         self.validate(id, node, MemberChange::Delete { force })?;
         let view = self.leader_view(id)?;
