@@ -364,9 +364,13 @@ impl Driver {
             Input::ServeResponse(generation, result) if generation == self.generation => {
                 self.on_serve_response(result);
             }
+            // These await the result of the open task. That does not hold up the driver, because
+            // the task returns right after it has sent this input.
             Input::Opened(generation) if generation == self.generation => match self.role {
                 Role::Loading(_) => self.on_loaded().await,
-                _ => self.on_copy_reset().await,
+                Role::Backup(_) => self.on_copy_reset().await,
+                // These roles have no open task.
+                Role::Closed | Role::Active(_) => {}
             },
             Input::Durable(generation, lsn) if generation == self.generation => {
                 self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
@@ -423,6 +427,10 @@ impl Driver {
 
     /// Starts a new generation, and runs `open` on a blocking thread once the copy is closed.
     /// [`Input::Opened`] follows.
+    ///
+    /// Whoever ends the role before then must await the returned task in [`Self::spawn_close`], and
+    /// close what it has opened. The open cannot be cancelled, and the task has taken over
+    /// `close_task`, so the next open would otherwise overlap with both.
     fn spawn_open<T: Send + 'static>(
         &mut self,
         open: impl FnOnce() -> Result<T, OpenFailure> + Send + 'static,
@@ -474,9 +482,14 @@ impl Driver {
         self.entry()?.peer_of(self.cx.local.node)
     }
 
+    /// Checks the deadlines. Each check tests the role or phase itself, because an earlier one may
+    /// have changed it.
     fn tick(&mut self) {
         let now = lease_clock::now();
-        self.check_watchdog(now);
+
+        // Any role. The watchdog must precede the lease, which is not renewed for a hung disk. The
+        // lease must precede the active role, which ends if it has expired.
+        self.check_hung_operation(now);
         if let Some(write) = &mut self.deferred_write
             && write.retry_at.take_if(|retry_at| *retry_at <= now).is_some()
         {
@@ -484,16 +497,24 @@ impl Driver {
             self.spawn_state_write(record);
         }
         self.check_lease(now);
+
+        // The active role.
         self.with_replicated(ReplicatedJournal::tick);
-        self.check_disk_stall(now);
+        self.check_lag_behind_backup(now);
+        self.repair_active_copy();
+
+        // The backup role.
         self.check_registration(now);
         self.check_active_holds_lock(now);
-        self.repair_active_copy();
         self.check_backup_damage();
+
+        // Background work, which depends on the phase that the checks above have left.
         self.check_saved_copies(now);
         self.offer_merge();
         self.check_failback(now);
         self.check_declarations(now);
+
+        // Last, so that it shows the effects of this tick.
         self.publish_report();
     }
 
@@ -540,10 +561,12 @@ impl Driver {
 
     fn on_metadata_changed(&mut self) {
         let Some(entry) = self.entry() else { return };
-        let is_only_copy = !entry.paired || self.peer().is_none();
+        // `paired` is set some time after a backup is added, and stays set when it is removed.
+        let (has_register, has_backup) = (entry.paired, entry.backup != NodeId(0));
+        let is_only_copy = !has_register || self.peer().is_none();
         self.with_replicated(|replicated| replicated.set_only_copy(is_only_copy));
         let is_unpaired = *self.machine.phase() == (Phase::Unpaired { serving: true });
-        if is_unpaired && !entry.paired && entry.backup.0 != 0 {
+        if is_unpaired && has_backup && !has_register {
             self.step(Event::Pair);
         }
         // An operator may have removed the backup from the pair.

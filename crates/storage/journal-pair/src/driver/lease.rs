@@ -147,7 +147,7 @@ impl Driver {
 
     /// Gives up the lease if the local disk lags behind the backup for longer than
     /// `backup_timeout` plus `sync_delay`. Does nothing if both disks are slow.
-    pub(super) fn check_disk_stall(&mut self, now: Millis) {
+    pub(super) fn check_lag_behind_backup(&mut self, now: Millis) {
         let since = self.replicated().and_then(|replicated| replicated.stalled_since());
         let settings = &self.cx.settings;
         let max_stall = Millis::from(settings.backup_timeout) + Millis::from(settings.sync_delay);

@@ -137,7 +137,7 @@ impl Driver {
     /// machine.
     pub(super) fn after_step(&mut self) {
         self.lease.update_deadline(&self.machine);
-        self.check_watchdog(lease_clock::now());
+        self.check_hung_operation(lease_clock::now());
         self.with_replicated(ReplicatedJournal::recheck_lease);
         self.check_switchover();
         self.publish_report();

@@ -23,9 +23,9 @@ pub(super) struct DiskWatchdog {
 }
 
 impl Driver {
-    /// Checks the disk for progress. Also called after every step, so that no phase change is
-    /// missed.
-    pub(super) fn check_watchdog(&mut self, now: Millis) {
+    /// Checks that the load, state file write or close that the state machine waits for makes
+    /// progress. Also called after every step, so that no phase change is missed.
+    pub(super) fn check_hung_operation(&mut self, now: Millis) {
         let phase = *self.machine.phase();
         let backup_timeout = Millis::from(self.cx.settings.backup_timeout);
         let (operation, io_count, timeout) = match phase {
