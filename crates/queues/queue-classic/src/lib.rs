@@ -303,6 +303,11 @@ impl ClassicQueue {
         self.state_machine.ready_count()
     }
 
+    /// Applies a command to the state machine, and then its effects.
+    ///
+    /// All queues of the shard share `cx.effects`. Code that passes it to the state machine
+    /// directly must drain it with [`Self::apply_effects`] on every exit, or the next queue would
+    /// take the effects for its own.
     fn apply(&mut self, cx: &mut ShardContext, command: CoreCommand) -> CoreReply {
         let reply = self.state_machine.apply(cx.now, command, &mut cx.effects);
         self.apply_effects(cx, None);

@@ -153,7 +153,8 @@ impl ClassicQueues {
     }
 
     /// Runs `action` on a queue, even if it is deleted and only forwarding its remaining dead
-    /// letters.
+    /// letters. Afterwards, a live queue is flushed with the batch, and a deleted one goes through
+    /// [`Self::advance_deletion`].
     fn with_live_or_deleted(
         &mut self,
         cx: &mut ShardContext,
@@ -162,14 +163,21 @@ impl ClassicQueues {
     ) {
         if let Some(Stopping(queue) | Removed(queue)) = self.deleted.get_mut(&id) {
             action(queue, cx);
-            if !queue.try_finish_delete(cx) {
-                return cx.set_deadline(id, &mut None, queue.forwarder.deadline());
-            }
-            if let Some(Stopping(_)) = self.deleted.remove(&id) {
-                self.deleted.insert(id, Stopped);
-            }
+            self.advance_deletion(cx, id);
         } else if let Some(queue) = self.mark_dirty(cx, id) {
             action(queue, cx);
+        }
+    }
+
+    /// Forwards the dead letters of a deleted queue, and drops the queue once none remain.
+    fn advance_deletion(&mut self, cx: &mut ShardContext, id: QueueId) {
+        let Some(Stopping(queue) | Removed(queue)) = self.deleted.get_mut(&id) else { return };
+        if !queue.try_finish_delete(cx) {
+            // Earlier deadlines are not cancelled. An extra tick is harmless: it only leads here.
+            return cx.set_deadline(id, &mut None, queue.forwarder.deadline());
+        }
+        if let Some(Stopping(_)) = self.deleted.remove(&id) {
+            self.deleted.insert(id, Stopped);
         }
     }
 
@@ -256,8 +264,17 @@ impl ClassicQueues {
                 }
                 reply_to.send(Reply::Deleted(result));
             }
-            // The other commands are for queues with a Raft group, or have their own entry points.
-            _ => {}
+            // These have their own entry points, here or in `remote_clients`.
+            QueueCommand::Publish(_) | QueueCommand::Consume(_) | QueueCommand::Invalid { .. } => {}
+            QueueCommand::Hello | QueueCommand::Attach { .. } => {}
+            QueueCommand::Noop => {}
+            // Only for streams, delay queues and deduplicating quorum queues.
+            QueueCommand::Progress(_) | QueueCommand::Offsets(_) => {}
+            QueueCommand::CancelDelayed { .. } | QueueCommand::ForgetKeys { .. } => {}
+            // Only the leader of a Raft group issues these.
+            QueueCommand::Configure(_) | QueueCommand::Tick | QueueCommand::Version(_) => {}
+            QueueCommand::NodeRestarted { .. } | QueueCommand::NodeLost { .. } => {}
+            QueueCommand::Forwarded(_) => {}
         }
     }
 
@@ -271,7 +288,7 @@ impl ClassicQueues {
         let Some(queue) = self.queues.remove(&id) else { return };
         cx.unschedule(id, queue.schedule.deadline);
         self.deleted.insert(id, state(queue));
-        self.with_live_or_deleted(cx, id, |_, _| ());
+        self.advance_deletion(cx, id);
         self.remote_clients.remove_queue(id);
     }
 }
@@ -346,7 +363,7 @@ impl QueueType for ClassicQueues {
                     queue.schedule.deadline = None;
                     queue.apply(cx, CoreCommand::Tick);
                 }
-                None => self.with_live_or_deleted(cx, id, |_, _| ()),
+                None => self.advance_deletion(cx, id),
             },
             QueueOp::Resume => {
                 // The queue's turn to reserve memory ends with this operation.
