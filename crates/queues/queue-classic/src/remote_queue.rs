@@ -121,7 +121,7 @@ impl RpcQueue for RemoteQueue {
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
         let has_home = self.journal().is_none();
-        let cut_off_at = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
+        let next_cut_off_check = self.proxy.cancel_if_cut_off(cx, MAX_CUT_OFF_TIME, has_home);
         self.proxy.client.begin_flush(&mut cx.outboxes);
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
@@ -131,7 +131,7 @@ impl RpcQueue for RemoteQueue {
             }
         }
         cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
-        self.proxy.next_deadline(cx).into_iter().chain(cut_off_at).min()
+        self.proxy.next_deadline(cx).into_iter().chain(next_cut_off_check).min()
     }
 
     fn evict(&mut self, _: &mut ShardContext, _: u64) {}

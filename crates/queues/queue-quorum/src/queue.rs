@@ -381,6 +381,8 @@ impl QuorumQueue {
 
     /// When [`Self::tick`] must be called next.
     fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
+        // A rejected proposal is retried shortly after `used_at`. Each tick advances that time,
+        // which spaces the retries.
         let replica = self.replica.as_ref().and_then(|it| it.next_deadline(self.proxy.used_at));
         let poll = self.proxy.client.is_holding_publishes().then(|| cx.now + POLL_INTERVAL);
         let deadlines = [replica, self.proxy.next_deadline(cx), poll];
@@ -540,10 +542,12 @@ impl RpcQueue for QuorumQueue {
         }
         // A local leader steps down by itself when it loses its majority.
         let (timeout, is_leader) = (self.host.node_loss_timeout(), self.leader_term().is_some());
-        let cut_off_at = self.proxy.cancel_if_cut_off(cx, timeout, is_leader);
+        // The `Cancel` commands that this submits can wait for the next flush, at the next check at
+        // the latest: the sessions are told at once, and the client requeues any later delivery.
+        let next_cut_off_check = self.proxy.cancel_if_cut_off(cx, timeout, is_leader);
         // Usage and deadlines come last, because the steps above change them.
         self.report_usage(cx);
-        self.next_deadline(cx).into_iter().chain(cut_off_at).min()
+        self.next_deadline(cx).into_iter().chain(next_cut_off_check).min()
     }
 
     fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {

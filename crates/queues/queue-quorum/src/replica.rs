@@ -490,7 +490,7 @@ impl Replica {
     }
 
     /// When the earliest timer of the leader is due. The delay of a rejected entry counts from
-    /// `used_at`, the last use of the queue.
+    /// `used_at`, the last use or tick of the queue.
     pub(crate) fn next_deadline(&self, used_at: Timestamp) -> Option<Timestamp> {
         let leader = self.leader.as_ref()?;
         let proposal = leader.rejected_entry.is_some().then(|| used_at + PROPOSE_RETRY_DELAY);

@@ -45,6 +45,9 @@ impl RefusalWarnings {
 pub struct QueueProxy {
     pub spec: QueueSpec,
     pub client: QueueClient,
+    /// When a local connection last used the queue, or [`Self::tick`] last ran. It is reported as
+    /// the last use, and a quorum queue's leader also counts the retry delay of a rejected
+    /// proposal from it.
     pub used_at: Timestamp,
     /// Whether the queue is scheduled for flushing at the end of the batch.
     pub(super) dirty: bool,
