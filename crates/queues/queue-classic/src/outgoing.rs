@@ -33,6 +33,13 @@ impl PendingDelivery {
         }
     }
 
+    /// Whether the message left the state machine with this delivery. That of a get stays until it
+    /// is settled, even with `no_ack`. An earlier delivery of the same message can still be pending
+    /// if its consumer has timed out.
+    fn retains_message(&self) -> bool {
+        self.no_ack && self.consumer().is_some()
+    }
+
     /// Drops the delivery, and answers a get as if the queue were empty.
     pub(super) fn cancel(self) {
         if let Recipient::Get { reply_to, .. } = self.recipient {
@@ -67,8 +74,7 @@ impl DeliveryQueue {
     }
 
     pub(super) fn push(&mut self, pending: PendingDelivery) {
-        // The message of a get stays in the state machine until it is settled, even with `no_ack`.
-        if pending.no_ack && pending.consumer().is_some() {
+        if pending.retains_message() {
             self.retained.insert(pending.seq.0);
         }
         self.queue.push_back(pending);
@@ -79,7 +85,7 @@ impl DeliveryQueue {
         let Some(front) = self.queue.front() else { return NextDelivery::Empty };
         let Some(body) = bodies.get(front.seq) else { return NextDelivery::MissingBody };
         let message = body.message.clone();
-        let retained = self.retained.remove(&front.seq.0);
+        let retained = front.retains_message() && self.retained.remove(&front.seq.0);
         let pending = self.queue.pop_front().expect("the queue has a first delivery");
         NextDelivery::Ready { pending, message, retained }
     }
@@ -99,7 +105,8 @@ impl DeliveryQueue {
         queue.retain(|pending| {
             let keep = !pending.consumer().is_some_and(&is_selected);
             if !keep {
-                dropped.push((pending.seq, retained.remove(&pending.seq.0)));
+                let was_retained = pending.retains_message() && retained.remove(&pending.seq.0);
+                dropped.push((pending.seq, was_retained));
             }
             keep
         });
@@ -203,6 +210,25 @@ mod tests {
         }
         assert!(matches!(outgoing.pop_ready(&bodies), NextDelivery::Empty));
         assert!(!outgoing.has_retained());
+    }
+
+    #[test]
+    fn delivery_to_a_timed_out_consumer_does_not_release_the_redelivery() {
+        let redelivered = || {
+            let mut outgoing = DeliveryQueue::default();
+            outgoing.push(delivery(1, 5, false));
+            outgoing.push(delivery(2, 5, true));
+            outgoing
+        };
+        let mut outgoing = redelivered();
+        assert_eq!(outgoing.remove_consumers(|id| id.0 == 1), [(Seq(5), false)]);
+        assert!(outgoing.is_retained(Seq(5)));
+
+        let mut outgoing = redelivered();
+        for expected in [false, true] {
+            let next = outgoing.pop_ready(&bodies(&[5]));
+            assert!(matches!(next, NextDelivery::Ready { retained, .. } if retained == expected));
+        }
     }
 
     #[test]
