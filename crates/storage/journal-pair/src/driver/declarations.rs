@@ -6,6 +6,7 @@ use std::sync::Arc;
 use metadata::declarations::Declarations;
 use model::time::Millis;
 use runtime::{lease_clock, task};
+use tokio::task::JoinHandle;
 
 use crate::driver::{Driver, Input, WRITE_RETRY_DELAY, deadline_after};
 use crate::storage;
@@ -17,7 +18,7 @@ const DECLARATIONS_DEBOUNCE: Millis = Millis(200);
 pub(super) struct DeclarationsState {
     /// In the future while a failed write waits for its retry.
     dirty_since: Option<Millis>,
-    is_writing: bool,
+    write_task: Option<JoinHandle<()>>,
     last_written: String,
 }
 
@@ -32,7 +33,7 @@ impl DeclarationsState {
     }
 
     fn is_due(&self, now: Millis) -> bool {
-        !self.is_writing
+        self.write_task.is_none()
             && self.dirty_since.is_some_and(|since| since.0 + DECLARATIONS_DEBOUNCE.0 <= now.0)
     }
 }
@@ -45,16 +46,15 @@ impl Driver {
         }
         self.declarations.dirty_since = None;
         let Some(text) = self.changed_declarations() else { return };
-        self.declarations.is_writing = true;
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
-        task::spawn_blocking(move || {
+        self.declarations.write_task = Some(task::spawn_blocking(move || {
             let result = dir.write_declarations(&text).map(|()| text);
             drop(sender.send(Input::DeclarationsWritten(result)));
-        });
+        }));
     }
 
     pub(super) fn on_declarations_written(&mut self, result: io::Result<String>) {
-        self.declarations.is_writing = false;
+        self.declarations.write_task = None;
         match result {
             Ok(text) => self.declarations.last_written = text,
             Err(error) if storage::is_resource_exhausted(&error) => {
@@ -71,8 +71,14 @@ impl Driver {
 
     /// Writes pending declaration changes before the driver exits.
     pub(super) async fn flush_declarations(&mut self) {
-        let is_dirty = self.declarations.is_dirty() || self.declarations.is_writing;
-        let Some(text) = self.changed_declarations().filter(|_| is_dirty) else { return };
+        // Two writes must not overlap, and the result of this one will not be handled.
+        if let Some(write) = self.declarations.write_task.take() {
+            drop(write.await);
+            self.declarations.last_written.clear();
+        } else if !self.declarations.is_dirty() {
+            return;
+        }
+        let Some(text) = self.changed_declarations() else { return };
         let dir = Arc::clone(&self.dir);
         let result = task::spawn_blocking(move || dir.write_declarations(&text)).await;
         if let Ok(Err(error)) = result {
