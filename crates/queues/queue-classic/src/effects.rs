@@ -78,8 +78,6 @@ impl ClassicQueue {
                 Effect::TimedOut { consumer, returned } => {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
-                // Only the statistics show it, and they ask the state machine.
-                Effect::ActiveChanged { .. } => {}
                 Effect::Expired => cx.request_delete(self.spec.id, DeleteRequest::Expired),
                 Effect::LastConsumerGone => self.on_last_consumer_gone(cx),
             }

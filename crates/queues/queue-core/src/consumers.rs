@@ -394,9 +394,8 @@ impl Consumers {
     }
 
     /// Elects the single active consumer after a subscription, cancellation, timeout or settlement.
-    /// Returns whether it changed.
-    pub(crate) fn elect_active(&mut self) -> bool {
-        let Some(single_active) = self.single_active else { return false };
+    pub(crate) fn elect_active(&mut self) {
+        let Some(single_active) = self.single_active else { return };
         let eligible = |slot: ConsumerSlot| self.is_eligible(slot);
         let rank = |slot: ConsumerSlot| {
             let consumer = self.at(slot);
@@ -426,7 +425,6 @@ impl Consumers {
         for slot in [previous, next].into_iter().flatten() {
             self.update_rotation(slot);
         }
-        previous != next
     }
 
     /// Switches a consumer to grant-based flow control. Returns whether anything changed.

@@ -63,8 +63,6 @@ pub enum Effect {
         /// Number of requeued messages.
         returned: u64,
     },
-    /// The single active consumer changed.
-    ActiveChanged { consumer: Option<ConsumerId> },
     /// The queue was idle for `x-expires`: delete it. Emitted once per idle period.
     Expired,
     /// The last consumer of an auto-delete queue is gone: delete it.

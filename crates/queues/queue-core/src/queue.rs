@@ -525,7 +525,7 @@ impl Queue {
         }
         self.mark_used(now);
         let slot = self.consumers.insert(subscription);
-        self.elect_active(effects);
+        self.consumers.elect_active();
         self.consumers.update_rotation(slot);
         self.catch_up(now, effects);
         Reply::Done
@@ -555,7 +555,7 @@ impl Queue {
         }
         let any_cancelled = !live.is_empty();
         if any_cancelled {
-            self.elect_active(effects);
+            self.consumers.elect_active();
         }
         for &slot in slots {
             self.remove_if_drained(now, slot);
@@ -610,7 +610,7 @@ impl Queue {
         consumer.credit.on_sent(now, messages.into());
         self.deliver_waiting(now, slot, None, effects);
         if self.consumers.at(slot).subscription.no_ack && self.consumers.needs_election() {
-            self.elect_active(effects);
+            self.consumers.elect_active();
         }
         self.consumers.update_rotation(slot);
         if !self.ready.is_empty() {
@@ -758,12 +758,6 @@ impl Queue {
     fn signal_demand(&mut self, effects: &mut Vec<Effect>) {
         if !self.ready.is_empty() && !self.ready.is_head_paged() {
             self.consumers.signal_demand(|consumer| effects.push(Effect::Demand { consumer }));
-        }
-    }
-
-    fn elect_active(&mut self, effects: &mut Vec<Effect>) {
-        if self.consumers.elect_active() {
-            effects.push(Effect::ActiveChanged { consumer: self.consumers.active() });
         }
     }
 

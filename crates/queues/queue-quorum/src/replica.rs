@@ -732,8 +732,7 @@ impl Replica {
                 let event = QueueEvent::TimedOut { consumer, code, text };
                 self.notify_consumer(queue, consumer, event);
             }
-            Effect::ActiveChanged { .. } | Effect::LastConsumerGone | Effect::DeadLettersPurged => {
-            }
+            Effect::LastConsumerGone | Effect::DeadLettersPurged => {}
             Effect::Expired => {
                 if self.leader.is_some() {
                     cx.request_delete(queue, DeleteRequest::Expired);

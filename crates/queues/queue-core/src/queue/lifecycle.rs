@@ -93,7 +93,7 @@ impl Queue {
         }
         if previous.single_active_consumer != self.settings.single_active_consumer {
             self.consumers.set_single_active(Self::single_active_policy(&self.settings));
-            self.elect_active(effects);
+            self.consumers.elect_active();
         }
         if previous.consumer_timeout != self.settings.consumer_timeout {
             let deadlines = self.consumers.iter().filter_map(|consumer| {

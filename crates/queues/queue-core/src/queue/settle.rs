@@ -60,7 +60,7 @@ impl Queue {
             self.requeue_buffer = requeued;
         }
         match slot {
-            Some(slot) => self.on_consumer_settled(now, slot, first, last, effects),
+            Some(slot) => self.on_consumer_settled(now, slot, first, last),
             None if self.settings.semantics == Semantics::Quorum
                 && self.unsettled_count < unsettled_before =>
             {
@@ -164,7 +164,7 @@ impl Queue {
             self.remove_if_drained(now, slot);
         }
         if timed_out {
-            self.elect_active(effects);
+            self.consumers.elect_active();
         }
     }
 
@@ -192,14 +192,7 @@ impl Queue {
 
     /// Updates a consumer after a settlement, which may have unblocked it or left it without
     /// messages.
-    fn on_consumer_settled(
-        &mut self,
-        now: Timestamp,
-        slot: ConsumerSlot,
-        first: Seq,
-        last: Seq,
-        effects: &mut Vec<Effect>,
-    ) {
+    fn on_consumer_settled(&mut self, now: Timestamp, slot: ConsumerSlot, first: Seq, last: Seq) {
         let consumer = self.consumers.at_mut(slot);
         if consumer.unsettled.is_empty() {
             consumer.unsettled_since = NEVER;
@@ -213,7 +206,7 @@ impl Queue {
             recovered = consumer.overdue.is_empty();
         }
         if recovered || self.consumers.needs_election() {
-            self.elect_active(effects);
+            self.consumers.elect_active();
         }
         self.consumers.update_rotation(slot);
     }

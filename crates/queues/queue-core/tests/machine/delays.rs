@@ -8,8 +8,7 @@ use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::settings::Settings;
 
 use crate::fixture::{
-    Fixture, active_changed, classic, dead_lettered, deliver, quorum, redeliver, release,
-    subscription,
+    Fixture, classic, dead_lettered, deliver, quorum, redeliver, release, subscription,
 };
 
 fn retry_settings(retry_type: RetryType) -> Settings {
@@ -221,16 +220,14 @@ fn timed_out_active_consumer_is_replaced_and_can_resume() {
     fixture.consume(subscription(1));
     fixture.publish();
     fixture.consume(subscription(2));
-    assert_eq!(
-        fixture.advance(100),
-        [timed_out(1, 1), active_changed(Some(2)), redeliver(2, 1, 0)]
-    );
-    assert_eq!(fixture.advance(100), [timed_out(2, 1), active_changed(None)]);
-    assert_eq!(
-        fixture.settle(1, 1, Outcome::Accept),
-        [active_changed(Some(1)), redeliver(1, 1, 0)]
-    );
-    assert_eq!(fixture.settle(2, 1, Outcome::Accept), [], "consumer 1 stays active");
+    assert_eq!(fixture.advance(100), [timed_out(1, 1), redeliver(2, 1, 0)]);
+    assert_eq!(fixture.active(), Some(2));
+    assert_eq!(fixture.advance(100), [timed_out(2, 1)]);
+    assert_eq!(fixture.active(), None);
+    assert_eq!(fixture.settle(1, 1, Outcome::Accept), [redeliver(1, 1, 0)]);
+    assert_eq!(fixture.active(), Some(1));
+    assert_eq!(fixture.settle(2, 1, Outcome::Accept), []);
+    assert_eq!(fixture.active(), Some(1), "consumer 1 stays active");
 }
 
 #[test]

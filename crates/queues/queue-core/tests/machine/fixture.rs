@@ -72,10 +72,6 @@ pub(crate) fn without_meta_changes(mut effects: Vec<Effect>) -> Vec<Effect> {
     effects
 }
 
-pub(crate) fn active_changed(consumer: Option<u64>) -> Effect {
-    Effect::ActiveChanged { consumer: consumer.map(ConsumerId) }
-}
-
 impl Fixture {
     /// Starts with sequence number 1 and the clock at 1,000 ms.
     pub(crate) fn new(settings: Settings) -> Self {
@@ -87,6 +83,11 @@ impl Fixture {
         let mut effects = Vec::new();
         self.reply = self.queue.apply(Timestamp(self.now), command, &mut effects);
         effects
+    }
+
+    /// The ID of the single active consumer.
+    pub(crate) fn active(&self) -> Option<u64> {
+        self.queue.active_consumer().map(|consumer| consumer.0)
     }
 
     /// Publishes a 10-byte message without properties.

@@ -375,11 +375,7 @@ impl Model {
             (Some(incumbent), _) => (Some(incumbent), false),
             (None, best) => (best, false),
         };
-        let next = next.map(|consumer| consumer.subscription.consumer);
-        if next != self.active {
-            self.effects.push(Effect::ActiveChanged { consumer: next });
-        }
-        self.active = next;
+        self.active = next.map(|consumer| consumer.subscription.consumer);
         self.draining = draining;
         self.update_rotation();
     }

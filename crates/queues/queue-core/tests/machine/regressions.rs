@@ -8,8 +8,8 @@ use queue_core::effect::{DeadLetterReason, Effect};
 use queue_core::settings::Settings;
 
 use crate::fixture::{
-    Fixture, active_changed, classic, dead_lettered, deliver, quorum, redeliver, release,
-    subscription, without_meta_changes,
+    Fixture, classic, dead_lettered, deliver, quorum, redeliver, release, subscription,
+    without_meta_changes,
 };
 
 #[test]
@@ -241,13 +241,16 @@ fn delivery_resumes_when_timed_out_consumer_settles() {
         let first = fixture.advance(3_000);
         let timed_out = |consumer| Effect::TimedOut { consumer: ConsumerId(consumer), returned: 1 };
         assert_eq!(first[0], timed_out(1));
-        assert_eq!(first[first.len() - 2..], [active_changed(Some(2)), redeliver(2, 1, count)]);
+        assert_eq!(first.last(), Some(&redeliver(2, 1, count)));
+        assert_eq!(fixture.active(), Some(2));
         let second = fixture.advance(3_000);
         assert_eq!(second[0], timed_out(2));
-        assert_eq!(second.last(), Some(&active_changed(None)), "all have timed out");
+        assert!(!second.iter().any(|effect| matches!(effect, Effect::Deliver { .. })));
+        assert_eq!(fixture.active(), None, "all have timed out");
         assert_eq!(fixture.counts(), (1, 0));
         let resumed = fixture.settle(1, 1, Outcome::Accept);
-        assert_eq!(resumed, [active_changed(Some(1)), redeliver(1, 1, 2 * count)]);
+        assert_eq!(resumed, [redeliver(1, 1, 2 * count)]);
+        assert_eq!(fixture.active(), Some(1));
     }
 }
 
@@ -259,9 +262,9 @@ fn active_consumer_node_loss_redelivers_first_without_failure() {
         fixture.consume(subscription(2));
         fixture.publish_many(3);
         let effects = fixture.lose_node(1);
-        let expected =
-            [active_changed(Some(2)), redeliver(2, 1, 0), redeliver(2, 2, 0), deliver(2, 3)];
+        let expected = [redeliver(2, 1, 0), redeliver(2, 2, 0), deliver(2, 3)];
         assert_eq!(effects, expected);
+        assert_eq!(fixture.active(), Some(2));
     }
 }
 
@@ -273,14 +276,9 @@ fn next_active_consumer_receives_requeued_messages_first() {
         fixture.consume(subscription(2));
         fixture.publish_many(4);
         let effects = fixture.disconnect(1);
-        let expected = [
-            active_changed(Some(2)),
-            redeliver(2, 1, 1),
-            redeliver(2, 2, 1),
-            deliver(2, 3),
-            deliver(2, 4),
-        ];
+        let expected = [redeliver(2, 1, 1), redeliver(2, 2, 1), deliver(2, 3), deliver(2, 4)];
         assert_eq!(effects, expected);
+        assert_eq!(fixture.active(), Some(2));
     }
 }
 
@@ -429,7 +427,7 @@ fn cancelling_active_consumer_activates_next() {
     fixture.consume(subscription(1));
     fixture.consume(subscription(2));
     assert_eq!(fixture.queue.active_consumer(), Some(ConsumerId(1)));
-    assert_eq!(fixture.cancel(1), [active_changed(Some(2))]);
+    assert_eq!(fixture.cancel(1), []);
     assert_eq!(fixture.queue.active_consumer(), Some(ConsumerId(2)));
 }
 
@@ -439,10 +437,9 @@ fn preempting_consumer_receives_requeued_message() {
     fixture.consume(subscription(1));
     fixture.publish();
     assert_eq!(fixture.consume(Subscription { priority: 5, ..subscription(2) }), []);
-    assert_eq!(
-        fixture.settle(1, 1, Outcome::Return),
-        [active_changed(Some(2)), redeliver(2, 1, 0)]
-    );
+    assert_eq!(fixture.active(), Some(1));
+    assert_eq!(fixture.settle(1, 1, Outcome::Return), [redeliver(2, 1, 0)]);
+    assert_eq!(fixture.active(), Some(2));
 }
 
 #[test]

@@ -9,8 +9,8 @@ use queue_core::queue::Queue;
 use queue_core::settings::Settings;
 
 use crate::fixture::{
-    Fixture, active_changed, classic, dead_lettered, deliver, meta_changed, quorum, redeliver,
-    release, subscription, without_meta_changes,
+    Fixture, classic, dead_lettered, deliver, meta_changed, quorum, redeliver, release,
+    subscription, without_meta_changes,
 };
 
 // Ordering and round-robin dispatch
@@ -669,14 +669,17 @@ fn exclusive_and_single_active_exclude_each_other() {
 #[test]
 fn classic_active_consumer_is_not_preempted() {
     let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..classic() });
-    assert_eq!(fixture.consume_prefetch(1, 1), [active_changed(Some(1))]);
+    assert_eq!(fixture.consume_prefetch(1, 1), []);
+    assert_eq!(fixture.active(), Some(1));
     assert_eq!(fixture.consume(Subscription { priority: 9, ..subscription(2) }), []);
     assert_eq!(fixture.consume(subscription(3)), []);
     assert_eq!(fixture.publish(), [deliver(1, 1)]);
     assert_eq!(fixture.publish(), [], "inactive consumers receive nothing");
     assert_eq!(fixture.cancel(2), []);
-    assert_eq!(fixture.cancel(1), [active_changed(Some(3)), deliver(3, 2)]);
-    assert_eq!(fixture.cancel(3), [active_changed(None)]);
+    assert_eq!(fixture.active(), Some(1));
+    assert_eq!(fixture.cancel(1), [deliver(3, 2)]);
+    assert_eq!(fixture.active(), Some(3));
+    assert_eq!(fixture.cancel(3), []);
     assert_eq!(fixture.queue.active_consumer(), None);
 }
 
@@ -684,14 +687,18 @@ fn classic_active_consumer_is_not_preempted() {
 fn quorum_active_consumer_is_preempted_after_draining() {
     let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..quorum() });
     fixture.publish_many(2);
-    assert_eq!(fixture.consume_prefetch(1, 1), [active_changed(Some(1)), deliver(1, 1)]);
+    assert_eq!(fixture.consume_prefetch(1, 1), [deliver(1, 1)]);
+    assert_eq!(fixture.active(), Some(1));
     assert_eq!(fixture.consume(Subscription { priority: 1, ..subscription(2) }), []);
     assert_eq!(fixture.publish(), []);
-    let taken_over = [release(1, 1), active_changed(Some(2)), deliver(2, 2), deliver(2, 3)];
+    assert_eq!(fixture.active(), Some(1));
+    let taken_over = [release(1, 1), deliver(2, 2), deliver(2, 3)];
     assert_eq!(fixture.settle(1, 1, Outcome::Accept), taken_over);
+    assert_eq!(fixture.active(), Some(2));
     let idle = Subscription { priority: 2, ..subscription(3) };
     fixture.settle_range(2, 2, 3, Outcome::Accept);
-    assert_eq!(fixture.consume(idle), [active_changed(Some(3))]);
+    assert_eq!(fixture.consume(idle), []);
+    assert_eq!(fixture.active(), Some(3));
 }
 
 #[test]
@@ -923,7 +930,8 @@ fn settings_can_turn_single_active_on_and_off() {
     fixture.consume(subscription(1));
     fixture.consume(subscription(2));
     let single = Settings { single_active_consumer: true, ..classic() };
-    assert_eq!(fixture.configure(single), [active_changed(Some(1))]);
+    assert_eq!(fixture.configure(single), []);
+    assert_eq!(fixture.active(), Some(1));
     fixture.publish_many(3);
     assert_eq!(fixture.queue.unsettled_count_for(ConsumerId(1)), 3);
     assert_eq!(fixture.configure(classic()), []);
