@@ -15,7 +15,6 @@ use crate::store::record::{self, Record};
 /// The changes made by a command, for the driver to act on. Object lists are in no particular
 /// order.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[expect(clippy::struct_excessive_bools, reason = "independent effects of one command")]
 pub struct Outcome {
     /// The command created its target object. The HTTP API responds with 201 if set and 204
     /// otherwise.
@@ -39,15 +38,12 @@ pub struct Outcome {
     pub queues_changed: Vec<QueueId>,
     /// Named journals that were created, changed or deleted.
     pub journals_changed: Vec<Name>,
-    pub exchanges_created: Vec<Arc<Exchange>>,
     pub exchanges_deleted: Vec<Arc<Exchange>>,
     pub bindings_created: Vec<Arc<Binding>>,
     pub bindings_deleted: Vec<Arc<Binding>>,
     /// A user, vhost or permission was deleted, or a permission was set. The driver must
     /// reauthorize open connections.
     pub access_changed: bool,
-    /// The driver must publish a new snapshot of the routing table.
-    pub routes_changed: bool,
     /// The writes that persist the changes; see [`crate::store::save`].
     pub records: Vec<WriteOp>,
 }

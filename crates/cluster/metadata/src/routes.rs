@@ -67,8 +67,6 @@ pub struct QueueRoute {
 pub struct RouteResult {
     /// At least one queue matched.
     pub matched: bool,
-    /// An alternate exchange was used.
-    pub via_alternate: bool,
     /// The result depends only on the routing keys, so it can be cached for this snapshot.
     pub depends_only_on_keys: bool,
     /// The work done: keys looked up, and exchanges, trie nodes and bindings visited.
@@ -171,14 +169,13 @@ impl VhostRoutes {
         self.exchanges.remove(name);
     }
 
-    /// Returns whether the alternate exchange changed.
-    pub(crate) fn set_alternate(&mut self, exchange: &str, alternate: Option<Name>) -> bool {
-        let Some(routes) = self.exchanges.get_mut(exchange) else { return false };
-        if routes.alternate == alternate {
-            return false;
+    /// Copies the routes of `exchange`, which snapshots share, only if they change.
+    pub(crate) fn set_alternate(&mut self, exchange: &str, alternate: Option<Name>) {
+        if let Some(routes) = self.exchanges.get_mut(exchange)
+            && routes.alternate != alternate
+        {
+            Arc::make_mut(routes).alternate = alternate;
         }
-        Arc::make_mut(routes).alternate = alternate;
-        true
     }
 
     /// # Panics

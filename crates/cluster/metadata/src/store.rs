@@ -53,10 +53,6 @@ pub trait KvStore: std::fmt::Debug + Send + Sync {
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.write(vec![WriteOp::Put(key.to_vec(), value.to_vec())])
     }
-
-    fn delete(&self, key: &[u8]) -> Result<(), StoreError> {
-        self.write(vec![WriteOp::Delete(key.to_vec())])
-    }
 }
 
 /// Writes a command's changes together with `applied`, its index in the Raft log. Pass an empty

@@ -333,11 +333,10 @@ fn alternate_exchange_receives_unmatched_messages() {
         vhost.route(vhost.exchange("x").unwrap(), key, &NoContent, &mut out)
     };
     assert_eq!(state.route_to_names("x", "k", &NoContent), ["q1"]);
-    assert!(route(&state, "k").via_alternate && route(&state, "k").matched);
+    assert!(route(&state, "k").matched);
     // The alternate exchange is not used if a binding matches.
     state.add_binding(to_queue("x", "k", "q2"));
     assert_eq!(state.route_to_names("x", "k", &NoContent), ["q2"]);
-    assert!(!route(&state, "k").via_alternate);
     // This also holds if the binding leads to an exchange that routes to no queue.
     state.add_exchange("dead end", "direct");
     state.add_binding(to_exchange("x", "j", "dead end"));
@@ -358,14 +357,13 @@ fn alternate_exchange_argument_overrides_policy() {
     state.add_queue("q");
     state.add_binding(to_queue("amq.fanout", "", "q"));
     let definition = serde_json::json!({"alternate-exchange": "amq.fanout"});
-    let outcome = state.apply(Command::PutPolicy(policy("p", "^[xy]$", 0, definition))).unwrap();
-    assert!(outcome.routes_changed);
+    state.apply(Command::PutPolicy(policy("p", "^[xy]$", 0, definition))).unwrap();
     assert_eq!(state.route_to_names("x", "k", &NoContent), ["q"]);
     assert!(state.route_to_names("y", "k", &NoContent).is_empty());
     state.add_exchange("later", "direct");
     assert!(state.route_to_names("later", "k", &NoContent).is_empty());
     let (vhost, name) = ("/".into(), "p".into());
-    assert!(state.apply(Command::DeletePolicy { vhost, name }).unwrap().routes_changed);
+    state.apply(Command::DeletePolicy { vhost, name }).unwrap();
     assert!(state.route_to_names("x", "k", &NoContent).is_empty());
 }
 

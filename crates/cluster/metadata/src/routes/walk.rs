@@ -44,7 +44,6 @@ pub(super) fn walk(
         pending_exchanges: SmallVec::new(),
     };
     let mut visited = VisitedSet::default();
-    let mut via_alternate = false;
     let mut depends_only_on_keys = true;
     let mut exchange = first;
     visited.insert(&*first.name);
@@ -64,7 +63,6 @@ pub(super) fn walk(
         });
         on_visit(Visit { exchange, queues, exchanges, alternate });
         if let Some(alternate) = alternate {
-            via_alternate = true;
             sink.pending_exchanges.push(alternate);
         }
         let next = std::iter::from_fn(|| sink.pending_exchanges.pop())
@@ -75,12 +73,8 @@ pub(super) fn walk(
             None => break,
         }
     }
-    let result = RouteResult {
-        matched: sink.queue_matches > 0,
-        via_alternate,
-        depends_only_on_keys,
-        steps: sink.steps,
-    };
+    let result =
+        RouteResult { matched: sink.queue_matches > 0, depends_only_on_keys, steps: sink.steps };
     if result.is_too_expensive() {
         *sink.out = RouteSet::new();
         return RouteResult { matched: false, ..result };

@@ -72,7 +72,6 @@ impl State {
             user_who_performed_action: declare.user,
         });
         out.created = true;
-        out.routes_changed = true;
         out.put_record(Record::Exchange(&exchange));
         self.insert_exchange(&exchange);
         if let Some(mut queue) = delay_queue {
@@ -81,7 +80,6 @@ impl State {
             queue.home = first_host.map_or(NodeId(0), |node| node.id);
             self.create_queue(queue, Some(Arc::clone(&exchange.name)), out)?;
         }
-        out.exchanges_created.push(exchange);
         Ok(())
     }
 
@@ -108,7 +106,6 @@ impl State {
         }
         let binding = Arc::new(binding);
         out.created = true;
-        out.routes_changed = true;
         out.put_record(Record::Binding(&binding));
         self.insert_binding(Arc::clone(&binding));
         out.bindings_created.push(binding);

@@ -168,7 +168,6 @@ impl State {
         }
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         out.created = true;
-        out.routes_changed = true;
         let (backup, paired) = (NodeId(0), false);
         let last_adopted_queue = Some(self.last_queue_id);
         self.put_journal(

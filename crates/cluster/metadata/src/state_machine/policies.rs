@@ -91,7 +91,7 @@ impl State {
                 };
                 let (routes, alternate) =
                     (self.routes.vhost_mut(vhost), state.alternate_exchange(exchange));
-                out.routes_changed |= routes.set_alternate(&exchange.name, alternate);
+                routes.set_alternate(&exchange.name, alternate);
             }
         }
     }

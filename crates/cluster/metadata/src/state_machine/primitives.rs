@@ -94,7 +94,6 @@ impl State {
             let was_last = vhost.bindings_from(&binding.source).next().is_none();
             let source = vhost.exchanges.get(&binding.source).cloned();
             self.routes.vhost_mut(&binding.vhost).unbind(&binding);
-            out.routes_changed = true;
             out.delete_record(Record::Binding(&binding));
             if let Some(source) =
                 source.filter(|source| was_last && source.is_deleted_when_unbound())
@@ -125,7 +124,6 @@ impl State {
         let destination = Destination::Exchange(Arc::clone(&exchange.name));
         let incoming = vhost.bindings_to(&destination).cloned().collect();
         self.routes.vhost_mut(&exchange.vhost).remove_exchange(&exchange.name);
-        out.routes_changed = true;
         out.delete_record(Record::Exchange(exchange));
         out.exchanges_deleted.push(Arc::clone(exchange));
         incoming
@@ -171,7 +169,6 @@ impl State {
         vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
         vhost.name_bytes -= queue.name.len();
         vhost.queue_policies.remove(&queue.name);
-        out.routes_changed = true;
         out.delete_record(Record::Queue(queue));
         out.queues_deleted.push(Arc::clone(queue));
     }

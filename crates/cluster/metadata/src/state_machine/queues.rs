@@ -72,7 +72,6 @@ impl State {
             delayed_exchange,
         });
         out.created = true;
-        out.routes_changed = true;
         out.put_record(Record::LastQueue(id));
         out.put_record(Record::Queue(&queue));
         self.insert_queue(Arc::clone(&queue));
@@ -107,7 +106,6 @@ impl State {
         self.last_queue_id = id.0;
         self.queues_by_id.remove(&old.id.0);
         self.replace_queue(Arc::clone(&queue));
-        out.routes_changed = true;
         out.put_record(Record::LastQueue(id));
         out.put_record(Record::Queue(&queue));
         out.queues_deleted.push(old);

@@ -36,13 +36,11 @@ impl State {
             return Ok(());
         }
         out.created = true;
-        out.routes_changed = true;
         self.insert_vhost(Arc::clone(&vhost));
         for exchange in boot::predeclared_exchanges(&vhost.name) {
             let exchange = Arc::new(exchange);
             out.put_record(Record::Exchange(&exchange));
             self.insert_exchange(&exchange);
-            out.exchanges_created.push(exchange);
         }
         Ok(())
     }
@@ -74,7 +72,6 @@ impl State {
         out.bindings_deleted.extend(vhost.by_source.iter().map(|entry| Arc::clone(&entry.0)));
         record::visit_vhost(&vhost, &mut |record| out.delete_record(record));
         out.deleted = true;
-        out.routes_changed = true;
         out.access_changed = true;
         Ok(())
     }

@@ -19,7 +19,7 @@ use crate::objects::vhost::Vhost;
 use crate::outcome::Outcome;
 use crate::routes::content::NoContent;
 use crate::state::State;
-use crate::store::{self, KvStore, MemoryStore, StoreError};
+use crate::store::{self, KvStore, MemoryStore, StoreError, WriteOp};
 
 /// Returns commands that create objects of many different types.
 fn sample_commands() -> Vec<Command> {
@@ -197,7 +197,7 @@ fn corrupt_records_are_reported() {
         kv.put(key, value).unwrap();
         let StoreError { reason } = store::load(&kv).unwrap_err();
         assert!(reason.contains(expected), "{reason}");
-        kv.delete(key).unwrap();
+        kv.write(vec![WriteOp::Delete(key.to_vec())]).unwrap();
     }
     assert!(store::load(&kv).unwrap().is_some());
 }

@@ -33,8 +33,8 @@ fn get_reflects_put_and_delete() {
         assert_eq!(kv.get(b"k").unwrap().as_deref(), Some(&b"2"[..]));
         kv.put(b"empty", b"").unwrap();
         assert_eq!(kv.get(b"empty").unwrap().as_deref(), Some(&b""[..]));
-        kv.delete(b"k").unwrap();
-        kv.delete(b"k").unwrap();
+        kv.write(vec![WriteOp::Delete(b"k".to_vec())]).unwrap();
+        kv.write(vec![WriteOp::Delete(b"k".to_vec())]).unwrap();
         assert_eq!(kv.get(b"k").unwrap(), None);
         kv.flush().unwrap();
         assert_eq!(kv.get(b"empty").unwrap().as_deref(), Some(&b""[..]));
