@@ -266,9 +266,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     fn sample_history_bytes(&self) -> usize;
 
     /// Whether members of quorum queues may be changed over HTTP.
-    fn allows_replica_operations(&self) -> bool {
-        true
-    }
+    fn allows_replica_operations(&self) -> bool;
 
     /// The connected nodes that are eligible to host queues, which may include this node.
     fn running_nodes(&self) -> Vec<NodeId>;
@@ -285,9 +283,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal>;
 
     /// The local status of each named journal assigned to this node.
-    fn journal_copies(&self) -> Vec<JournalCopy> {
-        Vec::new()
-    }
+    fn journal_copies(&self) -> Vec<JournalCopy>;
 
     /// Waits until [`AdminApi::state`] includes every change committed before this call.
     ///
@@ -320,9 +316,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     fn certificates(&self) -> Vec<ListenerCertificates>;
 
     /// The other nodes of the cluster, by name.
-    fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
-        Vec::new()
-    }
+    fn other_nodes(&self) -> Vec<RemoteNodeStatus>;
 
     /// Probes the voters of `queue`, or of all queues and the metadata group if it is `None`.
     /// Takes a few seconds if a voter lags or does not respond.

@@ -73,16 +73,6 @@ impl DedupTable {
     pub fn remove_earlier_boots(&mut self, sender: NodeBoot) {
         self.last.retain(|other, _| other.node != sender.node || other.boot >= sender.boot);
     }
-
-    /// Every sender with its last number, in order.
-    pub fn entries(&self) -> impl ExactSizeIterator<Item = (NodeBoot, u64)> + '_ {
-        self.last.iter().map(|(sender, last)| (*sender, *last))
-    }
-
-    /// Rebuilds a table from the output of [`Self::entries`].
-    pub fn restore(entries: impl IntoIterator<Item = (NodeBoot, u64)>) -> Self {
-        Self { last: entries.into_iter().collect() }
-    }
 }
 
 /// A sender's unacknowledged items, numbered from 1.
@@ -237,7 +227,6 @@ mod tests {
         );
         dedup.remove_earlier_boots(next);
         assert_eq!((dedup.last_applied(LOCAL), dedup.last_applied(next)), (0, 1));
-        assert_eq!(DedupTable::restore(dedup.entries()), dedup);
     }
 
     #[test]

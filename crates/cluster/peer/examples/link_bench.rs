@@ -16,7 +16,7 @@ use model::id::NodeId;
 use peer::handler::{DisconnectReason, Handler};
 use peer::identity::Identity;
 use peer::links::Links;
-use peer::options::{DEFAULT_MAX_QUEUE_BYTES, DEFAULT_SILENCE_TIMEOUT, Options};
+use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::responder::Responder;
 use peer::secret::Secret;
 use tokio::sync::Notify;
@@ -60,7 +60,7 @@ fn options(name: &str, id: u64) -> Options {
         secret: Secret::new(b"secret"),
         listen: ([127, 0, 0, 1], 0).into(),
         peers: Vec::new(),
-        silence_timeout: DEFAULT_SILENCE_TIMEOUT,
+        silence_timeout: Duration::from_secs(2),
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
         tls: None,
     }
@@ -133,11 +133,13 @@ async fn main() {
     let millions: u64 = std::env::args().nth(1).map_or(4, |text| text.parse().expect("a number"));
     let (counter_a, counter_b) = (Arc::new(Counter::default()), Arc::new(Counter::default()));
     let handler = Arc::clone(&counter_a) as Arc<dyn Handler>;
-    let a = Links::start(options("a", 1), handler).await.expect("start node a");
+    let a = Links::bind(options("a", 1)).await.expect("start node a");
+    a.serve(handler);
     let mut options = options("b", 2);
     options.peers.push(("a".into(), a.local_addr().to_string()));
     let handler = Arc::clone(&counter_b) as Arc<dyn Handler>;
-    let b = Links::start(options, handler).await.expect("start node b");
+    let b = Links::bind(options).await.expect("start node b");
+    b.serve(handler);
     counter_a.up.notified().await;
     counter_b.up.notified().await;
     for bytes in [16, 100, 1024, 16 * 1024] {

@@ -116,16 +116,6 @@ impl Links {
         };
     }
 
-    /// Calls [`bind`](Self::bind) and [`serve`](Self::serve).
-    pub async fn start(
-        options: Options,
-        handler: Arc<dyn Handler>,
-    ) -> Result<Arc<Self>, LinksError> {
-        let links = Self::bind(options).await?;
-        links.serve(handler);
-        Ok(links)
-    }
-
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }

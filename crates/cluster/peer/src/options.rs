@@ -8,8 +8,6 @@ use crate::identity::{Identity, MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES, MAX
 use crate::secret::Secret;
 use crate::tls::TlsFiles;
 
-/// The default of [`Options::silence_timeout`].
-pub const DEFAULT_SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shorter silence timeouts are clamped to this value.
 pub const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The default of [`Options::max_queue_bytes`].

@@ -33,6 +33,7 @@ impl EntryCacheBudget {
         if self.used_bytes.load(Ordering::Relaxed) > self.limit { 0 } else { GROUP_ALLOWANCE_BYTES }
     }
 
+    #[cfg(test)]
     pub(crate) fn used_bytes(&self) -> usize {
         self.used_bytes.load(Ordering::Relaxed)
     }

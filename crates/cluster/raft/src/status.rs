@@ -106,11 +106,6 @@ impl Host {
         let hibernations = self.shared.hibernation_count.load(Ordering::Relaxed);
         (self.shared.awake_groups.lock().len(), hibernations)
     }
-
-    /// Returns the total size of the log entries cached by all groups.
-    pub fn cached_bytes(&self) -> usize {
-        self.shared.storage.budget.used_bytes()
-    }
 }
 
 impl HostShared {

@@ -75,7 +75,6 @@ pub enum FrameError {
     TooLarge {
         /// First byte of the frame.
         kind: u8,
-        channel: u16,
         /// Length of the payload.
         size: u32,
         /// The longest payload that a peer should send: `frame_max - 8`.
@@ -85,7 +84,6 @@ pub enum FrameError {
     InvalidEndMarker {
         /// First byte of the frame.
         kind: u8,
-        channel: u16,
         /// The byte found instead.
         end: u8,
         /// The first bytes of the payload, at most 16.
@@ -97,7 +95,6 @@ pub enum FrameError {
     UnknownType {
         /// First byte of the frame.
         kind: u8,
-        channel: u16,
         /// The first bytes of the payload, at most 16.
         prefix: Vec<u8>,
         /// Whether `prefix` is the whole payload.
@@ -207,10 +204,10 @@ pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameE
     let Some(FrameHeader { kind, channel, size }) = parse_header(bytes) else { return Ok(None) };
     if frame_max != 0 && size > frame_max {
         let max = frame_max.saturating_sub(8);
-        return Err(FrameError::TooLarge { kind, channel, size, max });
+        return Err(FrameError::TooLarge { kind, size, max });
     }
     let Some(end) = usize::try_from(size).ok().and_then(|size| size.checked_add(HEADER_LEN)) else {
-        return Err(FrameError::TooLarge { kind, channel, size, max: frame_max });
+        return Err(FrameError::TooLarge { kind, size, max: frame_max });
     };
     let Some(&last) = bytes.get(end) else { return Ok(None) };
     let payload = &bytes[HEADER_LEN..end];
@@ -220,9 +217,9 @@ pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameE
             let prefix = payload[..payload.len().min(16)].to_vec();
             let is_complete = payload.len() <= 16;
             Err(if last == END {
-                FrameError::UnknownType { kind, channel, prefix, is_complete }
+                FrameError::UnknownType { kind, prefix, is_complete }
             } else {
-                FrameError::InvalidEndMarker { kind, channel, end: last, prefix, is_complete }
+                FrameError::InvalidEndMarker { kind, end: last, prefix, is_complete }
             })
         }
     }

@@ -348,19 +348,19 @@ impl Protocol for Session {
 
 /// Error 505, for a frame that is not allowed in this state or on this channel.
 fn unexpected_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> MethodFailure {
-    let text = describe_frame(kind, channel, payload);
+    let text = describe_frame(kind, payload);
     let text = text.strip_suffix(": unknown_frame").unwrap_or(&text);
     MethodFailure { channel, ids: (0, 0), error: Error::new(code::UNEXPECTED_FRAME, text) }
 }
 
 /// Error 501 with RabbitMQ's text, for a frame that is too short for its type.
 fn unknown_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> MethodFailure {
-    let text = describe_frame(kind, channel, payload);
+    let text = describe_frame(kind, payload);
     MethodFailure { channel, ids: (0, 0), error: Error::new(code::FRAME_ERROR, text) }
 }
 
-fn describe_frame(kind: FrameKind, channel: ChannelId, payload: &[u8]) -> String {
+fn describe_frame(kind: FrameKind, payload: &[u8]) -> String {
     let prefix = payload[..payload.len().min(16)].to_vec();
     let is_complete = payload.len() <= 16;
-    FrameError::UnknownType { kind: kind as u8, channel, prefix, is_complete }.to_string()
+    FrameError::UnknownType { kind: kind as u8, prefix, is_complete }.to_string()
 }

@@ -30,9 +30,7 @@ pub trait ClientSession: Send {
     ///
     /// # Errors
     /// Fails if the client should use another node or try again. Its login would then fail alike.
-    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    fn admit(&mut self) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Publishes a message. May be buffered until [`ClientSession::end_of_batch`].
     ///
@@ -42,32 +40,22 @@ pub trait ClientSession: Send {
     fn publish(&mut self, publish: Publish) -> Result<(), Error>;
 
     /// Whether the operator limits the storage of the connection's virtual host.
-    fn has_storage_limit(&self) -> bool {
-        false
-    }
+    fn has_storage_limit(&self) -> bool;
 
     /// Whether an external service authorises the requests.
-    fn has_remote_permissions(&self) -> bool {
-        false
-    }
+    fn has_remote_permissions(&self) -> bool;
 
     /// If `false`, the next publish needs [`ClientSession::hold`] and
     /// [`ClientSession::authorize_and_publish`].
-    fn can_publish_at_once(&mut self) -> bool {
-        !self.has_remote_permissions()
-    }
+    fn can_publish_at_once(&mut self) -> bool;
 
     /// Whether `publish` must wait. Its connection is blocked meanwhile, as during an alarm.
-    fn hold(&mut self, _publish: &Publish) -> Option<Hold> {
-        None
-    }
+    fn hold(&mut self, publish: &Publish) -> Option<Hold>;
 
     /// Like [`ClientSession::publish`], after waiting for current metadata, asking an external service for
     /// permission, or creating the store for a retained message. The connection neither reads nor writes
     /// meanwhile, which preserves the order of its requests.
-    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(std::future::ready(self.publish(publish)))
-    }
+    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>>;
 
     /// Performs a request that has a reply ([`Request::expects_reply`]), after all earlier
     /// requests. The connection handles neither input nor events meanwhile, but sends its

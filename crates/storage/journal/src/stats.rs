@@ -48,8 +48,6 @@ pub struct Stats {
     pub read_us: u64,
     /// Records relocated by compaction.
     pub relocated_records: u64,
-    /// Bytes relocated by compaction.
-    pub relocated_bytes: u64,
     /// Times that the tombstones for a segment were rewritten so that other segments could be
     /// freed.
     pub tombstone_rewrites: u64,

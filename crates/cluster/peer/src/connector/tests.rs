@@ -42,7 +42,9 @@ async fn start(name: &str) -> Arc<Links> {
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
         tls: None,
     };
-    Links::start(options, Arc::new(IgnoreEvents)).await.unwrap()
+    let links = Links::bind(options).await.unwrap();
+    links.serve(Arc::new(IgnoreEvents));
+    links
 }
 
 async fn wait_for_peer(links: &Links, condition: impl Fn(&PeerState) -> bool) -> PeerState {

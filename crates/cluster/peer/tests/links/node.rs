@@ -188,7 +188,8 @@ impl OptionsExt for Options {
 
     async fn start(self) -> Node {
         let handler = Arc::new(RecordingHandler::default());
-        let links = Links::start(self, Arc::clone(&handler) as Arc<dyn Handler>).await.unwrap();
+        let links = Links::bind(self).await.unwrap();
+        links.serve(Arc::clone(&handler) as Arc<dyn Handler>);
         Node { links, handler }
     }
 }

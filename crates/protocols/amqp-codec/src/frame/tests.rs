@@ -68,7 +68,7 @@ fn payloads_up_to_frame_max_are_accepted() {
     let bytes = encode_frames(&[(FrameKind::Body, 1, vec![7; 4097])]);
     assert!(matches!(
         decode_all(&bytes, 4096).1,
-        Some(FrameError::TooLarge { channel: 1, size: 4097, max: 4088, .. })
+        Some(FrameError::TooLarge { size: 4097, max: 4088, .. })
     ));
     assert!(matches!(decode_all(&bytes, 0), (frames, None, 0) if frames.len() == 1));
 }

@@ -572,7 +572,7 @@ impl Writer {
         step: &mut StepOutput,
     ) -> io::Result<()> {
         let (mut updates, mut recent) = (Vec::new(), RecentUpdates::new());
-        let (mut records, mut bytes) = (0, 0);
+        let mut records = 0;
         for relocation in &batch.relocations {
             let needed = space_for_relocation(relocation);
             if (needed.0 + needed.1) as u64 > self.options.segment_bytes / 2
@@ -597,7 +597,6 @@ impl Writer {
                 break;
             }
             records += relocation.records.len() as u64;
-            bytes += needed.0 as u64;
             self.encode_relocation(relocation, batch, &mut recent, &mut updates);
         }
         self.flush_and_update_index(now, &mut updates)?;
@@ -608,9 +607,7 @@ impl Writer {
         }
         // Sync promptly, because the source segment cannot be freed until the copies are durable.
         self.urgent = true;
-        let mut stats = self.stats.lock();
-        stats.relocated_records += records;
-        stats.relocated_bytes += bytes;
+        self.stats.lock().relocated_records += records;
         Ok(())
     }
 
