@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use admin_api::body::journals::CopyRequest;
 use journal::disk::real::RealDisk;
-use journal::disk::{Disk as _, LockResult};
+use journal::disk::{Disk as _, LockResult, if_exists};
 use journal::{atomic_file, audit, data_dir};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
@@ -275,11 +275,8 @@ fn load_copy(name: &str, uid: JournalUid, dir: PathBuf) -> Result<JournalCopy> {
             inspection.report.records == 0
         } else {
             // The journal is missing or unreadable.
-            match RealDisk.list(&dir.join(DATA_DIR)) {
-                Ok(files) => files.is_empty(),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => true,
-                Err(error) => return Err(to_error(error)),
-            }
+            let files = if_exists(RealDisk.list(&dir.join(DATA_DIR))).map_err(to_error)?;
+            files.is_none_or(|files| files.is_empty())
         };
     Ok(JournalCopy { name: name.to_owned(), uid, dir, record, lock_pid, is_empty })
 }

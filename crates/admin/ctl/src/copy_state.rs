@@ -4,6 +4,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use journal::atomic_file;
+use journal::disk::if_exists;
 use journal::disk::real::RealDisk;
 use journal_activation::file::decode_any;
 use journal_activation::sequence::ActivationSequence;
@@ -68,13 +69,10 @@ fn read_state(dir: &Path) -> Result<Value> {
 }
 
 fn list_dir(dir: &Path) -> Result<Vec<String>> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(CommandError::io(dir, &error)),
-    };
+    let entries =
+        if_exists(std::fs::read_dir(dir)).map_err(|error| CommandError::io(dir, &error))?;
     let mut names = Vec::new();
-    for entry in entries {
+    for entry in entries.into_iter().flatten() {
         let name = entry.map_err(|error| CommandError::io(dir, &error))?.file_name();
         names.extend(name.into_string());
     }

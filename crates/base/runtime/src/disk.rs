@@ -86,6 +86,15 @@ pub trait File: Send + Sync + fmt::Debug {
     fn sync(&self) -> io::Result<()>;
 }
 
+/// Turns the error [`io::ErrorKind::NotFound`] into `None`, for a file or directory that may be
+/// missing.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Whether a file could not be opened because the process or the system has no descriptor left.
 /// Nothing was written, so the operation can be retried.
 pub fn is_out_of_descriptors(error: &io::Error) -> bool {

@@ -47,11 +47,7 @@ pub struct AbandonedJournal {
 /// Lists all journal directories in `data_dir`, abandoned or not. Blocks.
 pub fn list_dirs(data_dir: &Path) -> io::Result<Vec<AbandonedJournal>> {
     let journals = data_dir.join("journals");
-    let names = match disk::current().list(&journals) {
-        Ok(names) => names,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
+    let names = disk::if_exists(disk::current().list(&journals))?.unwrap_or_default();
     let mut dirs = Vec::new();
     for dir in names {
         let Some((name, uid)) = dir.rsplit_once('-').filter(|(_, uid)| uid.len() == 32) else {

@@ -15,7 +15,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use journal::disk::{LockGuard, LockResult};
+use journal::disk::{LockGuard, LockResult, if_exists};
 use journal::error::OpenError;
 use journal::read_only::ReadOnlyJournal;
 use journal::{atomic_file, audit};
@@ -103,13 +103,10 @@ impl FsJournalDir {
 
     /// Returns whether the copy contains no records.
     fn is_empty(&self) -> io::Result<bool> {
-        match disk::current().list(&self.data_path()) {
-            Ok(names) if names.is_empty() => Ok(true),
-            Ok(_) => Ok(journal::inspect::inspect(&*disk::current(), &self.data_path(), false)
-                .is_ok_and(|inspection| inspection.report.records == 0)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-            Err(error) => Err(error),
-        }
+        let names = if_exists(disk::current().list(&self.data_path()))?.unwrap_or_default();
+        Ok(names.is_empty()
+            || journal::inspect::inspect(&*disk::current(), &self.data_path(), false)
+                .is_ok_and(|inspection| inspection.report.records == 0))
     }
 
     /// Returns the content of the state file and its description for the audit log.
@@ -172,11 +169,7 @@ impl FsJournalDir {
     /// Returns the number and path of each saved copy, oldest first.
     fn list_saved(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let saved = self.path.join("saved");
-        let names = match disk::current().list(&saved) {
-            Ok(names) => names,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
+        let names = if_exists(disk::current().list(&saved))?.unwrap_or_default();
         let mut copies = Vec::new();
         for name in names {
             let number = name.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
@@ -273,10 +266,7 @@ impl JournalDir for FsJournalDir {
             tracing::warn!(dir = %data.display(), "disk space is short; removing the stale copy");
             // Remove the state files first, so that they never vouch for missing data.
             for file in [STATE_FILE, PREVIOUS_STATE_FILE].map(|name| self.path.join(name)) {
-                match disk.remove(&file) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                    _ => {}
-                }
+                if_exists(disk.remove(&file))?;
             }
             disk.sync_dir(&self.path)?;
             disk.remove_dir(&data)?;
@@ -412,11 +402,7 @@ pub(crate) fn position_file(data: &Path) -> Option<PathBuf> {
 
 /// Returns the total size in bytes of the files in `dir`, or 0 if it does not exist.
 fn dir_size(dir: &Path) -> io::Result<u64> {
-    let entries = match disk::current().list(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        Err(error) => return Err(error),
-    };
+    let entries = if_exists(disk::current().list(dir))?.unwrap_or_default();
     let mut bytes = 0;
     for entry in entries {
         bytes += disk::current().open(&dir.join(entry), disk::Access::Read)?.length()?;

@@ -19,7 +19,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::disk::{Access, Disk, File};
+use crate::disk::{Access, Disk, File, if_exists};
 use crate::recovery::LOCK_FILE;
 use crate::segment_worker::is_disk_full;
 
@@ -37,17 +37,11 @@ const SECTOR_BYTES: u64 = 512;
 /// Returns any I/O error. The state of the file is then unknown, and it must not be treated as
 /// absent.
 pub fn open(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
-    match disk.remove(&temp_path(dir, name)) {
-        Ok(()) => disk.sync_dir(dir)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+    if if_exists(disk.remove(&temp_path(dir, name)))?.is_some() {
+        disk.sync_dir(dir)?;
     }
     let path = dir.join(name);
-    let file = match disk.open(&path, Access::Write) {
-        Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    let Some(file) = if_exists(disk.open(&path, Access::Write))? else { return Ok(None) };
     let bytes = read(&*file, &path)?;
     file.sync()?;
     disk.sync_dir(dir)?;
@@ -57,11 +51,8 @@ pub fn open(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
 /// Reads the file without writing or syncing, for tools that run alongside the owning process.
 pub fn peek(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let path = dir.join(name);
-    match disk.open(&path, Access::Read) {
-        Ok(file) => read(&*file, &path).map(Some),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Some(file) = if_exists(disk.open(&path, Access::Read))? else { return Ok(None) };
+    read(&*file, &path).map(Some)
 }
 
 /// Durably replaces or creates the file. Blocks on disk I/O. Calls for the same file must not

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Access, Disk, File};
+use crate::disk::{Access, Disk, File, if_exists};
 use crate::format::{Identity, checksum, u32_at};
 use crate::index::{MAX_SLOT, Slot};
 use crate::position::Position;
@@ -98,9 +98,8 @@ struct ManifestFile {
 impl Manifest {
     /// Returns `None` if the file is missing, truncated, unreadable or without a valid journal ID.
     pub(crate) fn open(disk: &dyn Disk, dir: &Path, access: Access) -> io::Result<Option<Self>> {
-        let file = match disk.open(&dir.join(IDENTITY_FILE), access) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
+        let Some(file) = if_exists(disk.open(&dir.join(IDENTITY_FILE), access))? else {
+            return Ok(None);
         };
         let mut image = vec![0; file.length()?.min(offset(MAX_SLOT + 1) as u64) as usize];
         let reader = TolerantReader::new(&*file);

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Access, Disk, File, is_out_of_descriptors};
+use crate::disk::{Access, Disk, File, if_exists, is_out_of_descriptors};
 use crate::format::{u32_at, u64_at};
 use crate::segment_worker::is_disk_full;
 
@@ -181,10 +181,7 @@ fn create(disk: &dyn Disk, path: &Path) -> io::Result<Arc<dyn File>> {
 
 /// Returns the position that the file `path` records for the journal `uid`.
 pub(crate) fn read(disk: &dyn Disk, path: &Path, uid: u64) -> io::Result<Option<Position>> {
-    let file = match disk.open(path, Access::Read) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        opened => opened?,
-    };
+    let Some(file) = if_exists(disk.open(path, Access::Read))? else { return Ok(None) };
     let mut bytes = [0; FILE_LEN];
     TolerantReader::new(&*file).read_at(&mut bytes, 0)?;
     let position = Position { generation: u64_at(&bytes, 8), bytes: u32_at(&bytes, 16) };

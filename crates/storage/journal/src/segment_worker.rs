@@ -15,7 +15,7 @@ use std::time::Duration;
 use model::id::KeyspaceId;
 use parking_lot::Mutex;
 
-use crate::disk::{Access, Disk, File, is_out_of_descriptors};
+use crate::disk::{Access, Disk, File, if_exists, is_out_of_descriptors};
 use crate::error::ReadError;
 use crate::format::{self, REF_PREFIX_LEN, SECOND_HEADER_OFFSET, SegmentHeader, is_intact};
 use crate::index::{Index, Slot};
@@ -269,10 +269,7 @@ impl SegmentWorker {
     }
 
     fn remove(&self, slot: Slot) -> io::Result<()> {
-        match self.disk.remove(&self.path(slot)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+        if_exists(self.disk.remove(&self.path(slot))).map(drop)
     }
 
     fn prepare(&self, slot: Slot, bytes: u64) -> io::Result<JobResult> {
@@ -295,10 +292,7 @@ impl SegmentWorker {
             },
             Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {
                 // Free the space used by the partial file.
-                match self.disk.remove(&temp_path) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                    _ => Ok(JobResult::PrepareFailed { slot }),
-                }
+                if_exists(self.disk.remove(&temp_path)).map(|_| JobResult::PrepareFailed { slot })
             }
             Err(error) => Err(error),
         }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::{Access, Disk, File, LockGuard, LockResult};
+use crate::disk::{Access, Disk, File, LockGuard, LockResult, if_exists};
 
 /// The host file system.
 #[derive(Debug, Clone, Copy, Default)]
@@ -97,11 +97,7 @@ impl Disk for RealDisk {
     }
 
     fn lock_holder(&self, path: &Path) -> io::Result<Option<u32>> {
-        let mut file = match fs::File::open(path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let Some(mut file) = if_exists(fs::File::open(path))? else { return Ok(None) };
         match file.try_lock_shared() {
             Ok(()) => Ok(None),
             Err(fs::TryLockError::WouldBlock) => Ok(Some(read_pid(&mut file))),

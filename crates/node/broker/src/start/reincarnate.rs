@@ -83,11 +83,8 @@ pub(crate) fn reincarnate(
     // with an identity but no journal does not vote.
     for subdir in ["journal", "metadata"] {
         let path = directory.join(subdir);
-        match runtime::disk::current().remove_dir(&path) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),
-        }
+        runtime::disk::if_exists(runtime::disk::current().remove_dir(&path))
+            .map_err(|error| StartError(format!("{}: {error}", path.display())))?;
     }
     let node = identity::regenerate(directory)?;
     let previous = previous.local.node;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::disk::tolerant::TolerantReader;
-use crate::disk::{Access, Disk, File, LockGuard, LockResult};
+use crate::disk::{Access, Disk, File, LockGuard, LockResult, if_exists};
 use crate::error::OpenError;
 use crate::format::{
     BLOCK_LEN, BlockError, Entry, Identity, RecordFields, SegmentHeader, TRAILER_SPACE, Trailer,
@@ -156,10 +156,8 @@ impl Directory<'_> {
         };
         for name in names.iter().filter(|name| has_extension(name, "new")) {
             // Temporary file left by a crash. It may have disappeared since the listing.
-            match self.disk.remove(&self.dir.join(name)) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed.map_err(self.io_error(format!("removing {name}")))?,
-            }
+            if_exists(self.disk.remove(&self.dir.join(name)))
+                .map_err(self.io_error(format!("removing {name}")))?;
         }
         // The previous process may have crashed before syncing the directory. A power loss could
         // then remove files that this process has written to.
@@ -207,11 +205,8 @@ impl Directory<'_> {
     /// if there is neither.
     pub(crate) fn read_identity(&self) -> Result<Option<u64>, OpenError> {
         let read_error = self.io_error(format!("reading {IDENTITY_FILE}"));
-        let file = match self.disk.open(&self.dir.join(IDENTITY_FILE), Access::Read) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.segment_uid(),
-            Err(error) => return Err(read_error(error)),
-        };
+        let file = if_exists(self.disk.open(&self.dir.join(IDENTITY_FILE), Access::Read));
+        let Some(file) = file.map_err(&read_error)? else { return self.segment_uid() };
         let mut block = [0; BLOCK_LEN];
         let read = TolerantReader::new(&*file).read_at(&mut block, 0).map_err(&read_error)?;
         match Identity::decode(&block[..read]) {
