@@ -547,14 +547,16 @@ mod tests {
     #[derive(Debug)]
     struct IdleStore;
 
-    impl JournalStore for IdleStore {
+    impl JournalHandle for IdleStore {
         fn submit(&self, _: Vec<Op>) -> Lsn {
             Lsn(7)
         }
 
-        fn request_sync(&self) {}
-
         fn read(&self, _: KeyspaceId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+    }
+
+    impl JournalStore for IdleStore {
+        fn request_sync(&self) {}
 
         fn close(self: Box<Self>) -> io::Result<()> {
             Ok(())
@@ -568,12 +570,10 @@ mod tests {
         damaged: Option<Seq>,
     }
 
-    impl JournalStore for StubStore {
+    impl JournalHandle for StubStore {
         fn submit(&self, _: Vec<Op>) -> Lsn {
             Lsn(7)
         }
-
-        fn request_sync(&self) {}
 
         fn read(&self, _: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
             for seq in seqs {
@@ -584,6 +584,10 @@ mod tests {
                 });
             }
         }
+    }
+
+    impl JournalStore for StubStore {
+        fn request_sync(&self) {}
 
         fn close(self: Box<Self>) -> io::Result<()> {
             Ok(())

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use journal::op::{Listing, Lsn, Op};
 use journal::stats::Stats;
@@ -85,13 +86,9 @@ impl Drop for RegisteredJournal {
     }
 }
 
-impl JournalStore for RegisteredJournal {
+impl JournalHandle for RegisteredJournal {
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         Journal::submit(&self.journal, ops)
-    }
-
-    fn request_sync(&self) {
-        Journal::request_sync(&self.journal);
     }
 
     fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
@@ -104,6 +101,12 @@ impl JournalStore for RegisteredJournal {
 
     fn check_files(&self) -> io::Result<()> {
         self.journal.check_files()
+    }
+}
+
+impl JournalStore for RegisteredJournal {
+    fn request_sync(&self) {
+        Journal::request_sync(&self.journal);
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

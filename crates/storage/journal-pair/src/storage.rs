@@ -2,21 +2,18 @@
 
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use journal::error::{OpenError, ReadError};
+use journal::error::OpenError;
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
-use journal::op::{Listing, Lsn, Op};
 use journal::read_only::ReadOnlyJournal;
 use journal::recovery::Recovery;
 use journal_activation::copy_state::StateRecord;
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
 use journal_activation::status::SavedCopy;
-use model::id::{KeyspaceId, Seq};
 
 use crate::active::PairContext;
 use crate::dir::DirContents;
@@ -127,50 +124,18 @@ impl OpenFailure {
 /// A newly opened journal with its recovered records and listener.
 pub type OpenedJournal = (Box<dyn JournalStore>, Recovery, Arc<JournalListener>);
 
-/// The operations of [`Journal`] that a pair uses.
-pub trait JournalStore: fmt::Debug + Send + Sync + 'static {
-    /// Submits operations in order. Never blocks.
-    fn submit(&self, ops: Vec<Op>) -> Lsn;
-
+/// The operations of [`Journal`] that a pair needs beyond those of a [`JournalHandle`].
+pub trait JournalStore: JournalHandle + fmt::Debug {
     /// Requests an immediate sync of everything submitted so far.
     fn request_sync(&self);
-
-    /// Reads payloads. Blocks.
-    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
-
-    /// Lists records with their metadata. Blocks.
-    fn list(&self, _keyspace: KeyspaceId, _seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
-        Err(ErrorKind::Unsupported.into())
-    }
-
-    /// See [`Journal::check_files`]. Blocks.
-    fn check_files(&self) -> io::Result<()> {
-        Ok(())
-    }
 
     /// Syncs and closes the journal. Blocks.
     fn close(self: Box<Self>) -> io::Result<()>;
 }
 
 impl JournalStore for Journal {
-    fn submit(&self, ops: Vec<Op>) -> Lsn {
-        Journal::submit(self, ops)
-    }
-
     fn request_sync(&self) {
         Journal::request_sync(self);
-    }
-
-    fn read(&self, keyspace: KeyspaceId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-        Journal::read(self, keyspace, seqs, out);
-    }
-
-    fn list(&self, keyspace: KeyspaceId, seqs: &RangeInclusive<Seq>) -> io::Result<Listing> {
-        Journal::list(self, keyspace, seqs)
-    }
-
-    fn check_files(&self) -> io::Result<()> {
-        Journal::check_files(self)
     }
 
     fn close(self: Box<Self>) -> io::Result<()> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::op::{Lsn, Op};
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::lease::Lease;
@@ -165,14 +166,16 @@ struct SteppedStore {
     resume: Arc<Mutex<mpsc::Receiver<()>>>,
 }
 
-impl JournalStore for SteppedStore {
+impl JournalHandle for SteppedStore {
     fn submit(&self, _: Vec<Op>) -> Lsn {
         Lsn(0)
     }
 
-    fn request_sync(&self) {}
-
     fn read(&self, _: KeyspaceId, _: &[Seq], _: &mut Vec<Result<Bytes, ReadError>>) {}
+}
+
+impl JournalStore for SteppedStore {
+    fn request_sync(&self) {}
 
     fn close(self: Box<Self>) -> io::Result<()> {
         self.steps.send(Step::Close).unwrap();
