@@ -14,7 +14,7 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER};
 use admin_api::shared_subscriptions::is_transient_group;
@@ -23,6 +23,7 @@ use metadata::objects::queue::Queue;
 use metadata::state::State;
 use metadata::store::dump;
 use model::cursor::SeqRange;
+use runtime::clock::system_time_ms;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
@@ -140,7 +141,7 @@ fn copy_queue(
             write(Kind::Offsets, &offsets)?;
         }
         if let Some(next_offset) = fetch(cx, "/next-offset")? {
-            write(Kind::Time, now_ms().to_string().as_bytes())?;
+            write(Kind::Time, system_time_ms().to_string().as_bytes())?;
             write(Kind::NextOffset, &next_offset)?;
         }
     }
@@ -164,7 +165,7 @@ fn copy_queue(
         page.messages.retain(|entry| entry.durable);
         if !page.messages.is_empty() {
             if queue.is_internal() {
-                write(Kind::Time, now_ms().to_string().as_bytes())?;
+                write(Kind::Time, system_time_ms().to_string().as_bytes())?;
             }
             write(Kind::Page, &page.encode())?;
         }
@@ -176,11 +177,6 @@ fn copy_queue(
 /// Whether a backup contains `queue`.
 fn is_saved(state: &State, queue: &Queue) -> bool {
     queue.durable && !is_transient_group(state, queue)
-}
-
-fn now_ms() -> u64 {
-    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Returns the current metadata, both encoded and decoded.

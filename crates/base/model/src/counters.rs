@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::discards::DiscardCounters;
 use crate::id::QueueId;
+use crate::is_zero;
 use crate::latency::LatencyHistogram;
 
 /// Message counters of a channel, queue, virtual host or node.
@@ -276,9 +277,4 @@ pub struct JournalStats {
     pub scrub_passes: u64,
     /// Files that the scrub found corrupt, truncated or deleted.
     pub damaged_files: u64,
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }

@@ -33,3 +33,8 @@ impl From<bytes::TryGetError> for DecodeError {
         Self("unexpected end of input")
     }
 }
+
+/// The predicate for `#[serde(skip_serializing_if)]` on a number that is usually zero.
+pub fn is_zero(number: &u64) -> bool {
+    *number == 0
+}

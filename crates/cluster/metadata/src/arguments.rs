@@ -118,7 +118,8 @@ fn as_float(value: &AMQPValue) -> Option<f64> {
     }
 }
 
-pub(crate) fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
+/// Returns the bytes of a string or byte array.
+pub fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
     match value {
         AMQPValue::ShortString(text) => Some(text.as_str().as_bytes()),
         AMQPValue::LongString(text) => Some(text.as_bytes()),

@@ -11,8 +11,3 @@ pub(crate) fn no_node() -> NodeId {
 pub(crate) fn is_no_node(id: &NodeId) -> bool {
     id.0 == 0
 }
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-pub(crate) fn is_zero(number: &u64) -> bool {
-    *number == 0
-}

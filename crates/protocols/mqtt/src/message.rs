@@ -14,13 +14,11 @@ use bytes::BufMut;
 use client_api::request::{Publish, PublishOptions};
 use connection_driver::protocol::{CHANNEL, Core};
 use model::message::Message;
-use model::mqtt;
+use model::{mqtt, varint};
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{DisconnectReasonCode as Reason, PublishProperties, QoS};
 
-use crate::packet::{
-    self, Failure, PUBLISH, Version, property, put_length, put_string, take_string,
-};
+use crate::packet::{self, Failure, PUBLISH, Version, property, put_string, take_string};
 
 const QOS: &str = "x-mqtt-qos";
 const RETAIN: &str = "x-mqtt-retain";
@@ -219,11 +217,11 @@ impl<'a> Outgoing<'a> {
         let length = 2 + topic.len() + packet_id.map_or(0, |_| 2) + properties_len + body_len;
         let qos = packet_id.map_or(0, |(_, qos)| qos.value());
         out.push(PUBLISH << 4 | u8::from(dup) << 3 | qos << 1 | u8::from(retain));
-        put_length(out, length);
+        varint::put(out, length as u64);
         put_string(out, topic.as_bytes());
         out.extend(packet_id.iter().flat_map(|(id, _)| id.get().to_be_bytes()));
         if version == Version::V5 {
-            put_length(out, properties.len());
+            varint::put(out, properties.len() as u64);
             out.extend_from_slice(&properties);
         }
         (length <= packet::MAX_LENGTH).then_some(out.len() + body_len)
@@ -233,7 +231,7 @@ impl<'a> Outgoing<'a> {
         let stored = &self.properties;
         for id in subscription_ids {
             out.push(property::SUBSCRIPTION_ID);
-            put_length(out, id.get() as usize);
+            varint::put(out, id.get().into());
         }
         if let Some(seconds) = self.remaining_secs(now_ms) {
             out.push(property::MESSAGE_EXPIRY);
@@ -296,7 +294,7 @@ impl<'a> Outgoing<'a> {
     }
 }
 
-/// The number of bytes that [`put_length`] writes.
+/// The number of bytes that [`varint::put`] writes.
 fn length_len(length: usize) -> usize {
     1 + length.max(1).ilog2() as usize / 7
 }

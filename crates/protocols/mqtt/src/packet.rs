@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use bytes::{Buf, BufMut, BytesMut};
 use client_api::request::Error;
 use model::refusal::{RefusalKind, code};
+use model::varint;
 use rmqtt_codec::error::DecodeError;
 use rmqtt_codec::v3;
 use rmqtt_codec::v5::{self, ConnectAckReason, DisconnectReasonCode as Reason, Packet, QoS};
@@ -135,14 +136,6 @@ fn take_length(bytes: &mut &[u8]) -> Option<usize> {
     None
 }
 
-pub(crate) fn put_length(out: &mut Vec<u8>, mut length: usize) {
-    while length >= 0x80 {
-        out.push(length.to_le_bytes()[0] | 0x80);
-        length >>= 7;
-    }
-    out.push(length.to_le_bytes()[0]);
-}
-
 pub(crate) fn take_string<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = bytes.try_get_u16().ok()?;
     bytes.split_off(..usize::from(length))
@@ -246,7 +239,7 @@ fn decode_connect(
     }
     // The library ignores bytes after the last field, in which case a shorter packet is valid too.
     let mut shorter = vec![packet[0]];
-    put_length(&mut shorter, header.len - header.body_start - 1);
+    varint::put(&mut shorter, (header.len - header.body_start - 1) as u64);
     shorter.extend_from_slice(&packet[header.body_start..header.len - 1]);
     if decode_unchecked(version, &mut shorter[..].into()).is_ok() {
         return Err(Failure::malformed("CONNECT has bytes after its last field"));

@@ -1,31 +1,20 @@
 //! Decoding errors.
 
-use std::fmt;
-
 /// An error decoding a snapshot or message metadata.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input has the wrong length or trailing bytes.
+    #[error("invalid length or trailing data ({0} bytes)")]
     Length(usize),
     /// The format version is not supported.
+    #[error("unsupported format version {0}")]
     Version(u8),
     /// Unknown or conflicting flags are set.
+    #[error("invalid flags {0:#04x}")]
     Flags(u8),
+    #[error("unexpected end of input")]
     Truncated,
     /// A value is out of range or inconsistent with the rest of the input.
+    #[error("{0}")]
     Value(&'static str),
 }
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Length(length) => write!(f, "invalid length or trailing data ({length} bytes)"),
-            Self::Version(version) => write!(f, "unsupported format version {version}"),
-            Self::Flags(flags) => write!(f, "invalid flags {flags:#04x}"),
-            Self::Truncated => write!(f, "unexpected end of input"),
-            Self::Value(reason) => write!(f, "{reason}"),
-        }
-    }
-}
-
-impl std::error::Error for DecodeError {}

@@ -104,7 +104,7 @@ fn parse_start(value: &AMQPValue) -> Option<Start> {
     if let AMQPValue::Timestamp(seconds) = value {
         return Some(Start::Time(Timestamp(seconds.saturating_mul(1000))));
     }
-    match as_bytes(value) {
+    match arguments::as_bytes(value) {
         Some(b"first") => Some(Start::First),
         Some(b"last") => Some(Start::Last),
         Some(b"next") => Some(Start::Next),
@@ -118,22 +118,13 @@ fn parse_start(value: &AMQPValue) -> Option<Start> {
 /// Like RabbitMQ, ignores values that are not strings but refuses an array without any string.
 fn parse_filter_values(value: &AMQPValue) -> Option<BTreeSet<Vec<u8>>> {
     let strings = |values: &[AMQPValue]| -> BTreeSet<_> {
-        values.iter().filter_map(as_bytes).map(<[u8]>::to_vec).collect()
+        values.iter().filter_map(arguments::as_bytes).map(<[u8]>::to_vec).collect()
     };
     match value {
         AMQPValue::FieldArray(array) => {
             Some(strings(array.as_slice())).filter(|set| !set.is_empty())
         }
         single => Some(strings(std::slice::from_ref(single))),
-    }
-}
-
-fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
-    match value {
-        AMQPValue::LongString(text) => Some(text.as_bytes()),
-        AMQPValue::ByteArray(bytes) => Some(bytes.as_slice()),
-        AMQPValue::ShortString(text) => Some(text.as_str().as_bytes()),
-        _ => None,
     }
 }
 

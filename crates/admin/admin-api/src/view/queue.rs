@@ -1,10 +1,11 @@
 //! Queue statistics.
 
 use model::counters::MessageCounters;
+use model::is_zero;
 use model::stream::StreamStats;
 use serde::{Deserialize, Serialize};
 
-use super::report::{QueueSum, is_zero};
+use super::report::QueueSum;
 
 /// The runtime statistics of a queue, without metadata such as its name, arguments and policy.
 ///

@@ -51,7 +51,7 @@ pub struct NodeReport {
 pub struct QueueReport {
     pub id: QueueId,
     /// The leader's Raft term; 0 for a classic queue.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "model::is_zero")]
     pub term: u64,
     pub stats: QueueStats,
     /// Empty for a classic queue.
@@ -164,9 +164,4 @@ impl NodeReport {
             node: None,
         }
     }
-}
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
-pub(crate) fn is_zero(number: &u64) -> bool {
-    *number == 0
 }

@@ -17,6 +17,7 @@ use metadata::state::State;
 use metadata::store::dump;
 use model::settings::Overflow;
 use model::time::Millis;
+use runtime::clock::system_time_ms;
 use serde_json::Value;
 use stream_core::log::restored_len;
 use ureq::http::Method;
@@ -26,7 +27,7 @@ use super::offsets::StreamEnd;
 use super::plan::Plan;
 use super::routes::find_targets;
 use super::{
-    Progress, Totals, decode_page, describe, fetch_definitions, is_saved, now_ms, offsets, request,
+    Progress, Totals, decode_page, describe, fetch_definitions, is_saved, offsets, request,
 };
 use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};
@@ -252,7 +253,7 @@ impl Backup {
                 read_at_ms = Some(parse_number(&payload)?);
             } else if kind == Kind::Page {
                 let mut page = decode_page(payload)?;
-                let age_ms = read_at_ms.map_or(0, |time| now_ms().saturating_sub(time));
+                let age_ms = read_at_ms.map_or(0, |time| system_time_ms().saturating_sub(time));
                 for entry in &mut page.messages {
                     entry.ttl = entry.ttl.map(|ttl| Millis(ttl.0.saturating_sub(age_ms)));
                 }
@@ -298,7 +299,7 @@ fn warn_if_stream_loses(definitions: &State, saved: &SavedQueue) -> bool {
              {messages} messages"
         );
     }
-    let is_from_future = saved.end.read_at_ms > Some(now_ms() + MAX_CLOCK_SKEW_MS);
+    let is_from_future = saved.end.read_at_ms > Some(system_time_ms() + MAX_CLOCK_SKEW_MS);
     if is_from_future {
         eprintln!(
             "Warning: this machine's clock is earlier than the backup of {stream}, so consumers \
@@ -436,7 +437,7 @@ impl Restore {
             })?;
             let saved = &backup.queues[index];
             if !queue.kind.capabilities().destructive_reads {
-                let offset = saved.end.unused_offset(now_ms());
+                let offset = saved.end.unused_offset(system_time_ms());
                 send(cx, "/next-offset", offset.to_string().as_bytes())?;
             }
             for body in &saved.offsets {
@@ -445,7 +446,7 @@ impl Restore {
         }
         if backup.queues.iter().any(|saved| !saved.queue.kind.capabilities().destructive_reads) {
             // Another restore in the same second would choose the same offsets.
-            thread::sleep(Duration::from_millis(1000 - now_ms() % 1000));
+            thread::sleep(Duration::from_millis(1000 - system_time_ms() % 1000));
         }
         self.check_queues(cx, backup, &created)?;
         // A shortfall does not stop the restore, because a repetition could have the same result.

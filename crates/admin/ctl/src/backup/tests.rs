@@ -16,6 +16,7 @@ use model::message::Message;
 use model::time::Millis;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use runtime::clock::system_time_ms;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -23,7 +24,7 @@ use super::file::{Kind, Writer};
 use super::plan::Plan;
 use super::restore::{self, Backup};
 use super::routes::{find_targets, sort_queues};
-use super::{now_ms, strategies};
+use super::strategies;
 use crate::cli::{self, Arguments, BackupCommand};
 use crate::client::Client;
 use crate::exit::Exit;
@@ -429,7 +430,7 @@ fn backup_without_an_unavailable_queue_is_reported_as_incomplete() {
 #[test]
 fn delayed_messages_keep_their_due_time() {
     const HOUR: u64 = 3_600_000;
-    let an_hour_ago = (Kind::Time, (now_ms() - HOUR).to_string().into_bytes());
+    let an_hour_ago = (Kind::Time, (system_time_ms() - HOUR).to_string().into_bytes());
     let pages = [page_frame(1, Some(3 * HOUR), &[0, 0]), page_frame(2, Some(5), &[0, 0])];
     let content = [&[an_hour_ago][..], &pages].concat();
     let mut backup = open(&write_backup(&delayed_state(None), |_| content.clone()), &[]);
@@ -453,7 +454,7 @@ fn verification_predicts_the_losses_of_a_stream() {
     apply(&mut state, [Command::DeclareQueue(declare)]);
     for (messages, clock_error_ms, is_lossy) in [(2, 0, false), (3, 0, true), (2, 3_600_000, true)]
     {
-        let time = (Kind::Time, (now_ms() + clock_error_ms).to_string().into_bytes());
+        let time = (Kind::Time, (system_time_ms() + clock_error_ms).to_string().into_bytes());
         let pages = (0..messages).map(|offset| page_frame(offset, None, &[0, 0]));
         let content: Frames = [time].into_iter().chain(pages).collect();
         let (_, output) = verify_only(&write_backup(&state, |_| content.clone()), &[]);

@@ -15,8 +15,6 @@
 use model::id::{KeyspaceId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids;
-
 /// A member of a quorum queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -27,7 +25,7 @@ pub struct Member {
     pub keyspace: KeyspaceId,
     pub stage: MemberStage,
     /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.
-    #[serde(default, skip_serializing_if = "ids::is_zero")]
+    #[serde(default, skip_serializing_if = "model::is_zero")]
     pub group: u64,
     /// The node whose member is to be removed once this one votes. Cleared with that member.
     #[serde(default, skip_serializing_if = "Option::is_none")]

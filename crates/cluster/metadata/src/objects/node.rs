@@ -4,7 +4,6 @@ use model::id::NodeId;
 use model::position::JournalPosition;
 use serde::{Deserialize, Serialize};
 
-use crate::ids;
 use crate::objects::Name;
 
 /// A registered node. A node whose data directory was wiped registers as a new incarnation with the
@@ -22,7 +21,7 @@ pub struct Node {
     /// The latest registered boot number.
     pub boot: u64,
     /// The random nonce of that boot, or 0 if the node did not report a nonce.
-    #[serde(default, skip_serializing_if = "ids::is_zero")]
+    #[serde(default, skip_serializing_if = "model::is_zero")]
     pub boot_nonce: u64,
     /// The boots that were registered just before that one, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
