@@ -413,13 +413,12 @@ impl DeclareExchange {
 }
 
 impl DeclareQueue {
-    /// Declares the queue that stores the retained MQTT messages of `vhost`.
-    pub fn retained_store(vhost: Name, user: Name) -> Self {
-        let mut arguments = FieldTable::default();
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    /// Declares a durable queue for the broker or for an import, so `name` may have a reserved
+    /// prefix. The metadata store decides the placement.
+    pub fn privileged(vhost: Name, name: Name, arguments: FieldTable, user: Name) -> Self {
         Self {
             vhost,
-            name: model::mqtt::RETAINED_QUEUE.into(),
+            name,
             generated: true,
             durable: true,
             auto_delete: false,
@@ -430,6 +429,13 @@ impl DeclareQueue {
             members: Vec::new(),
             offline_members: Vec::new(),
         }
+    }
+
+    /// Declares the queue that stores the retained MQTT messages of `vhost`.
+    pub fn retained_store(vhost: Name, user: Name) -> Self {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        Self::privileged(vhost, model::mqtt::RETAINED_QUEUE.into(), arguments, user)
     }
 }
 

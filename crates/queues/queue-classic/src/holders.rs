@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use client_api::request::{ChannelId, Error, Event, Flow, Outcome};
+use client_api::request::{ChannelId, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
-use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply, Subscription};
+use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply};
 use queue_core::queue::browse::HolderId;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, MoveCommand, MoveStep, Settlement};
 use queue_shard::context::{DeleteRequest, ShardContext};
@@ -110,21 +110,7 @@ impl ClassicQueue {
     pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
         self.stats.last_used_at = cx.now;
         let ConsumeRequest { spec, connection, credit, reply_to } = consume;
-        let (prefetch, requires_grants) = match spec.flow {
-            Flow::Prefetch(count) => (count, false),
-            Flow::Granted => (0, true),
-        };
-        let subscription = Subscription {
-            consumer: spec.consumer,
-            prefetch,
-            requires_grants,
-            no_ack: spec.acks.no_ack(),
-            exclusive: spec.exclusive,
-            priority: spec.priority,
-            timeout: spec.timeout,
-            window_bytes: cx.consumer_window,
-            credit_bytes: spec.credit,
-        };
+        let subscription = spec.to_subscription(spec.acks.no_ack(), cx.consumer_window);
         let reply =
             self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
         if reply == CoreReply::ExclusiveUse {

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
-use client_api::request::{Error, Flow};
+use client_api::request::Error;
 use model::DecodeError;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
@@ -272,10 +272,7 @@ impl Replica {
             tag: subscription.tag.clone(),
             no_ack: subscription.acks.no_ack(),
             exclusive: subscription.exclusive,
-            prefetch: match subscription.flow {
-                Flow::Prefetch(count) => count,
-                Flow::Granted => 0,
-            },
+            prefetch: subscription.flow.prefetch(),
             arguments: Arc::clone(&subscription.arguments),
             user: subscription.user.as_str().into(),
             timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),

@@ -262,6 +262,13 @@ pub enum Flow {
     Granted,
 }
 
+impl Flow {
+    /// The per-consumer prefetch count, or 0 if there is none.
+    pub fn prefetch(self) -> u16 {
+        if let Self::Prefetch(count) = self { count } else { 0 }
+    }
+}
+
 /// `basic.publish` with its content.
 #[derive(Debug, Clone)]
 pub struct Publish {

@@ -11,7 +11,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{
-    ChannelId, Consume, Error, Event, Flow, QueueDeclare, Reply, Request, SaslCredentials,
+    ChannelId, Consume, Error, Event, QueueDeclare, Reply, Request, SaslCredentials,
 };
 use client_api::session::ClientSession;
 use client_api::status::{
@@ -129,7 +129,7 @@ impl LocalConnection {
         self.gateway.wait_until_durable().await;
         if let (Some(consume), &Reply::Consuming { consumer: id, queue, .. }) = (consume, &reply) {
             let Consume { queue: queue_name, tag, no_ack, exclusive, flow, .. } = consume;
-            let prefetch = if let Flow::Prefetch(count) = flow { count } else { 0 };
+            let prefetch = flow.prefetch();
             let status = ConsumerStatus { id, queue, queue_name, tag, no_ack, exclusive, prefetch };
             self.channel.prefetch = prefetch;
             self.channel.consumers.push(status);

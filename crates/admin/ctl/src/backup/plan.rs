@@ -19,7 +19,6 @@ use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
 use metadata::objects::vhost::Vhost;
 use metadata::state::State;
-use model::id::NodeId;
 use serde_json::{Map, json};
 
 use super::{is_saved, shovels};
@@ -332,19 +331,10 @@ fn required_objects(command: &Command) -> Vec<String> {
 fn declare_queue(queue: &Queue) -> Command {
     let mut arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
+    let user = queue.user_who_performed_action.clone();
+    // The node chooses the placement, with as many members as the target allows.
     Command::DeclareQueue(DeclareQueue {
-        vhost: queue.vhost.clone(),
-        name: queue.name.clone(),
-        // Permits the reserved prefix of server-named queues and of the retained store.
-        generated: true,
-        durable: true,
         auto_delete: queue.auto_delete,
-        exclusive_owner: None,
-        arguments,
-        user: queue.user_who_performed_action.clone(),
-        // The node chooses the placement, with as many members as the target allows.
-        home: NodeId(0),
-        members: Vec::new(),
-        offline_members: Vec::new(),
+        ..DeclareQueue::privileged(queue.vhost.clone(), queue.name.clone(), arguments, user)
     })
 }

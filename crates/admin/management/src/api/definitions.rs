@@ -30,7 +30,6 @@ use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
-use model::id::NodeId;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
@@ -714,19 +713,12 @@ fn parse_queue(entry: QueueDefinition, vhost: &str, user: &str) -> ApiResult<Dec
     {
         fields.insert("x-queue-type".to_owned(), kind.into());
     }
+    let name = validate_name("queue", entry.name)?.into();
+    let arguments = arguments::import(fields, entry.encoded_arguments)?;
     Ok(DeclareQueue {
-        vhost: vhost.into(),
-        name: validate_name("queue", entry.name)?.into(),
-        generated: true,
         durable: entry.durable.unwrap_or(true),
         auto_delete: entry.auto_delete,
-        exclusive_owner: None,
-        arguments: arguments::import(fields, entry.encoded_arguments)?,
-        user: user.into(),
-        // Placement is filled in when the command is submitted.
-        home: NodeId(0),
-        members: Vec::new(),
-        offline_members: Vec::new(),
+        ..DeclareQueue::privileged(vhost.into(), name, arguments, user.into())
     })
 }
 

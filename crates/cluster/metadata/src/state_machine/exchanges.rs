@@ -35,18 +35,12 @@ impl DeclareExchange {
                 arguments.insert(key.into(), value.clone());
             }
         }
+        let name = Queue::delay_queue_name(&self.name);
+        let (vhost, user) = (Arc::clone(&self.vhost), Arc::clone(&self.user));
         Some(DeclareQueue {
-            vhost: Arc::clone(&self.vhost),
-            name: Queue::delay_queue_name(&self.name),
-            generated: true,
-            durable: true,
-            auto_delete: false,
-            exclusive_owner: None,
-            arguments,
-            user: Arc::clone(&self.user),
-            home: NodeId(0),
             members: self.members.nodes.clone(),
             offline_members: self.members.offline.clone(),
+            ..DeclareQueue::privileged(vhost, name, arguments, user)
         })
     }
 }

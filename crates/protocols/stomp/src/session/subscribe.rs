@@ -73,7 +73,7 @@ impl Subscriptions {
         ack_timeout: Option<Millis>,
     ) {
         let Consume { queue: queue_name, tag, no_ack, exclusive, flow, .. } = consume;
-        let prefetch = if let Flow::Prefetch(count) = flow { count } else { 0 };
+        let prefetch = flow.prefetch();
         self.by_id.insert(tag.clone(), id);
         let consumer = ConsumerStatus { id, queue, queue_name, tag, no_ack, exclusive, prefetch };
         self.by_consumer

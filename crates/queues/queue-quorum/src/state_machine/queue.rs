@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use client_api::request::{Flow, Outcome};
+use client_api::request::Outcome;
 use model::cursor::Cursor;
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
 use queue_core::command::{
-    Command, Detach, NewMessage, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
+    Command, Detach, NewMessage, Outcome as CoreOutcome, Reply as CoreReply,
 };
 use queue_core::effect::Effect;
 use queue_core::queue::Queue;
@@ -319,21 +319,7 @@ impl MessageStore for QueueStore {
     }
 
     fn subscribe(&mut self, cx: &mut Context<'_>, spec: &ConsumerSpec) -> ConsumeResult {
-        let (prefetch, requires_grants) = match spec.flow {
-            Flow::Prefetch(count) => (count, false),
-            Flow::Granted => (0, true),
-        };
-        let subscription = Subscription {
-            consumer: spec.consumer,
-            prefetch,
-            requires_grants,
-            no_ack: spec.acks == AckMode::Untracked,
-            exclusive: spec.exclusive,
-            priority: spec.priority,
-            timeout: spec.timeout,
-            window_bytes: spec.window,
-            credit_bytes: spec.credit,
-        };
+        let subscription = spec.to_subscription(spec.acks == AckMode::Untracked, spec.window);
         match self.run(cx, Command::Consume(subscription)) {
             CoreReply::ExclusiveUse => ConsumeResult::ExclusiveUse,
             _ => ConsumeResult::Subscribed,

@@ -145,7 +145,7 @@ impl Consumers {
         // The gateway has validated the arguments.
         let options = ConsumerOptions::parse(&request.arguments).unwrap_or_default();
         let subscription = Subscription {
-            prefetch: if let Flow::Prefetch(count) = request.flow { count } else { 0 },
+            prefetch: request.flow.prefetch(),
             requires_grants: request.flow == Flow::Granted,
             window_bytes: request.window,
             credit_bytes: request.credit,

@@ -25,7 +25,7 @@ use model::sequencing::NodeBoot;
 use model::stream::OffsetCommand;
 use model::time::{Millis, Timestamp};
 use model::{DecodeError, codec};
-use queue_core::command::{Detach, RestoredState};
+use queue_core::command::{Detach, RestoredState, Subscription};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{DeleteConditions, MoveCommand, Settlement};
@@ -215,6 +215,23 @@ pub struct ConsumerSpec {
     pub user: String,
     /// Distinguishes the user from a later one with the same name.
     pub user_incarnation: u64,
+}
+
+impl ConsumerSpec {
+    /// Returns the subscription for the queue state machine. The queue type decides the arguments.
+    pub fn to_subscription(&self, no_ack: bool, window_bytes: u32) -> Subscription {
+        Subscription {
+            consumer: self.consumer,
+            prefetch: self.flow.prefetch(),
+            requires_grants: self.flow == Flow::Granted,
+            no_ack,
+            exclusive: self.exclusive,
+            priority: self.priority,
+            timeout: self.timeout,
+            window_bytes,
+            credit_bytes: self.credit,
+        }
+    }
 }
 
 /// Consecutive commands of one sender, decoded on demand.
