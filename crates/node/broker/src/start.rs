@@ -247,6 +247,13 @@ pub(crate) async fn start_node(
 }
 
 impl OpenedStorage {
+    /// Waits until the journal or a critical task has failed, and returns the reason.
+    async fn wait_for_failure(&self) -> StartError {
+        let mut failed = self.failed.clone();
+        let reason = failed.wait_for(Option::is_some).await.expect("self holds a sender");
+        StartError(reason.clone().unwrap_or_default())
+    }
+
     /// Opens the directory of a stopped node without counting a boot.
     fn open_offline(config: Config) -> Result<Self, StartError> {
         Self::open(config, None, &System, false)

@@ -206,12 +206,10 @@ async fn recover_sole_log(
         .map_err(|error| unrepairable(error.to_string()))?;
     tracing::warn!(%damage, "repairing the metadata log from the metadata store");
     let lsn = opened.journal.submit(ops);
-    let (mut durable, mut failed) = (opened.durable.clone(), opened.failed.clone());
+    let mut durable = opened.durable.clone();
     tokio::select! {
         _ = durable.wait_for(|durable| *durable >= lsn) => {}
-        Ok(reason) = failed.wait_for(Option::is_some) => {
-            return Err(StartError(reason.clone().unwrap_or_default()));
-        }
+        error = opened.wait_for_failure() => return Err(error),
     }
     verify_log(opened, &log).map_err(|error| unrepairable(error.to_string()))?;
     Ok(log.with_vote_restored())

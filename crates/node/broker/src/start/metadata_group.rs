@@ -158,7 +158,6 @@ pub(super) async fn join(
         let memory = runtime::memory::MemoryBudget::new(limits.memory_limit);
         let sockets =
             runtime::sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
-        let mut failed = opened.failed.clone();
         let has_lost_data = opened.identity.resync;
         let highest = highest_seq(&opened.recovery, METADATA_GROUP.keyspace());
         let unavailable = crate::listeners::serve_unavailable(
@@ -172,9 +171,7 @@ pub(super) async fn join(
             error = unavailable => {
                 return Err(StartError(error));
             }
-            Ok(reason) = failed.wait_for(Option::is_some) => {
-                return Err(StartError(reason.clone().unwrap_or_default()));
-            }
+            error = opened.wait_for_failure() => return Err(error),
         }
         if has_lost_data {
             // Before queues move into named journals, which would hide that they were affected.
@@ -207,13 +204,10 @@ async fn elect_sole_voter(
         }
         tracing::warn!("the journal is slow or full; metadata changes are delayed");
     };
-    let mut failed = opened.failed.clone();
     tokio::select! {
         () = controller.elect_sole_voter() => {}
         () = timeout => return Ok(()),
-        Ok(reason) = failed.wait_for(Option::is_some) => {
-            return Err(StartError(reason.clone().unwrap_or_default()));
-        }
+        error = opened.wait_for_failure() => return Err(error),
     }
     move_queues::run(opened, &controller.metadata).await
 }

@@ -92,13 +92,10 @@ pub(super) async fn run_with_peers(
         }
         tracing::warn!("no majority is reachable; queues are not moved until the next restart");
     };
-    let mut failed = opened.failed.clone();
     tokio::select! {
         () = register => {}
         () = timeout => return Ok(()),
-        Ok(reason) = failed.wait_for(Option::is_some) => {
-            return Err(StartError(reason.clone().unwrap_or_default()));
-        }
+        error = opened.wait_for_failure() => return Err(error),
     }
     run(opened, metadata).await
 }
