@@ -1,7 +1,5 @@
 //! Callbacks for peer events and incoming traffic.
 
-use std::fmt;
-
 use bytes::Bytes;
 use model::id::NodeId;
 
@@ -76,33 +74,26 @@ pub trait Handler: Send + Sync + 'static {
 }
 
 /// The reason a link went down.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum DisconnectReason {
     /// A connection broke and the peer's port refuses connections, so its process is probably dead.
+    #[error("connection lost and reconnect refused")]
     Refused,
     /// A connection broke and could not be re-established.
+    #[error("connection lost and peer unreachable")]
     Unreachable,
     /// Nothing was received within `Options::silence_timeout`.
+    #[error("silence timeout expired")]
     TimedOut,
     /// A connection broke and was re-established to the same process, so only in-flight data is
     /// lost. `on_up` follows immediately.
+    #[error("connection reset")]
     Reset,
     /// Another incarnation or a later boot of the peer connected. `on_up` follows for the new
     /// process.
+    #[error("peer restarted")]
     Restarted,
     /// The peer was removed locally.
+    #[error("removed")]
     Removed,
-}
-
-impl fmt::Display for DisconnectReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Refused => "connection lost and reconnect refused",
-            Self::Unreachable => "connection lost and peer unreachable",
-            Self::TimedOut => "silence timeout expired",
-            Self::Reset => "connection reset",
-            Self::Restarted => "peer restarted",
-            Self::Removed => "removed",
-        })
-    }
 }

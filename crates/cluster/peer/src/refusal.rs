@@ -3,34 +3,47 @@
 use std::fmt;
 
 /// A refusal code. The values are part of the wire protocol and must never be reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[repr(u8)]
 pub enum Reason {
     /// The nodes have no protocol version in common.
+    #[error("wrong version")]
     WrongVersion = 1,
     /// The cluster names or cluster IDs differ.
+    #[error("other cluster")]
     OtherCluster = 2,
     /// The peer failed to prove that it knows the secret.
+    #[error("wrong secret")]
     WrongSecret = 3,
     /// The dialer expected a node with another name.
+    #[error("wrong name")]
     WrongName = 4,
     /// A node with that name and another [`NodeId`](model::id::NodeId) is connected.
+    #[error("name already connected with another node id")]
     NameTaken = 5,
     /// The same node is connected from elsewhere: a copy of its data directory is in use.
+    #[error("duplicate identity")]
     DuplicateIdentity = 6,
     /// The same process is already connected with a later link session.
+    #[error("superseded by a later connection")]
     StaleSession = 7,
     /// The node dialed itself.
+    #[error("node dialed itself")]
     SelfConnection = 8,
     /// The handler refused the peer for the reason given in the detail.
+    #[error("not admitted")]
     NotAdmitted = 9,
     /// A later boot of the same node is connected or known.
+    #[error("a later boot of the node is known")]
     StaleBoot = 10,
     /// The node was removed from the cluster or replaced.
+    #[error("removed from the cluster")]
     Removed = 11,
     /// The cluster has continued from an earlier state than the node has seen.
+    #[error("diverged from the cluster")]
     Diverged = 12,
     /// A code that this version does not recognize.
+    #[error("unknown reason")]
     Unknown = 255,
 }
 
@@ -51,26 +64,6 @@ impl Reason {
             12 => Self::Diverged,
             _ => Self::Unknown,
         }
-    }
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::WrongVersion => "wrong version",
-            Self::OtherCluster => "other cluster",
-            Self::WrongSecret => "wrong secret",
-            Self::WrongName => "wrong name",
-            Self::NameTaken => "name already connected with another node id",
-            Self::DuplicateIdentity => "duplicate identity",
-            Self::StaleSession => "superseded by a later connection",
-            Self::SelfConnection => "node dialed itself",
-            Self::NotAdmitted => "not admitted",
-            Self::StaleBoot => "a later boot of the node is known",
-            Self::Removed => "removed from the cluster",
-            Self::Diverged => "diverged from the cluster",
-            Self::Unknown => "unknown reason",
-        })
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -53,19 +52,12 @@ fn parse_url(url: &str) -> Option<Uri> {
 }
 
 /// Why a request failed. Contains neither the URL nor the form, which may include a password.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum FetchError {
+    #[error("unexpected status {0}")]
     Status(StatusCode),
+    #[error("{0}")]
     Transport(String),
-}
-
-impl fmt::Display for FetchError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Status(status) => write!(f, "unexpected status {status}"),
-            Self::Transport(reason) => f.write_str(reason),
-        }
-    }
 }
 
 #[derive(Debug)]

@@ -72,23 +72,31 @@ impl CopyClass {
 }
 
 /// The reason a copy is neither served nor overwritten.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
 pub enum BlockReason {
     /// The local sequence is ahead of the register: register data was lost, or a value was forced.
+    #[error("the copy is newer than the coordinated sequence")]
     LocalAhead,
     /// The register does not exist, or its incarnation differs from that in the state file.
+    #[error("the coordinated sequence was lost or overridden")]
     RegisterLost,
     /// The journal contains data but has no state file.
+    #[error("there is data without a state file")]
     NeedsAdoption,
     /// See [`CopyState::Quarantined`].
+    #[error("the copy is quarantined, because the data directory was restored or copied")]
     Quarantined,
     /// The state file cannot be read.
+    #[error("the state file is unreadable")]
     Unreadable,
     /// The queues failed to load.
+    #[error("the queues cannot be loaded")]
     Unloadable,
     /// There was not enough disk space to load the queues.
+    #[error("not enough disk space to load the queues")]
     DiskFull,
     /// The active node sent an invalid message.
+    #[error("the active node sent an invalid message")]
     ProtocolViolation,
 }
 
@@ -172,23 +180,6 @@ impl fmt::Display for CopyClass {
         match self {
             Self::Blocked(reason) => write!(f, "{}: {reason}", self.as_str()),
             _ => f.write_str(self.as_str()),
-        }
-    }
-}
-
-impl fmt::Display for BlockReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::LocalAhead => f.write_str("the copy is newer than the coordinated sequence"),
-            Self::RegisterLost => f.write_str("the coordinated sequence was lost or overridden"),
-            Self::NeedsAdoption => f.write_str("there is data without a state file"),
-            Self::Quarantined => f.write_str(
-                "the copy is quarantined, because the data directory was restored or copied",
-            ),
-            Self::Unreadable => f.write_str("the state file is unreadable"),
-            Self::Unloadable => f.write_str("the queues cannot be loaded"),
-            Self::DiskFull => f.write_str("not enough disk space to load the queues"),
-            Self::ProtocolViolation => f.write_str("the active node sent an invalid message"),
         }
     }
 }

@@ -14,8 +14,6 @@
 //! Request numbers and batch positions must be consecutive. A gap would leave a hole in the copy,
 //! so it ends the connection.
 
-use std::fmt;
-
 use crate::file::JournalUid;
 use crate::replication::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 use crate::sequence::ActivationSequence;
@@ -43,20 +41,13 @@ pub enum Effect {
 }
 
 /// The reason a connection ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EndReason {
+    #[error("the connection was closed")]
     Closed,
     /// The active node sent an unexpected message, such as an out-of-order request.
+    #[error("the active node sent an unexpected message")]
     ProtocolViolation,
-}
-
-impl fmt::Display for EndReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Closed => f.write_str("the connection was closed"),
-            Self::ProtocolViolation => f.write_str("the active node sent an unexpected message"),
-        }
-    }
 }
 
 /// The receiver's protocol state.

@@ -19,7 +19,6 @@
 //! receive no confirms and the backlog drains. [`Limits::max_backlog`] bounds how long that takes.
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use bytes::Bytes;
 use model::time::Millis;
@@ -78,32 +77,23 @@ pub enum Effect {
 }
 
 /// The reason a backup was lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LossReason {
     /// The connection ended.
+    #[error("the connection was closed")]
     Closed,
     /// A request was not acknowledged within `backup_timeout`.
+    #[error("no acknowledgement within journal.backup_timeout")]
     Timeout,
     /// The unacknowledged requests took too much memory.
+    #[error("it lags, and the backlogs of all pairs fill a quarter of memory.limit")]
     Backlog,
     /// The backup sent an unexpected or out-of-order message.
+    #[error("the backup sent an unexpected message")]
     ProtocolViolation,
     /// The initial sync failed to read local data.
+    #[error("the initial sync failed to read local data")]
     Unreadable,
-}
-
-impl fmt::Display for LossReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Closed => f.write_str("the connection was closed"),
-            Self::Timeout => f.write_str("no acknowledgement within journal.backup_timeout"),
-            Self::Backlog => {
-                f.write_str("it lags, and the backlogs of all pairs fill a quarter of memory.limit")
-            }
-            Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
-            Self::Unreadable => f.write_str("the initial sync failed to read local data"),
-        }
-    }
 }
 
 /// The sender's protocol state.
