@@ -126,7 +126,7 @@ impl ClassicQueue {
             tag: spec.tag,
             no_ack: spec.acks.no_ack(),
             exclusive: spec.exclusive,
-            prefetch,
+            prefetch: spec.flow.prefetch(),
             arguments: spec.arguments,
             user: spec.user.into(),
             timeout: timeout.map(|timeout| timeout.0),
