@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use model::codec;
 use model::message::Message;
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/messages");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/golden/messages");
 
 /// Asserts that each pattern matches a sample. Fails to compile unless the patterns are exhaustive.
 macro_rules! assert_covers {
