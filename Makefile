@@ -77,13 +77,13 @@ test: deps console $(console_test_packages) ## run all tests, or some: make test
 console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
-test-full: proptest console-test e2e-full ## run the property tests with a fresh seed, all browser tests, and the end-to-end tests at full scale
+test-full: proptest console-test e2e-full ## run the property tests with fresh seeds, all browser tests, and the end-to-end tests at full scale
 
 e2e-full: deps build broker $(console_test_packages) ## run the end-to-end tests at full scale against the release build
 	CASES=full LEVERET_BIN=$(target)/release/leveret OTHER_BIN=$(target)/debug/leveret \
-		cargo nextest run --locked --cargo-profile dev -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
+		cargo nextest run --locked -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
 
-proptest: deps ## run the property tests with fresh seeds: make proptest SCALE=100, or repeat one with SEED=17
+proptest: deps ## run the property tests with fresh seeds: make proptest SCALE=100, or repeat one with SEED=17 SCALE=1
 	$(scripts)/proptest.sh
 
 sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, or replay one with SEED=17

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use auth::Principal;
 use bytes::Bytes;
 use client_api::request::PublishOutcome;
+use futures_util::future::BoxFuture;
 use journal_activation::status::JournalCopy;
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
@@ -33,7 +33,7 @@ use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
 use crate::members::MemberChangeResult;
 use crate::moves::{MoveRequest, MoveStatus};
-use crate::request::{AdminRequest, Nodes, Outcome, Payload, Request};
+use crate::request::{AdminRequest, Answer, Nodes, Outcome, Payload, Request};
 use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::message::{FetchedMessage, GetRequest, PeekedMessage, PublishRequest};
@@ -46,7 +46,9 @@ use crate::view::report::NodeReport;
 ///
 /// Any returned future may be dropped. A change that has started may then complete or not, as after
 /// a lost connection.
-#[async_trait]
+///
+/// The futures are boxed by hand. With the lifetime bounds that `async_trait` adds, the compiler
+/// proves again for each method that the whole node is `Sync`, which takes over a minute.
 pub trait AdminApi: Nodes + Send + Sync {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
@@ -64,11 +66,11 @@ pub trait AdminApi: Nodes + Send + Sync {
     ///
     /// # Errors
     /// Returns the refusal if the state machine rejects the command, in which case nothing changed.
-    async fn submit(&self, command: Command, user: &str) -> Result<bool, Refusal>;
+    fn submit<'a>(&'a self, command: Command, user: &'a str) -> Answer<'a, bool>;
 
     /// Like [`AdminApi::submit`], for an import or restore, which may use twice the memory that
     /// declared objects are otherwise limited to.
-    async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal>;
+    fn submit_imported<'a>(&'a self, command: Command, user: &'a str) -> Answer<'a, bool>;
 
     /// Checks a command like one that is submitted, but applies it only to `state`.
     fn dry_run(&self, state: &mut State, command: Command, limits: Limits)
@@ -81,64 +83,66 @@ pub trait AdminApi: Nodes + Send + Sync {
     ///
     /// # Errors
     /// Fails if the credentials are invalid or the user may not log in from that address.
-    async fn authenticate(
-        &self,
-        user: &str,
-        password: Option<&[u8]>,
+    fn authenticate<'a>(
+        &'a self,
+        user: &'a str,
+        password: Option<&'a [u8]>,
         peer: Option<ClientAddress>,
-    ) -> Result<Principal, LoginRefusal>;
+    ) -> BoxFuture<'a, Result<Principal, LoginRefusal>>;
 
     /// Waits until this node may authenticate a user who wants more than diagnostics.
     ///
     /// # Errors
     /// Fails if the node may have missed a change of users or permissions.
-    async fn admit_client(&self) -> Result<(), Refusal>;
+    fn admit_client(&self) -> Answer<'_, ()>;
 
     /// Returns the names of the nodes that have not applied the last completed change. Their queues
     /// follow the earlier policies until they do.
-    async fn nodes_behind(&self) -> Vec<String>;
+    fn nodes_behind(&self) -> BoxFuture<'_, Vec<String>>;
 
     /// Hashes a new password as `auth.password_hashing` specifies.
-    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal>;
+    fn hash_password<'a>(&'a self, password: &'a str) -> Answer<'a, (HashingAlgorithm, String)>;
 
     /// Performs a client's request, such as `queue.declare`, as `user` on a temporary connection.
-    async fn perform(
-        &self,
-        user: &Principal,
-        vhost: &str,
+    fn perform<'a>(
+        &'a self,
+        user: &'a Principal,
+        vhost: &'a str,
         request: client_api::request::Request,
-    ) -> Result<(), Refusal>;
+    ) -> Answer<'a, ()>;
 
     /// Like [`Nodes::send`], and writes the request to the audit log in the name of `user`.
-    async fn send_audited(
-        &self,
+    fn send_audited<'a>(
+        &'a self,
         node: NodeId,
         request: AdminRequest,
         timeout: Duration,
-        user: &str,
-    ) -> Result<Bytes, Refusal>;
+        user: &'a str,
+    ) -> Answer<'a, Bytes>;
 
     /// Performs a mandatory `basic.publish` on a temporary channel and waits for the confirm.
-    async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal>;
+    fn publish(&self, request: PublishRequest) -> Answer<'_, PublishOutcome>;
 
     /// Fetches messages with `basic.get`, then settles them. Memory for large results is added to
     /// `memory`, a reservation from the `http` pool; fewer messages are returned when that pool is
     /// full.
-    async fn get(
-        &self,
+    fn get<'a>(
+        &'a self,
         request: GetRequest,
-        memory: &mut runtime::memory::Reservation,
-    ) -> Result<Vec<FetchedMessage>, Refusal>;
+        memory: &'a mut runtime::memory::Reservation,
+    ) -> Answer<'a, Vec<FetchedMessage>>;
 
     /// Collects a report from each queried node. The local report comes first, and nodes that time
     /// out are omitted.
-    async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport>;
+    fn collect_reports(&self, query: StatsQuery) -> BoxFuture<'_, Vec<NodeReport>>;
 
     /// Collects and merges the node reports.
-    async fn cluster_stats(&self, query: StatsQuery) -> ClusterStats {
-        let (state, names) = (self.state(), self.node_names());
-        let reports = self.collect_reports(query.clone()).await;
-        cluster_stats::merge(&state, &names, &query, reports)
+    fn cluster_stats(&self, query: StatsQuery) -> BoxFuture<'_, ClusterStats> {
+        Box::pin(async move {
+            let (state, names) = (self.state(), self.node_names());
+            let reports = self.collect_reports(query.clone()).await;
+            cluster_stats::merge(&state, &names, &query, reports)
+        })
     }
 
     fn node_names(&self) -> NodeNames;
@@ -150,62 +154,64 @@ pub trait AdminApi: Nodes + Send + Sync {
     fn hibernations(&self) -> u64;
 
     /// Returns the Raft status of each member of a quorum queue.
-    async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport>;
+    fn quorum_status(&self, queue: QueueId) -> BoxFuture<'_, Vec<MemberReport>>;
 
     /// Transfers the leadership of a quorum queue.
     ///
     /// # Errors
     /// Fails if `to` is not a member or does not become the leader.
-    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal>;
+    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()>;
 
     /// Acquires the cluster-wide rebalance lock and returns the token for renewing and releasing
     /// it. The lock expires unless it is renewed.
     ///
     /// # Errors
     /// Fails if the lock is held or the metadata store is unavailable.
-    async fn begin_rebalance(&self) -> Result<u64, Refusal>;
+    fn begin_rebalance(&self) -> Answer<'_, u64>;
 
     /// Renews the rebalance lock for 30 s.
     ///
     /// # Errors
     /// Fails if the lock has expired or the metadata store is unavailable.
-    async fn renew_rebalance(&self, token: u64) -> Result<(), Refusal>;
+    fn renew_rebalance(&self, token: u64) -> Answer<'_, ()>;
 
     /// Releases the rebalance lock.
-    async fn end_rebalance(&self, token: u64);
+    fn end_rebalance(&self, token: u64) -> BoxFuture<'_, ()>;
 
     /// Adds a voter on `node` to a quorum queue, unless the node is already a member.
-    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult;
+    fn add_member(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult>;
 
     /// Removes the member on `node`, if any. With `force`, does so even if the remaining running
     /// members are not a majority.
-    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult;
+    fn delete_member(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> BoxFuture<'_, MemberChangeResult>;
 
     /// Reduces a quorum queue that has permanently lost its majority to the member on `node`.
-    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult;
+    fn force_shrink(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult>;
 
     /// Takes a snapshot on every member of these quorum queues. Returns an error message for each
     /// queue where a member failed.
-    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String>;
+    fn snapshot_queues(&self, queues: Vec<QueueId>) -> BoxFuture<'_, BTreeMap<QueueId, String>>;
 
     /// Reads the ready message at the zero-based `offset` of a quorum queue without dequeuing it.
     /// The body is truncated to `max_bytes`.
-    async fn peek(
+    fn peek(
         &self,
         queue: QueueId,
         offset: u64,
         max_bytes: usize,
-    ) -> Result<Option<PeekedMessage>, BrowseError>;
+    ) -> BoxFuture<'_, Result<Option<PeekedMessage>, BrowseError>>;
 
     /// Reads a page of messages from a queue of any type, on any node, without changing them.
-    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError>;
+    fn browse(&self, query: BrowseQuery) -> BoxFuture<'_, Result<Page, BrowseError>>;
 
     /// Lists unacknowledged messages of a queue of any type, on any node. Wakes a hibernating queue
     /// only if it has no leader, and may therefore be served by a deposed leader.
-    async fn unacknowledged(
-        &self,
-        query: UnacknowledgedQuery,
-    ) -> Result<UnacknowledgedPage, Refusal>;
+    fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage>;
 
     /// Lists, sets or deletes the tracked consumer offsets of a stream, through any node. The caller
     /// checks permissions.
@@ -213,31 +219,23 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// # Errors
     /// 404 if the queue does not exist. 400 if it is not a stream, or if the name or offset to set is
     /// invalid. 503 if no majority responds in time; a change may then still take effect.
-    async fn stream_offsets(
-        &self,
-        queue: QueueId,
-        command: OffsetCommand,
-    ) -> Result<OffsetReply, Refusal>;
+    fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply>;
 
     /// Lists the pending messages of a delay queue in due order.
-    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal>;
+    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage>;
 
     /// Removes a message from a delay queue. Returns `false` if it is unknown or already due.
     ///
     /// # Errors
     /// Fails if the queue is unavailable, in which case the message may still be removed.
-    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal>;
+    fn cancel_delayed(&self, queue: QueueId, id: u64) -> Answer<'_, bool>;
 
     /// Removes all messages from a delay queue, including due ones, and returns their number.
-    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal>;
+    fn purge_delayed(&self, queue: QueueId) -> Answer<'_, u64>;
 
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.
-    async fn restore_messages(
-        &self,
-        queue: QueueId,
-        messages: Vec<BrowsedMessage>,
-    ) -> Result<(), Refusal>;
+    fn restore_messages(&self, queue: QueueId, messages: Vec<BrowsedMessage>) -> Answer<'_, ()>;
 
     /// Starts moving or replaying messages in the background on this node. `access` holds the
     /// permissions of the user in the virtual host of the request.
@@ -257,7 +255,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     ///
     /// # Errors
     /// Fails if that node does not respond.
-    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal>;
+    fn move_status(&self, id: u64, cancel: bool) -> Answer<'_, Option<MoveStatus>>;
 
     /// The shovels that run on this node.
     fn local_shovels(&self) -> Vec<ShovelStatus>;
@@ -273,14 +271,14 @@ pub trait AdminApi: Nodes + Send + Sync {
 
     /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
     /// Only changes the metadata, since there is no leader to contact.
-    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal>;
+    fn delete_lost_queue(&self, queue: QueueId) -> Answer<'_, ()>;
 
     /// Removes a stopped node from the cluster, or with `dry_run` only checks that it could. The
     /// caller removes its quorum queue members first.
     ///
     /// # Errors
     /// Fails if the node is running, local or unknown, or if the metadata store is unavailable.
-    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal>;
+    fn forget(&self, node: NodeId, dry_run: bool) -> Answer<'_, ()>;
 
     /// The local status of each named journal assigned to this node.
     fn journal_copies(&self) -> Vec<JournalCopy>;
@@ -289,7 +287,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     ///
     /// # Errors
     /// Fails if a majority of the cluster is not reachable.
-    async fn sync_metadata(&self) -> Result<(), Refusal>;
+    fn sync_metadata(&self) -> Answer<'_, ()>;
 
     /// The number of members that a quorum queue should have according to its policies, its
     /// arguments and this node's configuration, even if reconciliation is disabled.
@@ -302,7 +300,7 @@ pub trait AdminApi: Nodes + Send + Sync {
     ///
     /// # Errors
     /// Fails if the queue has no leader or the leader does not respond.
-    async fn reconciliation_plan(&self, queue: QueueId) -> Result<PlanReport, Refusal>;
+    fn reconciliation_plan(&self, queue: QueueId) -> Answer<'_, PlanReport>;
 
     fn counters(&self) -> GlobalCounters;
 
@@ -320,7 +318,7 @@ pub trait AdminApi: Nodes + Send + Sync {
 
     /// Probes the voters of `queue`, or of all queues and the metadata group if it is `None`.
     /// Takes a few seconds if a voter lags or does not respond.
-    async fn member_health(&self, queue: Option<QueueId>) -> ClusterHealth;
+    fn member_health(&self, queue: Option<QueueId>) -> BoxFuture<'_, ClusterHealth>;
 }
 
 impl dyn AdminApi {

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use journal_activation::status::{CopyAmendment, NodeAbandonedJournals, NodeCopies};
 use model::id::{NodeId, QueueId};
 use model::mqtt::TopicCursor;
@@ -206,26 +206,23 @@ impl Payload for Browsed {
     }
 }
 
+/// The future of an operation that a node can refuse.
+pub type Answer<'a, T> = BoxFuture<'a, Result<T, Refusal>>;
+
 /// Runs requests on the nodes of a cluster, which include the local one.
-#[async_trait]
 pub trait Nodes: Sync {
     /// Runs a request on `node`, and returns its encoded outcome.
     ///
     /// # Errors
     /// Fails if another node does not respond within `timeout`.
-    async fn send(
-        &self,
-        node: NodeId,
-        request: AdminRequest,
-        timeout: Duration,
-    ) -> Result<Bytes, Refusal>;
+    fn send(&self, node: NodeId, request: AdminRequest, timeout: Duration) -> Answer<'_, Bytes>;
 
     /// Like [`Self::send`] for the local node and then all connected ones, concurrently.
-    async fn send_to_all(
+    fn send_to_all(
         &self,
         request: AdminRequest,
         timeout: Duration,
-    ) -> Vec<(NodeId, Result<Bytes, Refusal>)>;
+    ) -> BoxFuture<'_, Vec<(NodeId, Result<Bytes, Refusal>)>>;
 }
 
 /// The typed methods of [`Nodes`]. They are generic, so a trait object cannot have them.
@@ -252,13 +249,8 @@ pub trait NodesExt: Nodes {
 
     /// Like [`Self::broadcast`], but omits the nodes on which the request fails.
     fn collect<R: Request>(&self, request: R) -> impl Future<Output = Vec<R::Response>> + Send {
-        async move {
-            self.broadcast(request)
-                .await
-                .into_iter()
-                .filter_map(|(_, outcome)| outcome.ok())
-                .collect()
-        }
+        let outcomes = self.broadcast(request);
+        async { outcomes.await.into_iter().filter_map(|(_, outcome)| outcome.ok()).collect() }
     }
 }
 

@@ -252,12 +252,12 @@ impl MetadataStore {
         self.submit_within(command, Limits::Client).await
     }
 
-    /// Like [`MetadataStore::submit`], for a command of an import or restore.
-    pub async fn submit_imported(&self, command: Command) -> Result<Outcome, Refusal> {
-        self.submit_within(command, Limits::Import).await
-    }
-
-    async fn submit_within(&self, command: Command, limits: Limits) -> Result<Outcome, Refusal> {
+    /// Like [`MetadataStore::submit`], with other limits, such as those of an import.
+    pub async fn submit_within(
+        &self,
+        command: Command,
+        limits: Limits,
+    ) -> Result<Outcome, Refusal> {
         let give_up = self.local_node.proposer.time_out(Duration::ZERO);
         let (outcome, lsn) = self.propose(command, limits, None, give_up).await?;
         if let Some(lsn) = lsn {

@@ -28,7 +28,7 @@ use admin_api::member_health::ClusterHealth;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{
-    AdminRequest, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
+    AdminRequest, Answer, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
 };
 use admin_api::shovels::ShovelStatus;
 use admin_api::stats_query::StatsQuery;
@@ -39,12 +39,12 @@ use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
-use async_trait::async_trait;
 use auth::{Principal, Secret};
 use bytes::Bytes;
 use client_api::request::{Outcome, PublishOutcome, Reply, Request, Unsettled};
 use client_api::session::ClientSession;
 use cluster::proposer::no_majority;
+use futures_util::future::BoxFuture;
 use gateway::Gateway;
 use gateway::deletion::delete_command;
 use gateway::login::{self, Attempt, Protocol};
@@ -121,29 +121,37 @@ impl AdminBackend {
             ))
         })
     }
+
+    async fn submit_audited(
+        &self,
+        command: Command,
+        limits: Limits,
+        by: &str,
+    ) -> Result<bool, Refusal> {
+        let entry = audit::Entry::begin(&self.node.router.state(), &command, by);
+        let result = match self.check_shovel(&self.node.router.state(), command) {
+            Ok(command) => self.node.metadata_store.submit_within(command, limits).await,
+            Err(refusal) => Err(refusal),
+        };
+        entry.finish(result.as_ref().err());
+        result.map(|outcome| outcome.created)
+    }
 }
 
-#[async_trait]
 impl Nodes for AdminBackend {
-    async fn send(
-        &self,
-        node: NodeId,
-        request: AdminRequest,
-        timeout: Duration,
-    ) -> Result<Bytes, Refusal> {
-        self.node.send(node, request, timeout).await
+    fn send(&self, node: NodeId, request: AdminRequest, timeout: Duration) -> Answer<'_, Bytes> {
+        self.node.send(node, request, timeout)
     }
 
-    async fn send_to_all(
+    fn send_to_all(
         &self,
         request: AdminRequest,
         timeout: Duration,
-    ) -> Vec<(NodeId, Result<Bytes, Refusal>)> {
-        self.node.send_to_all(request, timeout).await
+    ) -> BoxFuture<'_, Vec<(NodeId, Result<Bytes, Refusal>)>> {
+        self.node.send_to_all(request, timeout)
     }
 }
 
-#[async_trait]
 impl admin_api::AdminApi for AdminBackend {
     fn state(&self) -> Arc<State> {
         self.node.router.state()
@@ -153,26 +161,12 @@ impl admin_api::AdminApi for AdminBackend {
         &self.node.memory
     }
 
-    async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
-        let entry = audit::Entry::begin(&self.state(), &command, by);
-        let created = match self.check_shovel(&self.state(), command) {
-            Ok(command) => {
-                self.node.metadata_store.submit(command).await.map(|outcome| outcome.created)
-            }
-            Err(refusal) => Err(refusal),
-        };
-        entry.finish(created.as_ref().err());
-        created
+    fn submit<'a>(&'a self, command: Command, by: &'a str) -> Answer<'a, bool> {
+        Box::pin(self.submit_audited(command, Limits::Client, by))
     }
 
-    async fn submit_imported(&self, command: Command, by: &str) -> Result<bool, Refusal> {
-        let entry = audit::Entry::begin(&self.state(), &command, by);
-        let result = match self.check_shovel(&self.state(), command) {
-            Ok(command) => self.node.metadata_store.submit_imported(command).await,
-            Err(refusal) => Err(refusal),
-        };
-        entry.finish(result.as_ref().err());
-        result.map(|outcome| outcome.created)
+    fn submit_imported<'a>(&'a self, command: Command, by: &'a str) -> Answer<'a, bool> {
+        Box::pin(self.submit_audited(command, Limits::Import, by))
     }
 
     fn dry_run(
@@ -185,150 +179,175 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.metadata_store.dry_run(state, command, limits).map(|outcome| outcome.created)
     }
 
-    async fn authenticate(
-        &self,
-        user: &str,
-        password: Option<&[u8]>,
+    fn authenticate<'a>(
+        &'a self,
+        user: &'a str,
+        password: Option<&'a [u8]>,
         from: Option<ClientAddress>,
-    ) -> Result<Principal, LoginRefusal> {
-        let source = from.unwrap_or(ClientAddress::direct(Ipv4Addr::UNSPECIFIED.into()));
-        let secret = password.map_or(Secret::Session, Secret::Password);
-        let attempt = Attempt { protocol: Protocol::Http, source, user, secret, client_id: None };
-        login::authenticate(&self.node.gateway, attempt).await
+    ) -> BoxFuture<'a, Result<Principal, LoginRefusal>> {
+        Box::pin(async move {
+            let source = from.unwrap_or(ClientAddress::direct(Ipv4Addr::UNSPECIFIED.into()));
+            let secret = password.map_or(Secret::Session, Secret::Password);
+            let attempt =
+                Attempt { protocol: Protocol::Http, source, user, secret, client_id: None };
+            login::authenticate(&self.node.gateway, attempt).await
+        })
     }
 
-    async fn admit_client(&self) -> Result<(), Refusal> {
-        self.node.check_joined()?;
-        self.node.cluster.admit_client().await
+    fn admit_client(&self) -> Answer<'_, ()> {
+        Box::pin(async move {
+            self.node.check_joined()?;
+            self.node.cluster.admit_client().await
+        })
     }
 
-    async fn nodes_behind(&self) -> Vec<String> {
-        let (behind, state) = (self.node.cluster.nodes_behind().await, self.node.router.state());
-        let nodes = behind.into_iter().filter_map(|id| state.node(id));
-        nodes.filter(|node| !node.lost).map(|node| qualified_node_name(&node.name)).collect()
+    fn nodes_behind(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            let (behind, state) =
+                (self.node.cluster.nodes_behind().await, self.node.router.state());
+            let nodes = behind.into_iter().filter_map(|id| state.node(id));
+            nodes.filter(|node| !node.lost).map(|node| qualified_node_name(&node.name)).collect()
+        })
     }
 
-    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
-        self.node.gateway.authenticator.passwords().hash(password.as_bytes()).await
+    fn hash_password<'a>(&'a self, password: &'a str) -> Answer<'a, (HashingAlgorithm, String)> {
+        Box::pin(self.node.gateway.authenticator.passwords().hash(password.as_bytes()))
     }
 
-    async fn perform(
-        &self,
-        user: &Principal,
-        vhost: &str,
+    fn perform<'a>(
+        &'a self,
+        user: &'a Principal,
+        vhost: &'a str,
         request: Request,
-    ) -> Result<(), Refusal> {
-        let mut gateway = self.gateway(user, vhost).await?;
-        let reply = gateway.call(request).await;
-        gateway.wait_until_durable().await;
-        if let Reply::Refused(error) = reply { Err(error) } else { Ok(()) }
+    ) -> Answer<'a, ()> {
+        Box::pin(async move {
+            let mut gateway = self.gateway(user, vhost).await?;
+            let reply = gateway.call(request).await;
+            gateway.wait_until_durable().await;
+            if let Reply::Refused(error) = reply { Err(error) } else { Ok(()) }
+        })
     }
 
-    async fn send_audited(
-        &self,
+    fn send_audited<'a>(
+        &'a self,
         node: NodeId,
         request: AdminRequest,
         timeout: Duration,
-        by: &str,
-    ) -> Result<Bytes, Refusal> {
-        let entry = audit::Entry::announce(&request, self.node_names().name_of(node), by);
-        let reply = self.send(node, request, timeout).await;
-        // The node's own refusal is encoded in the reply.
-        let outcome = reply.clone().and_then(serde_json::Value::decode_outcome);
-        entry.finish(outcome.as_ref().err());
-        reply
+        by: &'a str,
+    ) -> Answer<'a, Bytes> {
+        Box::pin(async move {
+            let entry = audit::Entry::announce(&request, self.node_names().name_of(node), by);
+            let reply = self.send(node, request, timeout).await;
+            // The node's own refusal is encoded in the reply.
+            let outcome = reply.clone().and_then(serde_json::Value::decode_outcome);
+            entry.finish(outcome.as_ref().err());
+            reply
+        })
     }
 
-    async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
-        /// How long a publisher over HTTP waits for its confirm.
-        const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-        /// Bytes of a content header frame besides the properties.
-        const HEADER_FRAME_OVERHEAD: usize = 20;
-        if self.node.resource_alarms.blocks(&request.vhost) {
-            return Ok(PublishOutcome::Blocked);
-        }
-        let size = request.message.body().len() as u64;
-        let size_max = self.node.config.limits.message_size;
-        if size > size_max {
-            let text = format!("message size {size} is larger than configured max size {size_max}");
-            return Err(Refusal::precondition(text));
-        }
-        // AMQP carries the properties in one frame, so no consumer could receive larger ones.
-        let size = request.message.properties().len() + HEADER_FRAME_OVERHEAD;
-        let frame_max = self.node.config.limits.frame_size;
-        if size > frame_max as usize {
-            return Err(Refusal::precondition(format!(
-                "message properties need a frame of {size} bytes, but frame_max is {frame_max}"
-            )));
-        }
-        let mut gateway = self.gateway(&request.user, &request.vhost).await?;
-        let confirm = gateway.publish_and_wait(request.message);
-        tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await.unwrap_or(Ok(PublishOutcome::TimedOut))
+    fn publish(&self, request: PublishRequest) -> Answer<'_, PublishOutcome> {
+        Box::pin(async move {
+            /// How long a publisher over HTTP waits for its confirm.
+            const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+            /// Bytes of a content header frame besides the properties.
+            const HEADER_FRAME_OVERHEAD: usize = 20;
+            if self.node.resource_alarms.blocks(&request.vhost) {
+                return Ok(PublishOutcome::Blocked);
+            }
+            let size = request.message.body().len() as u64;
+            let size_max = self.node.config.limits.message_size;
+            if size > size_max {
+                let text =
+                    format!("message size {size} is larger than configured max size {size_max}");
+                return Err(Refusal::precondition(text));
+            }
+            // AMQP carries the properties in one frame, so no consumer could receive larger ones.
+            let size = request.message.properties().len() + HEADER_FRAME_OVERHEAD;
+            let frame_max = self.node.config.limits.frame_size;
+            if size > frame_max as usize {
+                return Err(Refusal::precondition(format!(
+                    "message properties need a frame of {size} bytes, but frame_max is {frame_max}"
+                )));
+            }
+            let mut gateway = self.gateway(&request.user, &request.vhost).await?;
+            let confirm = gateway.publish_and_wait(request.message);
+            tokio::time::timeout(CONFIRM_TIMEOUT, confirm)
+                .await
+                .unwrap_or(Ok(PublishOutcome::TimedOut))
+        })
     }
 
-    async fn get(
-        &self,
+    fn get<'a>(
+        &'a self,
         request: GetRequest,
-        memory: &mut runtime::memory::Reservation,
-    ) -> Result<Vec<FetchedMessage>, Refusal> {
-        let gateway = self.gateway(&request.user, &request.vhost).await?;
-        let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
-        let no_ack = request.mode == GetMode::Ack;
-        let mut messages = Vec::new();
-        let mut bytes = 0;
-        while messages.len() < request.count as usize && bytes < request.max_bytes {
-            let max_bytes = (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
-            let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
-            match guard.gateway.call(get).await {
-                Reply::Get(Some(fetched)) => {
-                    let delivery = fetched.delivery;
-                    if !no_ack {
-                        let (queue, seq) = (delivery.queue, delivery.seq);
-                        guard.unsettled.push(Unsettled { queue, seq, consumer: None });
-                    }
-                    bytes += delivery.message.encoded_len() + size_of::<FetchedMessage>();
-                    messages.push(FetchedMessage {
-                        message: delivery.message,
-                        redelivered: delivery.redelivered,
-                        message_count: u64::from(fetched.remaining),
-                    });
-                }
-                Reply::TooLarge(size) => {
-                    let wait =
-                        if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
-                    let reserve = memory.pool().reserve(size.max(GET_UNRESERVED_BYTES));
-                    match tokio::time::timeout(wait, reserve).await {
-                        Ok(reservation) => memory.merge(reservation),
-                        Err(_) if messages.is_empty() => {
-                            let text = "the node's memory for HTTP bodies is exhausted; try again";
-                            return Err(Refusal::unavailable(text));
+        memory: &'a mut runtime::memory::Reservation,
+    ) -> Answer<'a, Vec<FetchedMessage>> {
+        Box::pin(async move {
+            let gateway = self.gateway(&request.user, &request.vhost).await?;
+            let mut guard =
+                SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
+            let no_ack = request.mode == GetMode::Ack;
+            let mut messages = Vec::new();
+            let mut bytes = 0;
+            while messages.len() < request.count as usize && bytes < request.max_bytes {
+                let max_bytes =
+                    (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
+                let get =
+                    Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
+                match guard.gateway.call(get).await {
+                    Reply::Get(Some(fetched)) => {
+                        let delivery = fetched.delivery;
+                        if !no_ack {
+                            let (queue, seq) = (delivery.queue, delivery.seq);
+                            guard.unsettled.push(Unsettled { queue, seq, consumer: None });
                         }
-                        Err(_) => break,
+                        bytes += delivery.message.encoded_len() + size_of::<FetchedMessage>();
+                        messages.push(FetchedMessage {
+                            message: delivery.message,
+                            redelivered: delivery.redelivered,
+                            message_count: u64::from(fetched.remaining),
+                        });
                     }
+                    Reply::TooLarge(size) => {
+                        let wait =
+                            if messages.is_empty() { GET_MEMORY_TIMEOUT } else { Duration::ZERO };
+                        let reserve = memory.pool().reserve(size.max(GET_UNRESERVED_BYTES));
+                        match tokio::time::timeout(wait, reserve).await {
+                            Ok(reservation) => memory.merge(reservation),
+                            Err(_) if messages.is_empty() => {
+                                let text =
+                                    "the node's memory for HTTP bodies is exhausted; try again";
+                                return Err(Refusal::unavailable(text));
+                            }
+                            Err(_) => break,
+                        }
+                    }
+                    // Messages that were already acknowledged would be lost with an error.
+                    Reply::Refused(error) if messages.is_empty() || !no_ack => return Err(error),
+                    _ => break,
                 }
-                // Messages that were already acknowledged would be lost with an error.
-                Reply::Refused(error) if messages.is_empty() || !no_ack => return Err(error),
-                _ => break,
             }
-        }
-        guard.outcome = match request.mode {
-            GetMode::Ack | GetMode::NackRequeue => Outcome::Return,
-            GetMode::RejectRequeue => Outcome::Retry,
-            GetMode::Reject => Outcome::Discard,
-        };
-        Ok(messages)
+            guard.outcome = match request.mode {
+                GetMode::Ack | GetMode::NackRequeue => Outcome::Return,
+                GetMode::RejectRequeue => Outcome::Retry,
+                GetMode::Reject => Outcome::Discard,
+            };
+            Ok(messages)
+        })
     }
 
-    async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
-        let remote = async {
-            if query.cluster_wide {
-                self.reports.fetch_reports(&self.node, query.clone()).await
-            } else {
-                Vec::new()
-            }
-        };
-        let (local, remote) = tokio::join!(report::node_report(&self.node, &query), remote);
-        [local].into_iter().chain(remote).collect()
+    fn collect_reports(&self, query: StatsQuery) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(async move {
+            let remote = async {
+                if query.cluster_wide {
+                    self.reports.fetch_reports(&self.node, query.clone()).await
+                } else {
+                    Vec::new()
+                }
+            };
+            let (local, remote) = tokio::join!(report::node_report(&self.node, &query), remote);
+            [local].into_iter().chain(remote).collect()
+        })
     }
 
     fn node_names(&self) -> NodeNames {
@@ -343,80 +362,69 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.cluster.host.hibernation_stats().1
     }
 
-    async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport> {
-        rpc::quorum_status(&self.node, queue).await
+    fn quorum_status(&self, queue: QueueId) -> BoxFuture<'_, Vec<MemberReport>> {
+        Box::pin(rpc::quorum_status(&self.node, queue))
     }
 
-    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
-        rpc::transfer_leadership(&self.node, queue, to).await
+    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()> {
+        Box::pin(rpc::transfer_leadership(&self.node, queue, to))
     }
 
-    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
-        self.node.members.add(queue, node).await
+    fn add_member(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(self.node.members.add(queue, node))
     }
 
-    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
-        rpc::take_snapshots(&self.node, queues).await
+    fn snapshot_queues(&self, queues: Vec<QueueId>) -> BoxFuture<'_, BTreeMap<QueueId, String>> {
+        Box::pin(rpc::take_snapshots(&self.node, queues))
     }
 
-    async fn begin_rebalance(&self) -> Result<u64, Refusal> {
-        rebalance_lock::acquire(&self.node).await
+    fn begin_rebalance(&self) -> Answer<'_, u64> {
+        Box::pin(rebalance_lock::acquire(&self.node))
     }
 
-    async fn renew_rebalance(&self, token: u64) -> Result<(), Refusal> {
-        rebalance_lock::renew(&self.node, token).await
+    fn renew_rebalance(&self, token: u64) -> Answer<'_, ()> {
+        Box::pin(rebalance_lock::renew(&self.node, token))
     }
 
-    async fn end_rebalance(&self, token: u64) {
-        rebalance_lock::release(&self.node, token).await;
+    fn end_rebalance(&self, token: u64) -> BoxFuture<'_, ()> {
+        Box::pin(rebalance_lock::release(&self.node, token))
     }
 
-    async fn peek(
+    fn peek(
         &self,
         queue: QueueId,
         position: u64,
         max_bytes: usize,
-    ) -> Result<Option<PeekedMessage>, BrowseError> {
-        browse::peek(&self.node, queue, position, max_bytes).await
+    ) -> BoxFuture<'_, Result<Option<PeekedMessage>, BrowseError>> {
+        Box::pin(browse::peek(&self.node, queue, position, max_bytes))
     }
 
-    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
-        browse::browse(&self.node, query).await
+    fn browse(&self, query: BrowseQuery) -> BoxFuture<'_, Result<Page, BrowseError>> {
+        Box::pin(browse::browse(&self.node, query))
     }
 
-    async fn unacknowledged(
-        &self,
-        query: UnacknowledgedQuery,
-    ) -> Result<UnacknowledgedPage, Refusal> {
-        browse::unacknowledged(&self.node, query).await
+    fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
+        Box::pin(browse::unacknowledged(&self.node, query))
     }
 
-    async fn stream_offsets(
-        &self,
-        queue: QueueId,
-        command: OffsetCommand,
-    ) -> Result<OffsetReply, Refusal> {
-        stream::offsets(&self.node, queue, command).await
+    fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {
+        Box::pin(stream::offsets(&self.node, queue, command))
     }
 
-    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
-        delayed::list(&self.node, query).await
+    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage> {
+        Box::pin(delayed::list(&self.node, query))
     }
 
-    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal> {
-        delayed::cancel(&self.node, queue, id).await
+    fn cancel_delayed(&self, queue: QueueId, id: u64) -> Answer<'_, bool> {
+        Box::pin(delayed::cancel(&self.node, queue, id))
     }
 
-    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal> {
-        delayed::purge(&self.node, queue).await
+    fn purge_delayed(&self, queue: QueueId) -> Answer<'_, u64> {
+        Box::pin(delayed::purge(&self.node, queue))
     }
 
-    async fn restore_messages(
-        &self,
-        queue: QueueId,
-        messages: Vec<BrowsedMessage>,
-    ) -> Result<(), Refusal> {
-        browse::restore(&self.node, queue, messages).await
+    fn restore_messages(&self, queue: QueueId, messages: Vec<BrowsedMessage>) -> Answer<'_, ()> {
+        Box::pin(browse::restore(&self.node, queue, messages))
     }
 
     fn start_move(
@@ -428,34 +436,43 @@ impl admin_api::AdminApi for AdminBackend {
         moves::start(&self.node, user, access, request)
     }
 
-    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
-        moves::status(&self.node, id, cancel).await
+    fn move_status(&self, id: u64, cancel: bool) -> Answer<'_, Option<MoveStatus>> {
+        Box::pin(moves::status(&self.node, id, cancel))
     }
 
     fn local_shovels(&self) -> Vec<ShovelStatus> {
         self.node.shovels.list()
     }
 
-    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
-        self.node.members.force_shrink(queue, node).await
+    fn force_shrink(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(self.node.members.force_shrink(queue, node))
     }
 
-    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
-        self.node.members.delete(queue, node, force).await
+    fn delete_member(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(self.node.members.delete(queue, node, force))
     }
 
-    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
-        let state = self.node.metadata_store.state();
-        let Some(queue) = state.queue_by_id(queue) else { return Ok(()) };
-        tracing::warn!(
-            queue = %queue.name, vhost = %queue.vhost,
-            "deleting quorum queue because the nodes that hosted its members are being forgotten"
-        );
-        self.node.metadata_store.submit(delete_command(queue, None)).await.map(drop)
+    fn delete_lost_queue(&self, queue: QueueId) -> Answer<'_, ()> {
+        Box::pin(async move {
+            let state = self.node.metadata_store.state();
+            let Some(queue) = state.queue_by_id(queue) else { return Ok(()) };
+            tracing::warn!(
+                queue = %queue.name, vhost = %queue.vhost,
+                "deleting quorum queue because the nodes that hosted its members are being forgotten"
+            );
+            self.node.metadata_store.submit(delete_command(queue, None)).await.map(drop)
+        })
     }
 
-    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal> {
-        self.call(self.ensure_leader_other_than(node).await?, Forget { node, dry_run }).await
+    fn forget(&self, node: NodeId, dry_run: bool) -> Answer<'_, ()> {
+        Box::pin(async move {
+            self.call(self.ensure_leader_other_than(node).await?, Forget { node, dry_run }).await
+        })
     }
 
     fn sample_history_bytes(&self) -> usize {
@@ -474,8 +491,8 @@ impl admin_api::AdminApi for AdminBackend {
         journals::copies(&self.node)
     }
 
-    async fn sync_metadata(&self) -> Result<(), Refusal> {
-        self.call(self.node.cluster.local.node, SyncMetadata).await
+    fn sync_metadata(&self) -> Answer<'_, ()> {
+        Box::pin(self.call(self.node.cluster.local.node, SyncMetadata))
     }
 
     fn target_size(&self, state: &State, queue: &Queue) -> u64 {
@@ -486,8 +503,8 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.reconciler.report()
     }
 
-    async fn reconciliation_plan(&self, queue: QueueId) -> Result<PlanReport, Refusal> {
-        reconciliation::plan(&self.node, queue).await
+    fn reconciliation_plan(&self, queue: QueueId) -> Answer<'_, PlanReport> {
+        Box::pin(reconciliation::plan(&self.node, queue))
     }
 
     fn counters(&self) -> GlobalCounters {
@@ -506,8 +523,8 @@ impl admin_api::AdminApi for AdminBackend {
         views::certificates(&self.node)
     }
 
-    async fn member_health(&self, queue: Option<QueueId>) -> ClusterHealth {
-        member_health::probe(&self.node, queue).await
+    fn member_health(&self, queue: Option<QueueId>) -> BoxFuture<'_, ClusterHealth> {
+        Box::pin(member_health::probe(&self.node, queue))
     }
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {

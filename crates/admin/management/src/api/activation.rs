@@ -19,13 +19,12 @@ use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::Name;
 use metadata::state::State;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::confirmation::check_confirmed;
 use super::context::RequestContext;
 use super::journals::{amend_copy, fetch_info, reachable_copy, target_node_name};
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::body::missing_field;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -34,10 +33,10 @@ use crate::journals::{JournalInfo, JournalMember};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Monitoring, routes!(list)),
-        Route::new(Access::Monitoring, routes!(get)),
-        Route::new(Access::Administrator, routes!(set_coordinated)),
-        Route::new(Access::Administrator, routes!(set_local)),
+        Route::new(Access::Monitoring, handler!(list)),
+        Route::new(Access::Monitoring, handler!(get)),
+        Route::new(Access::Administrator, handler!(set_coordinated)),
+        Route::new(Access::Administrator, handler!(set_local)),
     ]
 }
 

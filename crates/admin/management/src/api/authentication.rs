@@ -12,11 +12,10 @@ use metadata::access::LoginRefusal;
 use model::address::ClientAddress;
 use serde::Deserialize;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::Api;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::config::SingleSignOn;
 use crate::http::body::decode;
@@ -40,9 +39,9 @@ type SetCookie = [(HeaderName, String); 1];
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Public, routes!(login)),
-        Route::new(Access::Public, routes!(logout)),
-        Route::new(Access::Public, routes!(settings)),
+        Route::new(Access::Public, handler!(login)),
+        Route::new(Access::Public, handler!(logout)),
+        Route::new(Access::Public, handler!(settings)),
     ]
 }
 

@@ -16,12 +16,11 @@ use model::id::QueueId;
 use model::stream::OffsetCommand;
 use runtime::memory::Reservation;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::offsets;
-use super::router::{BodyKind, Route};
+use super::router::{BodyKind, Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
@@ -33,14 +32,14 @@ const MAX_RESTORED_OFFSETS_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(read_definitions)),
-        Route::new(Access::Administrator, routes!(read_messages)),
-        Route::new(Access::Administrator, routes!(read_offsets)),
-        Route::new(Access::Administrator, routes!(read_next_offset)),
-        Route::new(Access::Administrator, routes!(restore_definitions)).body(BodyKind::Backup),
-        Route::new(Access::Administrator, routes!(restore_messages)).body(BodyKind::Backup),
-        Route::new(Access::Administrator, routes!(restore_offsets)).body(BodyKind::Backup),
-        Route::new(Access::Administrator, routes!(restore_next_offset)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, handler!(read_definitions)),
+        Route::new(Access::Administrator, handler!(read_messages)),
+        Route::new(Access::Administrator, handler!(read_offsets)),
+        Route::new(Access::Administrator, handler!(read_next_offset)),
+        Route::new(Access::Administrator, handler!(restore_definitions)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, handler!(restore_messages)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, handler!(restore_offsets)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, handler!(restore_next_offset)).body(BodyKind::Backup),
     ]
 }
 

@@ -10,11 +10,10 @@ use metadata::state::State;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
@@ -22,17 +21,17 @@ use crate::http::{list, table, uri};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)).alias("/bindings/{vhost}"),
-        Route::new(Access::Management, routes!(list_for_queue)),
-        Route::new(Access::Management, routes!(list_from_exchange)),
-        Route::new(Access::Management, routes!(list_to_exchange)),
-        Route::new(Access::Management, routes!(list_between))
+        Route::new(Access::Management, handler!(list)).alias("/bindings/{vhost}"),
+        Route::new(Access::Management, handler!(list_for_queue)),
+        Route::new(Access::Management, handler!(list_from_exchange)),
+        Route::new(Access::Management, handler!(list_to_exchange)),
+        Route::new(Access::Management, handler!(list_between))
             .alias("/bindings/{vhost}/e/{source}/e/{exchange}"),
-        Route::new(Access::VhostPermission, routes!(post))
+        Route::new(Access::VhostPermission, handler!(post))
             .alias("/bindings/{vhost}/e/{source}/e/{exchange}"),
-        Route::new(Access::Management, routes!(get))
+        Route::new(Access::Management, handler!(get))
             .alias("/bindings/{vhost}/e/{source}/e/{exchange}/{key}"),
-        Route::new(Access::VhostPermission, routes!(delete))
+        Route::new(Access::VhostPermission, handler!(delete))
             .alias("/bindings/{vhost}/e/{source}/e/{exchange}/{key}"),
     ]
 }

@@ -23,11 +23,10 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use tokio::time::Instant;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{properties, table};
@@ -55,8 +54,8 @@ const SCAN_PAGE_MESSAGES: usize = 1000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::VhostPermission, routes!(list)),
-        Route::new(Access::VhostPermission, routes!(get)),
+        Route::new(Access::VhostPermission, handler!(list)),
+        Route::new(Access::VhostPermission, handler!(get)),
     ]
 }
 

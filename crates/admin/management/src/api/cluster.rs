@@ -18,23 +18,22 @@ use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::{Location, Queue};
 use model::id::NodeId;
 use tokio::time::Instant;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::journals::verify_copy;
 use super::replicas;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::JournalInfo;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(drain)),
-        Route::new(Access::Administrator, routes!(revive)),
-        Route::new(Access::Administrator, routes!(forget)),
-        Route::new(Access::Administrator, routes!(rebalance)),
+        Route::new(Access::Administrator, handler!(drain)),
+        Route::new(Access::Administrator, handler!(revive)),
+        Route::new(Access::Administrator, handler!(forget)),
+        Route::new(Access::Administrator, handler!(rebalance)),
     ]
 }
 

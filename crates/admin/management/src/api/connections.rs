@@ -10,14 +10,13 @@ use admin_api::view::connection::{ChannelInfo, ConnectionInfo, TlsInfo};
 use admin_api::view::consumer::ConsumerInfo;
 use futures_util::future::join_all;
 use serde_json::{Map, Value, json};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::erlang::{PROCESS_STATS, ProcessStats};
 use super::history::HistoryWriter;
 use super::replicas::resolve_node;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::range::RangeParams;
@@ -29,16 +28,16 @@ const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)).alias("/vhosts/{vhost}/connections"),
-        Route::new(Access::Management, routes!(list_for_user)),
-        Route::new(Access::Management, routes!(get)),
-        Route::new(Access::Management, routes!(close)),
-        Route::new(Access::Management, routes!(close_for_user)),
-        Route::new(Access::Administrator, routes!(close_in_vhost)),
-        Route::new(Access::Management, routes!(list_connection_channels)),
-        Route::new(Access::Management, routes!(list_channels)).alias("/vhosts/{vhost}/channels"),
-        Route::new(Access::Management, routes!(get_channel)),
-        Route::new(Access::Management, routes!(list_consumers)).alias("/consumers/{vhost}"),
+        Route::new(Access::Management, handler!(list)).alias("/vhosts/{vhost}/connections"),
+        Route::new(Access::Management, handler!(list_for_user)),
+        Route::new(Access::Management, handler!(get)),
+        Route::new(Access::Management, handler!(close)),
+        Route::new(Access::Management, handler!(close_for_user)),
+        Route::new(Access::Administrator, handler!(close_in_vhost)),
+        Route::new(Access::Management, handler!(list_connection_channels)),
+        Route::new(Access::Management, handler!(list_channels)).alias("/vhosts/{vhost}/channels"),
+        Route::new(Access::Management, handler!(get_channel)),
+        Route::new(Access::Management, handler!(list_consumers)).alias("/consumers/{vhost}"),
     ]
 }
 

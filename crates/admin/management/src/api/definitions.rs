@@ -32,7 +32,6 @@ use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use utoipa_axum::routes;
 
 use self::file::{
     BindingDefinition, ClusterDefinitions, Definitions, DefinitionsForm, ExchangeDefinition,
@@ -43,7 +42,7 @@ use super::context::RequestContext;
 use super::overview::format_timestamp;
 use super::parameters::GlobalParameterBody;
 use super::permissions::{PermissionBody, TopicPermissionBody};
-use super::router::{BodyKind, Route};
+use super::router::{BodyKind, Route, handler};
 use super::users::NewUser;
 use super::vhosts::VhostMetadata;
 use super::{limits, parameters, permissions, policies, shovels, users, vhosts};
@@ -86,9 +85,9 @@ enum Section {
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(export)).alias("/all-configuration"),
-        Route::new(Access::Administrator, routes!(export_vhost)),
-        Route::new(Access::Administrator, routes!(import))
+        Route::new(Access::Administrator, handler!(export)).alias("/all-configuration"),
+        Route::new(Access::Administrator, handler!(export_vhost)),
+        Route::new(Access::Administrator, handler!(import))
             .changes_policies()
             .body(BodyKind::Definitions)
             .alias("/all-configuration")

@@ -8,13 +8,12 @@ use model::cursor::DelayedPosition;
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::browse::parse_query;
 use super::context::RequestContext;
 use super::exchanges;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
@@ -25,9 +24,9 @@ const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::VhostPermission, routes!(list)),
-        Route::new(Access::VhostPermission, routes!(purge)),
-        Route::new(Access::VhostPermission, routes!(cancel)),
+        Route::new(Access::VhostPermission, handler!(list)),
+        Route::new(Access::VhostPermission, handler!(purge)),
+        Route::new(Access::VhostPermission, handler!(cancel)),
     ]
 }
 

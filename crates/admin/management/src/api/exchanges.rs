@@ -15,12 +15,11 @@ use model::counters::ExchangeCounters;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::range::RangeParams;
@@ -29,10 +28,10 @@ use crate::http::{self, list, table};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)).alias("/exchanges/{vhost}"),
-        Route::new(Access::Management, routes!(get)),
-        Route::new(Access::VhostPermission, routes!(put)),
-        Route::new(Access::VhostPermission, routes!(delete)),
+        Route::new(Access::Management, handler!(list)).alias("/exchanges/{vhost}"),
+        Route::new(Access::Management, handler!(get)),
+        Route::new(Access::VhostPermission, handler!(put)),
+        Route::new(Access::VhostPermission, handler!(delete)),
     ]
 }
 

@@ -3,11 +3,10 @@
 
 use admin_api::response;
 use serde_json::json;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -25,11 +24,11 @@ const FLAGS: &str = "classic_mirrored_queue_version classic_queue_type_delivery_
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list_flags)),
-        Route::new(Access::Administrator, routes!(enable)),
-        Route::new(Access::Management, routes!(list_deprecated)),
-        Route::new(Access::Management, routes!(list_used_deprecated)),
-        Route::new(Access::Management, routes!(list_unsupported))
+        Route::new(Access::Management, handler!(list_flags)),
+        Route::new(Access::Administrator, handler!(enable)),
+        Route::new(Access::Management, handler!(list_deprecated)),
+        Route::new(Access::Management, handler!(list_used_deprecated)),
+        Route::new(Access::Management, handler!(list_unsupported))
             .alias("/trace-files")
             .alias("/connections/{name}/sessions")
             .alias("/federation-links")
@@ -42,7 +41,7 @@ pub(super) fn routes() -> Vec<Route> {
             .alias("/stream/publishers/{vhost}")
             .alias("/stream/consumers")
             .alias("/stream/consumers/{vhost}"),
-        Route::new(Access::Administrator, routes!(reset_statistics))
+        Route::new(Access::Administrator, handler!(reset_statistics))
             .alias("/reset/{node}")
             .alias("/auth/attempts/{node}")
             .alias("/auth/attempts/{node}/source"),

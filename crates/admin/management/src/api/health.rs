@@ -20,11 +20,10 @@ use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::{NodeId, QueueId};
 use tokio::runtime::Handle;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::{Api, RequestContext};
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::object::ListItem as _;
@@ -38,36 +37,36 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) fn routes() -> Vec<Route> {
     let leaders = "/health/checks/quorum-queues-without-elected-leaders";
     vec![
-        Route::new(Access::Public, routes!(check_in_service)).probe(),
-        Route::new(Access::Public, routes!(check_ready)).probe(),
-        Route::new(Access::Public, routes!(check_connection_limit)),
-        Route::new(Access::Public, routes!(check_cluster_size)),
-        Route::new(Access::Management, routes!(check_cluster_alarms)),
-        Route::new(Access::Management, routes!(check_local_alarms)),
-        Route::new(Access::Management, routes!(check_port_listener)),
-        Route::new(Access::Management, routes!(check_protocol_listener)),
-        Route::new(Access::Management, routes!(check_certificates)),
-        Route::new(Access::Management, routes!(check_vhosts)),
-        Route::new(Access::Management, routes!(check_quorum_critical)),
-        Route::new(Access::Management, routes!(check_initial_sync)),
-        Route::new(Access::Management, routes!(check_lost_members)),
-        Route::new(Access::Management, routes!(check_leaders))
+        Route::new(Access::Public, handler!(check_in_service)).probe(),
+        Route::new(Access::Public, handler!(check_ready)).probe(),
+        Route::new(Access::Public, handler!(check_connection_limit)),
+        Route::new(Access::Public, handler!(check_cluster_size)),
+        Route::new(Access::Management, handler!(check_cluster_alarms)),
+        Route::new(Access::Management, handler!(check_local_alarms)),
+        Route::new(Access::Management, handler!(check_port_listener)),
+        Route::new(Access::Management, handler!(check_protocol_listener)),
+        Route::new(Access::Management, handler!(check_certificates)),
+        Route::new(Access::Management, handler!(check_vhosts)),
+        Route::new(Access::Management, handler!(check_quorum_critical)),
+        Route::new(Access::Management, handler!(check_initial_sync)),
+        Route::new(Access::Management, handler!(check_lost_members)),
+        Route::new(Access::Management, handler!(check_leaders))
             .alias(&format!("{leaders}/all-vhosts/{{pattern}}"))
             .alias(&format!("{leaders}/all-vhosts/pattern/{{pattern}}"))
             .alias(&format!("{leaders}/vhost/{{name}}"))
             .alias(&format!("{leaders}/vhost/{{name}}/{{pattern}}"))
             .alias(&format!("{leaders}/vhost/{{name}}/pattern/{{pattern}}")),
-        Route::new(Access::Management, routes!(check_journal_integrity)),
-        Route::new(Access::Management, routes!(check_journals_served)),
-        Route::new(Access::Management, routes!(check_journals_in_sync)),
-        Route::new(Access::Management, routes!(check_metadata_store))
+        Route::new(Access::Management, handler!(check_journal_integrity)),
+        Route::new(Access::Management, handler!(check_journals_served)),
+        Route::new(Access::Management, handler!(check_journals_in_sync)),
+        Route::new(Access::Management, handler!(check_metadata_store))
             .alias("/health/checks/metadata-store/initialized/with-data"),
-        Route::new(Access::Management, routes!(check_aliveness)).probe(),
-        Route::new(Access::Management, routes!(check_legacy))
+        Route::new(Access::Management, handler!(check_aliveness)).probe(),
+        Route::new(Access::Management, handler!(check_legacy))
             .probe()
             .alias("/healthchecks/node/{node}"),
-        Route::new(Access::Management, routes!(unknown_check)).undocumented(),
-        Route::new(Access::Public, routes!(unknown_probe))
+        Route::new(Access::Management, handler!(unknown_check)).undocumented(),
+        Route::new(Access::Public, handler!(unknown_probe))
             .undocumented()
             .alias("/health/checks/ready-to-serve-clients/{*rest}")
             .alias("/health/checks/below-node-connection-limit/{*rest}")

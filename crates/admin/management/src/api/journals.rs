@@ -23,13 +23,12 @@ use model::address::short_node_name;
 use model::id::NodeId;
 use serde::Serialize;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::activation::{self, describe_risk};
 use super::confirmation::check_confirmed;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
@@ -37,16 +36,16 @@ use crate::journals::{JournalInfo, JournalMember, node_name_matches};
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Monitoring, routes!(list)),
-        Route::new(Access::Monitoring, routes!(get)),
-        Route::new(Access::Administrator, routes!(put)),
-        Route::new(Access::Administrator, routes!(delete)),
-        Route::new(Access::Administrator, routes!(set_backup)),
-        Route::new(Access::Administrator, routes!(remove_backup)),
-        Route::new(Access::Monitoring, routes!(list_abandoned)),
-        Route::new(Access::Administrator, routes!(adopt)),
-        Route::new(Access::Administrator, routes!(restore)),
-        Route::new(Access::Administrator, routes!(discard)),
+        Route::new(Access::Monitoring, handler!(list)),
+        Route::new(Access::Monitoring, handler!(get)),
+        Route::new(Access::Administrator, handler!(put)),
+        Route::new(Access::Administrator, handler!(delete)),
+        Route::new(Access::Administrator, handler!(set_backup)),
+        Route::new(Access::Administrator, handler!(remove_backup)),
+        Route::new(Access::Monitoring, handler!(list_abandoned)),
+        Route::new(Access::Administrator, handler!(adopt)),
+        Route::new(Access::Administrator, handler!(restore)),
+        Route::new(Access::Administrator, handler!(discard)),
     ]
 }
 

@@ -8,11 +8,10 @@ use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
 use serde::Serialize;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use super::users;
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
@@ -21,15 +20,15 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list_vhost)).alias("/vhost-limits/{vhost}"),
-        Route::new(Access::Management, routes!(get_vhost)),
-        Route::new(Access::Administrator, routes!(put_vhost)),
-        Route::new(Access::Administrator, routes!(delete_vhost)),
-        Route::new(Access::Administrator, routes!(list_users)),
-        Route::new(Access::Management, routes!(list_user)),
-        Route::new(Access::Management, routes!(get_user)),
-        Route::new(Access::Administrator, routes!(put_user)),
-        Route::new(Access::Administrator, routes!(delete_user)),
+        Route::new(Access::Management, handler!(list_vhost)).alias("/vhost-limits/{vhost}"),
+        Route::new(Access::Management, handler!(get_vhost)),
+        Route::new(Access::Administrator, handler!(put_vhost)),
+        Route::new(Access::Administrator, handler!(delete_vhost)),
+        Route::new(Access::Administrator, handler!(list_users)),
+        Route::new(Access::Management, handler!(list_user)),
+        Route::new(Access::Management, handler!(get_user)),
+        Route::new(Access::Administrator, handler!(put_user)),
+        Route::new(Access::Administrator, handler!(delete_user)),
     ]
 }
 

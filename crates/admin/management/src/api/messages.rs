@@ -14,13 +14,12 @@ use model::message::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::browse::encode_payload;
 use super::context::RequestContext;
 use super::queues;
-use super::router::{BodyKind, Route};
+use super::router::{BodyKind, Route, handler};
 use crate::http::body::JsonObject;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
@@ -41,9 +40,9 @@ const MAX_PEEK_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::VhostPermission, routes!(publish)).body(BodyKind::Message),
-        Route::new(Access::VhostPermission, routes!(get)),
-        Route::new(Access::Administrator, routes!(peek))
+        Route::new(Access::VhostPermission, handler!(publish)).body(BodyKind::Message),
+        Route::new(Access::VhostPermission, handler!(get)),
+        Route::new(Access::Administrator, handler!(peek))
             .alias("/queues/{vhost}/{name}/peek/{position}"),
     ]
 }

@@ -9,11 +9,10 @@ use admin_api::moves::{MoveRequest, MoveStatus, check_permissions};
 use admin_api::request::{Moves, NodesExt as _};
 use axum::http::StatusCode;
 use serde_json::json;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
@@ -21,10 +20,10 @@ const MAX_IDS: usize = 10_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)).alias("/moves/{vhost}"),
-        Route::new(Access::VhostPermission, routes!(start)),
-        Route::new(Access::Management, routes!(status)),
-        Route::new(Access::Management, routes!(cancel)),
+        Route::new(Access::Management, handler!(list)).alias("/moves/{vhost}"),
+        Route::new(Access::VhostPermission, handler!(start)),
+        Route::new(Access::Management, handler!(status)),
+        Route::new(Access::Management, handler!(cancel)),
     ]
 }
 

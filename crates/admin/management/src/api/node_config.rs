@@ -4,21 +4,20 @@
 use admin_api::body::cluster::ConfigValue;
 use admin_api::request::{Config, NodesExt as _, ReloadConfig, SetConfig, Shutdown};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::replicas::resolve_node;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(list)),
-        Route::new(Access::Administrator, routes!(reload)),
-        Route::new(Access::Administrator, routes!(set)),
-        Route::new(Access::Administrator, routes!(shutdown)),
+        Route::new(Access::Administrator, handler!(list)),
+        Route::new(Access::Administrator, handler!(reload)),
+        Route::new(Access::Administrator, handler!(set)),
+        Route::new(Access::Administrator, handler!(shutdown)),
     ]
 }
 

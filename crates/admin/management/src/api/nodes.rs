@@ -13,12 +13,11 @@ use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::queue::QueueKind;
 use model::counters::{AuthCounters, ChurnCounters};
 use serde_json::{Map, Value, json};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
@@ -35,14 +34,14 @@ const ERLANG_MEMORY: &str = "connection_readers connection_writers connection_ch
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Monitoring, routes!(list)),
-        Route::new(Access::Monitoring, routes!(get)),
-        Route::new(Access::Monitoring, routes!(memory_bytes)),
-        Route::new(Access::Monitoring, routes!(memory_percent)),
-        Route::new(Access::Management, routes!(cluster_name)),
-        Route::new(Access::Administrator, routes!(rename_cluster)),
-        Route::new(Access::Management, routes!(delete_cluster_name)).undocumented(),
-        Route::new(Access::Monitoring, routes!(auth_attempts))
+        Route::new(Access::Monitoring, handler!(list)),
+        Route::new(Access::Monitoring, handler!(get)),
+        Route::new(Access::Monitoring, handler!(memory_bytes)),
+        Route::new(Access::Monitoring, handler!(memory_percent)),
+        Route::new(Access::Management, handler!(cluster_name)),
+        Route::new(Access::Administrator, handler!(rename_cluster)),
+        Route::new(Access::Management, handler!(delete_cluster_name)).undocumented(),
+        Route::new(Access::Monitoring, handler!(auth_attempts))
             .alias("/auth/attempts/{node}/source"),
     ]
 }

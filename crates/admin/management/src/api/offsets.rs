@@ -6,12 +6,11 @@ use axum::http::StatusCode;
 use metadata::access::Right;
 use model::id::QueueId;
 use model::stream::{OffsetCommand, OffsetReply, TrackedOffset};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::browse::find_readable;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
@@ -20,9 +19,9 @@ pub(super) const LIST_BYTES: usize = 6 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::VhostPermission, routes!(list)),
-        Route::new(Access::VhostPermission, routes!(put)),
-        Route::new(Access::VhostPermission, routes!(delete)),
+        Route::new(Access::VhostPermission, handler!(list)),
+        Route::new(Access::VhostPermission, handler!(put)),
+        Route::new(Access::VhostPermission, handler!(delete)),
     ]
 }
 

@@ -9,11 +9,10 @@ use axum::extract::State;
 use serde_json::json;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Info, OpenApi, PathItem, SecurityRequirement, Server};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::Api;
-use super::router::{self, Route};
+use super::router::{self, Route, handler};
 use crate::http::list::PageCounts;
 use crate::http::response::ApiResponse;
 
@@ -31,7 +30,7 @@ not respond.
 An oversized path or header is refused with 414 or 431 and no body.";
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::Management, routes!(get))]
+    vec![Route::new(Access::Management, handler!(get))]
 }
 
 /// Returns this description of the API.

@@ -9,13 +9,12 @@ use admin_api::view::queue::QueueDepth;
 use chrono::{DateTime, SecondsFormat, Utc};
 use model::counters::{ChurnCounters, MessageCounters};
 use serde_json::json;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
 use super::nodes;
-use super::router::Route;
+use super::router::{Route, handler};
 use super::vhosts::VhostTotals;
 use crate::history::RETENTION;
 use crate::history::readings::Object;
@@ -26,8 +25,8 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(get)),
-        Route::new(Access::Public, routes!(get_version)),
+        Route::new(Access::Management, handler!(get)),
+        Route::new(Access::Public, handler!(get_version)),
     ]
 }
 

@@ -6,11 +6,10 @@ use admin_api::shovels::{COMPONENT as SHOVEL, Owner, StoredShovel};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use super::{limits, policies, shovels};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -18,16 +17,16 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Policymaker, routes!(list))
+        Route::new(Access::Policymaker, handler!(list))
             .alias("/parameters/{component}")
             .alias("/parameters/{component}/{vhost}"),
-        Route::new(Access::VhostPolicymaker, routes!(get)),
-        Route::new(Access::VhostPolicymaker, routes!(put)).changes_policies(),
-        Route::new(Access::VhostPolicymaker, routes!(delete)).changes_policies(),
-        Route::new(Access::Policymaker, routes!(list_global)),
-        Route::new(Access::Policymaker, routes!(get_global)),
-        Route::new(Access::Administrator, routes!(put_global)),
-        Route::new(Access::Administrator, routes!(delete_global)),
+        Route::new(Access::VhostPolicymaker, handler!(get)),
+        Route::new(Access::VhostPolicymaker, handler!(put)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, handler!(delete)).changes_policies(),
+        Route::new(Access::Policymaker, handler!(list_global)),
+        Route::new(Access::Policymaker, handler!(get_global)),
+        Route::new(Access::Administrator, handler!(put_global)),
+        Route::new(Access::Administrator, handler!(delete_global)),
     ]
 }
 

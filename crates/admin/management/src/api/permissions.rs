@@ -4,11 +4,10 @@ use admin_api::body::definitions::{PermissionSettings, TopicPermissionSettings};
 use admin_api::response;
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use super::users;
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
@@ -17,19 +16,19 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(list)),
-        Route::new(Access::Administrator, routes!(list_for_vhost)),
-        Route::new(Access::Administrator, routes!(list_for_user)),
-        Route::new(Access::Administrator, routes!(get)),
-        Route::new(Access::Administrator, routes!(put)),
-        Route::new(Access::Administrator, routes!(delete)),
-        Route::new(Access::Administrator, routes!(list_topics)),
-        Route::new(Access::Administrator, routes!(list_topics_for_vhost)),
-        Route::new(Access::Administrator, routes!(list_topics_for_user)),
-        Route::new(Access::Administrator, routes!(get_topics)),
-        Route::new(Access::Administrator, routes!(get_topic)),
-        Route::new(Access::Administrator, routes!(put_topic)),
-        Route::new(Access::Administrator, routes!(delete_topics))
+        Route::new(Access::Administrator, handler!(list)),
+        Route::new(Access::Administrator, handler!(list_for_vhost)),
+        Route::new(Access::Administrator, handler!(list_for_user)),
+        Route::new(Access::Administrator, handler!(get)),
+        Route::new(Access::Administrator, handler!(put)),
+        Route::new(Access::Administrator, handler!(delete)),
+        Route::new(Access::Administrator, handler!(list_topics)),
+        Route::new(Access::Administrator, handler!(list_topics_for_vhost)),
+        Route::new(Access::Administrator, handler!(list_topics_for_user)),
+        Route::new(Access::Administrator, handler!(get_topics)),
+        Route::new(Access::Administrator, handler!(get_topic)),
+        Route::new(Access::Administrator, handler!(put_topic)),
+        Route::new(Access::Administrator, handler!(delete_topics))
             .alias("/topic-permissions/{vhost}/{user}/{exchange}"),
     ]
 }

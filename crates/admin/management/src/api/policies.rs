@@ -6,11 +6,10 @@ use admin_api::body::definitions::PolicySettings;
 use admin_api::response;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -18,16 +17,16 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list_regular)).alias("/policies/{vhost}"),
-        Route::new(Access::Management, routes!(get_regular)),
-        Route::new(Access::VhostPolicymaker, routes!(put_regular)).changes_policies(),
-        Route::new(Access::VhostPolicymaker, routes!(delete_regular)).changes_policies(),
-        Route::new(Access::Management, routes!(list_operator)).alias("/operator-policies/{vhost}"),
-        Route::new(Access::Management, routes!(get_operator)),
-        Route::new(Access::Administrator, routes!(put_operator)).changes_policies(),
-        Route::new(Access::Administrator, routes!(delete_operator)).changes_policies(),
-        Route::new(Access::VhostPolicymaker, routes!(dry_run::regular)),
-        Route::new(Access::Administrator, routes!(dry_run::operator)),
+        Route::new(Access::Management, handler!(list_regular)).alias("/policies/{vhost}"),
+        Route::new(Access::Management, handler!(get_regular)),
+        Route::new(Access::VhostPolicymaker, handler!(put_regular)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, handler!(delete_regular)).changes_policies(),
+        Route::new(Access::Management, handler!(list_operator)).alias("/operator-policies/{vhost}"),
+        Route::new(Access::Management, handler!(get_operator)),
+        Route::new(Access::Administrator, handler!(put_operator)).changes_policies(),
+        Route::new(Access::Administrator, handler!(delete_operator)).changes_policies(),
+        Route::new(Access::VhostPolicymaker, handler!(regular in dry_run)),
+        Route::new(Access::Administrator, handler!(operator in dry_run)),
     ]
 }
 

@@ -12,12 +12,11 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::replicas::resolve_node;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -41,9 +40,9 @@ const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)),
-        Route::new(Access::Monitoring, routes!(replica_overview)),
-        Route::new(Access::Monitoring, routes!(stop_check)),
+        Route::new(Access::Management, handler!(list)),
+        Route::new(Access::Monitoring, handler!(replica_overview)),
+        Route::new(Access::Monitoring, handler!(stop_check)),
     ]
 }
 

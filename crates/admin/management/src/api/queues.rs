@@ -12,13 +12,12 @@ use metadata::objects::queue::Queue;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use self::row::{Details, RowBuilder};
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::range::RangeParams;
@@ -30,15 +29,15 @@ const STATS_BYTES: usize = 1024;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list))
+        Route::new(Access::Management, handler!(list))
             .alias("/queues/detailed")
             .alias("/queues/{vhost}")
             .alias("/users/{user}/queues"),
-        Route::new(Access::Management, routes!(get)),
-        Route::new(Access::VhostPermission, routes!(put)),
-        Route::new(Access::VhostPermission, routes!(delete)),
-        Route::new(Access::VhostPermission, routes!(purge)),
-        Route::new(Access::VhostPermission, routes!(run_action)),
+        Route::new(Access::Management, handler!(get)),
+        Route::new(Access::VhostPermission, handler!(put)),
+        Route::new(Access::VhostPermission, handler!(delete)),
+        Route::new(Access::VhostPermission, handler!(purge)),
+        Route::new(Access::VhostPermission, handler!(run_action)),
     ]
 }
 

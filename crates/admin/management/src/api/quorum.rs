@@ -5,11 +5,10 @@ use admin_api::body::TargetNode;
 use admin_api::body::members::{QueueResult, QueueSelection, QuorumMember};
 use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::Queue;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use super::{queues, replicas};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -17,10 +16,10 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(status)),
-        Route::new(Access::Administrator, routes!(transfer_leadership)),
-        Route::new(Access::Administrator, routes!(snapshot)),
-        Route::new(Access::Administrator, routes!(snapshot_matching)),
+        Route::new(Access::Management, handler!(status)),
+        Route::new(Access::Administrator, handler!(transfer_leadership)),
+        Route::new(Access::Administrator, handler!(snapshot)),
+        Route::new(Access::Administrator, handler!(snapshot_matching)),
     ]
 }
 

@@ -7,21 +7,20 @@ use admin_api::body::members::ReconciliationResult;
 use admin_api::request::{NodesExt as _, ReconcileNow, Reconciliation};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use metadata::refusal::Refusal;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::quorum;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::ApiResult;
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Monitoring, routes!(status)),
-        Route::new(Access::Administrator, routes!(trigger)),
-        Route::new(Access::Management, routes!(plan)),
+        Route::new(Access::Monitoring, handler!(status)),
+        Route::new(Access::Administrator, handler!(trigger)),
+        Route::new(Access::Management, handler!(plan)),
     ]
 }
 

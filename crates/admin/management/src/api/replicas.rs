@@ -16,12 +16,11 @@ use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
 use serde_json::json;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::quorum;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
@@ -29,13 +28,13 @@ pub(super) const MAX_CONCURRENT_CHANGES: usize = 16;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::ReplicaOperator, routes!(add)),
-        Route::new(Access::ReplicaOperator, routes!(delete)),
-        Route::new(Access::ReplicaOperator, routes!(grow)),
-        Route::new(Access::ReplicaOperator, routes!(grow_to_count)),
-        Route::new(Access::ReplicaOperator, routes!(shrink)),
-        Route::new(Access::ReplicaOperator, routes!(force_shrink)),
-        Route::new(Access::ReplicaOperator, routes!(force_shrink_all)),
+        Route::new(Access::ReplicaOperator, handler!(add)),
+        Route::new(Access::ReplicaOperator, handler!(delete)),
+        Route::new(Access::ReplicaOperator, handler!(grow)),
+        Route::new(Access::ReplicaOperator, handler!(grow_to_count)),
+        Route::new(Access::ReplicaOperator, handler!(shrink)),
+        Route::new(Access::ReplicaOperator, handler!(force_shrink)),
+        Route::new(Access::ReplicaOperator, handler!(force_shrink_all)),
     ]
 }
 

@@ -10,10 +10,11 @@ use axum::extract::{Request, State};
 use axum::http::{Method, Uri, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, any};
+use axum::routing::{MethodFilter, MethodRouter, any};
 use axum::{Extension, Router};
 use tower::ServiceExt as _;
-use utoipa::openapi::{OpenApi, PathItem};
+use utoipa::openapi::{HttpMethod, OpenApi};
+use utoipa_axum::PathItemExt as _;
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::access::Access;
@@ -24,9 +25,33 @@ use crate::config::ManagementConfig;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::{encode, split_path};
 
+/// Creates the [`Handler`] of a function with `#[utoipa::path]`: `handler!(get)`, or
+/// `handler!(get in module)`.
+macro_rules! handler {
+    ($name:ident $(in $module:ident)?) => {
+        pastey::paste! {
+            $crate::api::router::Handler {
+                path: <$($module::)?[<__path_ $name>] as utoipa::Path>::path(),
+                methods: <$($module::)?[<__path_ $name>] as utoipa::Path>::methods(),
+                route: |methods| axum::routing::on(methods, $($module::)?$name),
+                describe: || utoipa_axum::routes!($($module::)?$name),
+            }
+        }
+    };
+}
+pub(super) use handler;
+
+pub(super) struct Handler {
+    pub(super) path: String,
+    pub(super) methods: Vec<HttpMethod>,
+    pub(super) route: fn(MethodFilter) -> MethodRouter<Api>,
+    /// Called only for the API description, because building the schemas would delay every start.
+    pub(super) describe: fn() -> UtoipaMethodRouter<Api>,
+}
+
 /// A handler with its paths, its description and the access that it requires.
 pub(super) struct Route {
-    handler: UtoipaMethodRouter<Api>,
+    handler: Handler,
     aliases: Vec<String>,
     options: RouteOptions,
     is_documented: bool,
@@ -52,8 +77,7 @@ pub(super) enum BodyKind {
 }
 
 impl Route {
-    /// Creates a route from `routes!` with a single handler.
-    pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api>) -> Self {
+    pub(super) fn new(access: Access, handler: Handler) -> Self {
         let options = RouteOptions {
             access,
             body: BodyKind::Object,
@@ -92,7 +116,6 @@ impl Route {
 /// A tag in the API description, and the function that returns the routes with that tag.
 type Module = (&'static str, fn() -> Vec<Route>);
 
-/// The routes are created one module at a time, because their schemas take much memory.
 fn modules() -> Vec<Module> {
     vec![
         ("activation", super::activation::routes),
@@ -137,8 +160,8 @@ fn modules() -> Vec<Module> {
 pub(super) fn describe(path_prefix: &str) -> OpenApi {
     let mut description = openapi::new_description(path_prefix);
     for (tag, routes) in modules() {
-        for Route { handler: (schemas, mut paths, _), aliases, options, is_documented } in routes()
-        {
+        for Route { handler, aliases, options, is_documented } in routes() {
+            let (schemas, mut paths, _) = (handler.describe)();
             let known = &mut description.components.get_or_insert_default().schemas;
             for (name, schema) in schemas {
                 let is_unique = known.get(&name).is_none_or(|other| *other == schema);
@@ -157,20 +180,21 @@ pub(super) fn describe(path_prefix: &str) -> OpenApi {
 /// Builds the router for `/api` below the path prefix.
 pub(crate) fn build(api: Api) -> Router {
     let config = Arc::clone(&api.config);
-    let mut resources: BTreeMap<String, (MethodRouter<Api>, Methods)> = BTreeMap::new();
+    let mut resources: BTreeMap<String, (MethodRouter<Api>, Vec<HttpMethod>)> = BTreeMap::new();
     for route in modules().into_iter().flat_map(|(_, routes)| routes()) {
-        let Route { handler: (_, mut paths, handler), aliases, options, .. } = route;
-        let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
-        for path in aliases.into_iter().chain([primary]) {
+        let Route { handler, aliases, options, .. } = route;
+        let filters = handler.methods.iter().map(HttpMethod::to_method_filter);
+        let filter = filters.reduce(MethodFilter::or).expect("a handler has a method");
+        for path in aliases.into_iter().chain([handler.path]) {
             let guard = from_fn_with_state((api.clone(), path.clone(), options), guard);
             let (methods, allowed) = resources.entry(path).or_default();
-            *methods = std::mem::take(methods).merge(handler.clone().route_layer(guard));
-            allowed.add(&item);
+            *methods = std::mem::take(methods).merge((handler.route)(filter).route_layer(guard));
+            allowed.extend_from_slice(&handler.methods);
         }
     }
     let mut router = Router::new().fallback(async || ApiError::not_found());
     for (path, (methods, allowed)) in resources {
-        let allow = [(header::ALLOW, allowed.header())];
+        let allow = [(header::ALLOW, allow_header(&allowed))];
         let other_method = move |method: Method| async move {
             let is_options = method == Method::OPTIONS;
             (allow, is_options.then_some(()).ok_or_else(ApiError::method_not_allowed))
@@ -185,22 +209,12 @@ pub(crate) fn build(api: Api) -> Router {
     outer.with_state((router, config))
 }
 
-/// Whether a path accepts `GET`, `PUT`, `POST` and `DELETE`.
-#[derive(Default)]
-struct Methods([bool; 4]);
-
-impl Methods {
-    fn add(&mut self, PathItem { get, put, post, delete, .. }: &PathItem) {
-        for (allowed, operation) in self.0.iter_mut().zip([get, put, post, delete]) {
-            *allowed |= operation.is_some();
-        }
-    }
-
-    /// The `Allow` header in RabbitMQ's format.
-    fn header(&self) -> String {
-        let names = ["HEAD, GET, ", "PUT, ", "POST, ", "DELETE, "].into_iter().zip(self.0);
-        names.filter_map(|(name, allowed)| allowed.then_some(name)).chain(["OPTIONS"]).collect()
-    }
+/// The `Allow` header in RabbitMQ's format.
+fn allow_header(allowed: &[HttpMethod]) -> String {
+    let methods = [HttpMethod::Get, HttpMethod::Put, HttpMethod::Post, HttpMethod::Delete];
+    let names = ["HEAD, GET, ", "PUT, ", "POST, ", "DELETE, "].into_iter().zip(methods);
+    let names = names.filter(|(_, method)| allowed.contains(method)).map(|(name, _)| name);
+    names.chain(["OPTIONS"]).collect()
 }
 
 /// Passes a request to `router` with a normalized path. A layer would only run after routing.

@@ -12,19 +12,18 @@ use metadata::objects::exchange::ExchangeKind;
 use metadata::routes::content::Content;
 use metadata::routes::trace::{Step, matches_keys};
 use serde_json::Map;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::exchanges;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::table;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::VhostPermission, routes!(test_route))]
+    vec![Route::new(Access::VhostPermission, handler!(test_route))]
 }
 
 /// A request with its headers in the form that exchanges see.

@@ -16,12 +16,11 @@ use metadata::state::State;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::sync::OnceCell;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::parameters;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::clock::now_ms;
 use crate::http::body::JsonObject;
 use crate::http::error::{ApiError, ApiResult};
@@ -31,10 +30,10 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::MonitoringOrPolicymaker, routes!(list)).alias("/shovels/{vhost}"),
-        Route::new(Access::MonitoringOrPolicymaker, routes!(get)),
-        Route::new(Access::VhostPolicymaker, routes!(delete)),
-        Route::new(Access::VhostPolicymaker, routes!(restart)),
+        Route::new(Access::MonitoringOrPolicymaker, handler!(list)).alias("/shovels/{vhost}"),
+        Route::new(Access::MonitoringOrPolicymaker, handler!(get)),
+        Route::new(Access::VhostPolicymaker, handler!(delete)),
+        Route::new(Access::VhostPolicymaker, handler!(restart)),
     ]
 }
 

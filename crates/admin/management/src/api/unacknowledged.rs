@@ -8,13 +8,12 @@ use axum::extract::OriginalUri;
 use model::unacknowledged::{Holder, UnacknowledgedQuery};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::browse::{format_cursor, parse_cursor, parse_query};
 use super::context::RequestContext;
 use super::queues;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 
@@ -23,7 +22,7 @@ const DEFAULT_COUNT: usize = 100;
 const PAGE_BYTES: usize = 1 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::Management, routes!(list))]
+    vec![Route::new(Access::Management, handler!(list))]
 }
 
 /// The query of a listing of unacknowledged messages.

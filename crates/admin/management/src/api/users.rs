@@ -13,11 +13,10 @@ use metadata::objects::user::{HashingAlgorithm, User};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -25,14 +24,14 @@ use crate::http::response::ApiResponse;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Administrator, routes!(list)),
-        Route::new(Access::Administrator, routes!(list_without_permissions)),
-        Route::new(Access::Administrator, routes!(get)),
-        Route::new(Access::Administrator, routes!(put)),
-        Route::new(Access::Administrator, routes!(delete)),
-        Route::new(Access::Administrator, routes!(bulk_delete)),
-        Route::new(Access::Management, routes!(whoami)),
-        Route::new(Access::Administrator, routes!(hash_password)),
+        Route::new(Access::Administrator, handler!(list)),
+        Route::new(Access::Administrator, handler!(list_without_permissions)),
+        Route::new(Access::Administrator, handler!(get)),
+        Route::new(Access::Administrator, handler!(put)),
+        Route::new(Access::Administrator, handler!(delete)),
+        Route::new(Access::Administrator, handler!(bulk_delete)),
+        Route::new(Access::Management, handler!(whoami)),
+        Route::new(Access::Administrator, handler!(hash_password)),
     ]
 }
 

@@ -13,12 +13,11 @@ use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
 use model::counters::{ByteCounters, MessageCounters};
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
 use super::history::HistoryWriter;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::history::readings::Object;
 use crate::http::body::{JsonObject, decode};
 use crate::http::error::{ApiError, ApiResult};
@@ -29,13 +28,13 @@ use crate::sampler::Sample;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        Route::new(Access::Management, routes!(list)),
-        Route::new(Access::Administrator, routes!(get)),
-        Route::new(Access::Administrator, routes!(put)),
-        Route::new(Access::Administrator, routes!(delete)),
-        Route::new(Access::Administrator, routes!(protect)),
-        Route::new(Access::Administrator, routes!(unprotect)),
-        Route::new(Access::Administrator, routes!(start)),
+        Route::new(Access::Management, handler!(list)),
+        Route::new(Access::Administrator, handler!(get)),
+        Route::new(Access::Administrator, handler!(put)),
+        Route::new(Access::Administrator, handler!(delete)),
+        Route::new(Access::Administrator, handler!(protect)),
+        Route::new(Access::Administrator, handler!(unprotect)),
+        Route::new(Access::Administrator, handler!(start)),
     ]
 }
 

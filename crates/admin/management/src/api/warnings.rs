@@ -4,16 +4,15 @@ use std::cmp::Reverse;
 
 use admin_api::request::{NodesExt as _, RecentWarnings};
 use admin_api::view::log::LogEvent;
-use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::router::Route;
+use super::router::{Route, handler};
 use crate::http::error::ApiResult;
 use crate::http::list;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::Administrator, routes!(list_warnings))]
+    vec![Route::new(Access::Administrator, handler!(list_warnings))]
 }
 
 /// Lists the recent warnings and errors of all running nodes, newest first.

@@ -112,7 +112,7 @@ pub fn select<T>(
         fields.take(MAX_FILTER_FIELDS).map(|path| path.split('.').collect()).collect();
     let known_page = page.filter(|_| is_in_given_order(query));
     let (mut total_count, mut bytes) = (0, 0);
-    let mut rows = Vec::new();
+    let (mut rows, mut kept) = (Vec::new(), Vec::new());
     for item in items {
         total_count += 1;
         let value = if pattern.is_some() || sort.is_some() { to_value(&item) } else { Value::Null };
@@ -125,13 +125,19 @@ pub fn select<T>(
             let item = known_page.is_none_or(|page| page.contains(rows.len())).then_some(item);
             bytes += item.as_ref().map_or(0, &size);
             check_size(bytes, query.max_response_bytes)?;
-            rows.push((key, item));
+            rows.push((key, kept.len()));
+            kept.push(item);
         }
     }
-    rows.sort_by(|a, b| compare_values(&a.0, &b.0));
-    let (items, envelope) =
+    sort_rows(&mut rows);
+    let (indices, envelope) =
         Envelope { query, page, total_count, filtered_count: rows.len() }.paginate(rows)?;
-    Ok((items.into_iter().flatten().collect(), envelope))
+    Ok((indices.into_iter().filter_map(|index| kept[index].take()).collect(), envelope))
+}
+
+/// Not generic, so that the sorting algorithm is compiled once instead of once for each listing.
+fn sort_rows(rows: &mut [(Value, usize)]) {
+    rows.sort_by(|a, b| compare_values(&a.0, &b.0));
 }
 
 /// Like [`select`], for a query that satisfies [`is_page_by_name`]. It needs only the name of each

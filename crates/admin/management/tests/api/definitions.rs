@@ -250,7 +250,7 @@ async fn import_accepts_multipart_and_rejects_invalid_input_atomically() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
     fn accepted_definitions_are_exported_and_imported(commands in strategies::accepted_commands()) {

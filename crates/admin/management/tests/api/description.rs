@@ -1,6 +1,8 @@
 //! Validation against the API description. `TestApi` applies it to the responses of all tests.
 
+use std::path::Path;
 use std::sync::OnceLock;
+use std::{env, fs, process};
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
@@ -13,8 +15,16 @@ pub(crate) async fn description() -> &'static Value {
     if let Some(description) = DESCRIPTION.get() {
         return description;
     }
-    let description = fetch_description().await;
-    DESCRIPTION.get_or_init(|| description)
+    // Each test has its own process, and building the description takes longer than most tests.
+    let built_at = env::current_exe().and_then(fs::metadata).unwrap().modified().unwrap();
+    let build = built_at.duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos();
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("openapi-{build}.json"));
+    if !cache.exists() {
+        let partial = cache.with_extension(process::id().to_string());
+        fs::write(&partial, fetch_description().await.to_string()).unwrap();
+        fs::rename(partial, &cache).unwrap();
+    }
+    DESCRIPTION.get_or_init(|| fs::read_to_string(cache).unwrap().parse().unwrap())
 }
 
 pub(crate) fn elements(value: &Value) -> impl Iterator<Item = &Value> {

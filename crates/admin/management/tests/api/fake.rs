@@ -12,7 +12,7 @@ use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{MemberChangeOutcome, MemberChangeResult, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
-use admin_api::request::{AdminRequest, Nodes as _, Payload as _};
+use admin_api::request::{AdminRequest, Answer, Nodes as _, Payload as _};
 use admin_api::shovels::{ShovelStatus, check};
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::connection::ConnectionInfo;
@@ -25,10 +25,10 @@ use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use amq_protocol_types::{AMQPValue, FieldTable};
-use async_trait::async_trait;
 use auth::{Authenticator, Login, Principal, Secret};
 use bytes::Bytes;
 use client_api::request::{PublishOutcome, Request};
+use futures_util::future::BoxFuture;
 use journal_activation::status::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use metadata::access::{Access, LoginRefusal};
 use metadata::boot::{self, DefaultUser};
@@ -423,7 +423,6 @@ fn queue_stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
     }
 }
 
-#[async_trait]
 impl AdminApi for FakeNode {
     fn state(&self) -> Arc<State> {
         Arc::new(self.inner.lock().state.clone())
@@ -433,21 +432,25 @@ impl AdminApi for FakeNode {
         &self.memory
     }
 
-    async fn submit(&self, mut command: Command, _user: &str) -> Result<bool, Refusal> {
-        if let Command::DeclareQueue(declare) = &mut command {
-            declare.home = LOCAL_ID;
-        }
-        let fail_after = self.inner.lock().fail_after.take();
-        if fail_after == Some(0) {
-            return Err(Refusal::unavailable("no majority of the cluster is reachable"));
-        }
-        self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
-        Ok(self.apply(check(&self.state(), command, Some(MAX_SHOVELS))?)?.created)
+    fn submit<'a>(&'a self, mut command: Command, _user: &'a str) -> Answer<'a, bool> {
+        Box::pin(async move {
+            if let Command::DeclareQueue(declare) = &mut command {
+                declare.home = LOCAL_ID;
+            }
+            let fail_after = self.inner.lock().fail_after.take();
+            if fail_after == Some(0) {
+                return Err(Refusal::unavailable("no majority of the cluster is reachable"));
+            }
+            self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
+            Ok(self.apply(check(&self.state(), command, Some(MAX_SHOVELS))?)?.created)
+        })
     }
 
-    async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal> {
-        command.encode_checked()?;
-        self.submit(command, user).await
+    fn submit_imported<'a>(&'a self, command: Command, user: &'a str) -> Answer<'a, bool> {
+        Box::pin(async move {
+            command.encode_checked()?;
+            self.submit(command, user).await
+        })
     }
 
     fn dry_run(
@@ -461,138 +464,150 @@ impl AdminApi for FakeNode {
         Ok(state.apply(check(state, command, Some(MAX_SHOVELS))?)?.created)
     }
 
-    async fn authenticate(
-        &self,
-        user: &str,
-        password: Option<&[u8]>,
+    fn authenticate<'a>(
+        &'a self,
+        user: &'a str,
+        password: Option<&'a [u8]>,
         from: Option<ClientAddress>,
-    ) -> Result<Principal, LoginRefusal> {
-        let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
-        let address = from.unwrap_or(ClientAddress::direct([127, 0, 0, 1].into()));
-        let login = Login {
-            client_id: None,
-            user,
-            secret: password.map_or(Secret::Session, Secret::Password),
-            address: address.ip,
-            from_loopback: address.is_local(),
-            loopback_users: &loopback_users,
-            is_established: false,
-        };
-        Authenticator::default().authenticate(&state, login).await
+    ) -> BoxFuture<'a, Result<Principal, LoginRefusal>> {
+        Box::pin(async move {
+            let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
+            let address = from.unwrap_or(ClientAddress::direct([127, 0, 0, 1].into()));
+            let login = Login {
+                client_id: None,
+                user,
+                secret: password.map_or(Secret::Session, Secret::Password),
+                address: address.ip,
+                from_loopback: address.is_local(),
+                loopback_users: &loopback_users,
+                is_established: false,
+            };
+            Authenticator::default().authenticate(&state, login).await
+        })
     }
 
-    async fn admit_client(&self) -> Result<(), Refusal> {
-        self.sync_metadata().await
+    fn admit_client(&self) -> Answer<'_, ()> {
+        Box::pin(self.sync_metadata())
     }
 
-    async fn nodes_behind(&self) -> Vec<String> {
-        Vec::new()
+    fn nodes_behind(&self) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move { Vec::new() })
     }
 
-    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
-        Authenticator::default().passwords().hash(password.as_bytes()).await
+    fn hash_password<'a>(&'a self, password: &'a str) -> Answer<'a, (HashingAlgorithm, String)> {
+        Box::pin(async { Authenticator::default().passwords().hash(password.as_bytes()).await })
     }
 
-    async fn perform(
-        &self,
-        user: &Principal,
-        vhost: &str,
+    fn perform<'a>(
+        &'a self,
+        user: &'a Principal,
+        vhost: &'a str,
         request: Request,
-    ) -> Result<(), Refusal> {
-        let access = user.access(&self.state(), vhost).await?;
-        self.perform_as(&access, request)
+    ) -> Answer<'a, ()> {
+        Box::pin(async move {
+            let access = user.access(&self.state(), vhost).await?;
+            self.perform_as(&access, request)
+        })
     }
 
-    async fn send_audited(
-        &self,
+    fn send_audited<'a>(
+        &'a self,
         node: NodeId,
         request: AdminRequest,
         timeout: Duration,
-        _: &str,
-    ) -> Result<Bytes, Refusal> {
-        self.send(node, request, timeout).await
+        _: &'a str,
+    ) -> Answer<'a, Bytes> {
+        Box::pin(self.send(node, request, timeout))
     }
 
-    async fn forget(&self, node: NodeId, dry_run: bool) -> Result<(), Refusal> {
-        let refusal = self.inner.lock().forget_refusal.clone();
-        match refusal {
-            Some(reason) if dry_run => Err(Refusal::unavailable(reason)),
-            _ if dry_run => Ok(()),
-            _ => self.apply(Command::ForgetNode { id: node.0 }).map(drop),
-        }
-    }
-
-    async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
-        let state = self.state();
-        let (exchange, key) = (request.message.exchange(), request.message.routing_key());
-        let targets: Vec<QueueId> = if exchange.is_empty() {
-            state.queue(&request.vhost, key).map(|queue| queue.id).into_iter().collect()
-        } else {
-            let bindings = state.bindings_from(&request.vhost, exchange);
-            let names = bindings.filter(|binding| &*binding.routing_key == key);
-            names
-                .filter_map(|binding| state.queue(&request.vhost, binding.destination.name()))
-                .map(|queue| queue.id)
-                .collect()
-        };
-        let mut inner = self.inner.lock();
-        if inner.alarm {
-            return Ok(PublishOutcome::Blocked);
-        }
-        if inner.reject {
-            return Ok(PublishOutcome::Rejected);
-        }
-        inner.counters.clients.publishes.publish += 1;
-        for id in &targets {
-            inner.queues.get_mut(id).unwrap().push_back((request.message.clone(), false));
-        }
-        Ok(if targets.is_empty() { PublishOutcome::Unroutable } else { PublishOutcome::Routed })
-    }
-
-    async fn get(
-        &self,
-        request: GetRequest,
-        _memory: &mut runtime::memory::Reservation,
-    ) -> Result<Vec<FetchedMessage>, Refusal> {
-        let id = self.queue_id(&request.vhost, &request.queue)?;
-        let mut inner = self.inner.lock();
-        let messages = inner.queues.get_mut(&id).unwrap();
-        let mut bytes = 0;
-        let fitting = messages.iter().take_while(|(message, _)| {
-            let fits = bytes < request.max_bytes;
-            bytes += message.body().len();
-            fits
-        });
-        let count = fitting.count().min(request.count as usize);
-        let taken: Vec<_> = messages.drain(..count).collect();
-        let remaining = messages.len();
-        let fetched =
-            taken.iter().enumerate().map(|(index, (message, redelivered))| FetchedMessage {
-                message: message.clone(),
-                redelivered: *redelivered,
-                message_count: (remaining + count - 1 - index) as u64,
-            });
-        let fetched = fetched.collect();
-        if matches!(request.mode, GetMode::NackRequeue | GetMode::RejectRequeue) {
-            for (message, _) in taken.into_iter().rev() {
-                messages.push_front((message, true));
+    fn forget(&self, node: NodeId, dry_run: bool) -> Answer<'_, ()> {
+        Box::pin(async move {
+            let refusal = self.inner.lock().forget_refusal.clone();
+            match refusal {
+                Some(reason) if dry_run => Err(Refusal::unavailable(reason)),
+                _ if dry_run => Ok(()),
+                _ => self.apply(Command::ForgetNode { id: node.0 }).map(drop),
             }
-        }
-        Ok(fetched)
+        })
     }
 
-    async fn collect_reports(&self, request: StatsQuery) -> Vec<NodeReport> {
-        let node = request.nodes.then(|| self.stats());
-        let mut parts = vec![NodeReport { node, ..self.local_report() }];
-        if request.cluster_wide {
-            parts.extend(self.inner.lock().peers.iter().map(|(_, report)| report.clone()));
-        }
-        self.inner.lock().stats_queries.push(request);
-        // Round-trip through the wire encoding, as reports from peers do.
-        let round_trip = |report| {
-            NodeReport::decode_outcome(NodeReport::encode_outcome(Ok(report)).into()).unwrap()
-        };
-        parts.into_iter().map(round_trip).collect()
+    fn publish(&self, request: PublishRequest) -> Answer<'_, PublishOutcome> {
+        Box::pin(async move {
+            let state = self.state();
+            let (exchange, key) = (request.message.exchange(), request.message.routing_key());
+            let targets: Vec<QueueId> = if exchange.is_empty() {
+                state.queue(&request.vhost, key).map(|queue| queue.id).into_iter().collect()
+            } else {
+                let bindings = state.bindings_from(&request.vhost, exchange);
+                let names = bindings.filter(|binding| &*binding.routing_key == key);
+                names
+                    .filter_map(|binding| state.queue(&request.vhost, binding.destination.name()))
+                    .map(|queue| queue.id)
+                    .collect()
+            };
+            let mut inner = self.inner.lock();
+            if inner.alarm {
+                return Ok(PublishOutcome::Blocked);
+            }
+            if inner.reject {
+                return Ok(PublishOutcome::Rejected);
+            }
+            inner.counters.clients.publishes.publish += 1;
+            for id in &targets {
+                inner.queues.get_mut(id).unwrap().push_back((request.message.clone(), false));
+            }
+            Ok(if targets.is_empty() { PublishOutcome::Unroutable } else { PublishOutcome::Routed })
+        })
+    }
+
+    fn get<'a>(
+        &'a self,
+        request: GetRequest,
+        _memory: &'a mut runtime::memory::Reservation,
+    ) -> Answer<'a, Vec<FetchedMessage>> {
+        Box::pin(async move {
+            let id = self.queue_id(&request.vhost, &request.queue)?;
+            let mut inner = self.inner.lock();
+            let messages = inner.queues.get_mut(&id).unwrap();
+            let mut bytes = 0;
+            let fitting = messages.iter().take_while(|(message, _)| {
+                let fits = bytes < request.max_bytes;
+                bytes += message.body().len();
+                fits
+            });
+            let count = fitting.count().min(request.count as usize);
+            let taken: Vec<_> = messages.drain(..count).collect();
+            let remaining = messages.len();
+            let fetched =
+                taken.iter().enumerate().map(|(index, (message, redelivered))| FetchedMessage {
+                    message: message.clone(),
+                    redelivered: *redelivered,
+                    message_count: (remaining + count - 1 - index) as u64,
+                });
+            let fetched = fetched.collect();
+            if matches!(request.mode, GetMode::NackRequeue | GetMode::RejectRequeue) {
+                for (message, _) in taken.into_iter().rev() {
+                    messages.push_front((message, true));
+                }
+            }
+            Ok(fetched)
+        })
+    }
+
+    fn collect_reports(&self, request: StatsQuery) -> BoxFuture<'_, Vec<NodeReport>> {
+        Box::pin(async move {
+            let node = request.nodes.then(|| self.stats());
+            let mut parts = vec![NodeReport { node, ..self.local_report() }];
+            if request.cluster_wide {
+                parts.extend(self.inner.lock().peers.iter().map(|(_, report)| report.clone()));
+            }
+            self.inner.lock().stats_queries.push(request);
+            // Round-trip through the wire encoding, as reports from peers do.
+            let round_trip = |report| {
+                NodeReport::decode_outcome(NodeReport::encode_outcome(Ok(report)).into()).unwrap()
+            };
+            parts.into_iter().map(round_trip).collect()
+        })
     }
 
     fn node_names(&self) -> NodeNames {
@@ -611,20 +626,22 @@ impl AdminApi for FakeNode {
         self.inner.lock().members.clone()
     }
 
-    async fn quorum_status(&self, queue: QueueId) -> Vec<MemberReport> {
-        let member =
-            self.inner.lock().members.iter().find(|replica| replica.queue == queue).copied();
-        let (state, names) = (self.state(), self.node_names());
-        let nodes = state.queue_by_id(queue).into_iter().flat_map(|queue| queue.nodes());
-        let report = |node: NodeId| MemberReport {
-            node: names.name_of(node).to_owned(),
-            member: if node == LOCAL_ID {
-                member.ok_or("noproc")
-            } else {
-                self.inner.lock().remote_members.get(&(queue, node)).copied().ok_or("nodedown")
-            },
-        };
-        nodes.map(report).collect()
+    fn quorum_status(&self, queue: QueueId) -> BoxFuture<'_, Vec<MemberReport>> {
+        Box::pin(async move {
+            let member =
+                self.inner.lock().members.iter().find(|replica| replica.queue == queue).copied();
+            let (state, names) = (self.state(), self.node_names());
+            let nodes = state.queue_by_id(queue).into_iter().flat_map(|queue| queue.nodes());
+            let report = |node: NodeId| MemberReport {
+                node: names.name_of(node).to_owned(),
+                member: if node == LOCAL_ID {
+                    member.ok_or("noproc")
+                } else {
+                    self.inner.lock().remote_members.get(&(queue, node)).copied().ok_or("nodedown")
+                },
+            };
+            nodes.map(report).collect()
+        })
     }
 
     fn target_size(&self, _: &State, _: &Queue) -> u64 {
@@ -645,94 +662,107 @@ impl AdminApi for FakeNode {
         }
     }
 
-    async fn reconciliation_plan(&self, _queue: QueueId) -> Result<PlanReport, Refusal> {
-        let step = PlannedStep {
-            kind: "add".to_owned(),
-            step: "add a member on c".to_owned(),
-            reason: "the queue has 2 of 3 members".to_owned(),
-        };
-        Ok(PlanReport {
-            leader: LOCAL_NAME.to_owned(),
-            target: 3,
-            steps: vec![step],
-            ..PlanReport::default()
+    fn reconciliation_plan(&self, _queue: QueueId) -> Answer<'_, PlanReport> {
+        Box::pin(async move {
+            let step = PlannedStep {
+                kind: "add".to_owned(),
+                step: "add a member on c".to_owned(),
+                reason: "the queue has 2 of 3 members".to_owned(),
+            };
+            Ok(PlanReport {
+                leader: LOCAL_NAME.to_owned(),
+                target: 3,
+                steps: vec![step],
+                ..PlanReport::default()
+            })
         })
     }
 
-    async fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Result<(), Refusal> {
-        if to == LOCAL_ID {
-            return Ok(());
-        }
-        Err(Refusal::unavailable(format!("failed to transfer leadership of {queue}")))
+    fn transfer_leadership(&self, queue: QueueId, to: NodeId) -> Answer<'_, ()> {
+        Box::pin(async move {
+            if to == LOCAL_ID {
+                return Ok(());
+            }
+            Err(Refusal::unavailable(format!("failed to transfer leadership of {queue}")))
+        })
     }
 
-    async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
-        let added = self.apply(Command::AddMember { queue, node: node.0 });
-        let added = added.map_err(|refusal| MemberError::Failed(refusal.text))?;
-        let size = added.queue.map_or(0, |queue| queue.members.len());
-        Ok(MemberChangeOutcome { changed: added.created, size })
+    fn add_member(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(async move {
+            let added = self.apply(Command::AddMember { queue, node: node.0 });
+            let added = added.map_err(|refusal| MemberError::Failed(refusal.text))?;
+            let size = added.queue.map_or(0, |queue| queue.members.len());
+            Ok(MemberChangeOutcome { changed: added.created, size })
+        })
     }
 
-    async fn snapshot_queues(&self, queues: Vec<QueueId>) -> BTreeMap<QueueId, String> {
-        let state = self.state();
-        let failing = queues
-            .into_iter()
-            .filter(|id| state.queue_by_id(*id).is_some_and(|queue| queue.name.starts_with("ill")));
-        failing.map(|id| (id, "on leveret@n2: the disk is full".to_owned())).collect()
+    fn snapshot_queues(&self, queues: Vec<QueueId>) -> BoxFuture<'_, BTreeMap<QueueId, String>> {
+        Box::pin(async move {
+            let state = self.state();
+            let failing = queues.into_iter().filter(|id| {
+                state.queue_by_id(*id).is_some_and(|queue| queue.name.starts_with("ill"))
+            });
+            failing.map(|id| (id, "on leveret@n2: the disk is full".to_owned())).collect()
+        })
     }
 
-    async fn begin_rebalance(&self) -> Result<u64, Refusal> {
-        if self.rebalancing.swap(true, Ordering::Relaxed) {
-            return Err(Refusal::unavailable("another rebalance is in progress"));
-        }
-        Ok(1)
+    fn begin_rebalance(&self) -> Answer<'_, u64> {
+        Box::pin(async move {
+            if self.rebalancing.swap(true, Ordering::Relaxed) {
+                return Err(Refusal::unavailable("another rebalance is in progress"));
+            }
+            Ok(1)
+        })
     }
 
-    async fn renew_rebalance(&self, _grant: u64) -> Result<(), Refusal> {
-        Ok(())
+    fn renew_rebalance(&self, _grant: u64) -> Answer<'_, ()> {
+        Box::pin(async move { Ok(()) })
     }
 
-    async fn end_rebalance(&self, _grant: u64) {
-        assert!(self.rebalancing.swap(false, Ordering::Relaxed), "rebalance lock released twice");
+    fn end_rebalance(&self, _grant: u64) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            assert!(
+                self.rebalancing.swap(false, Ordering::Relaxed),
+                "rebalance lock released twice"
+            );
+        })
     }
 
-    async fn peek(
+    fn peek(
         &self,
         _queue: QueueId,
         offset: u64,
         max_bytes: usize,
-    ) -> Result<Option<PeekedMessage>, BrowseError> {
-        let texts = ["first, and rather long", "second"];
-        match usize::try_from(offset).ok().and_then(|offset| texts.get(offset)) {
-            Some(text) => Ok(Some(PeekedMessage {
-                message: Message::from_parts(
-                    "x",
-                    "k",
-                    &[0, 0],
-                    &text.as_bytes()[..max_bytes.min(6)],
-                ),
-                payload_bytes: text.len() as u64,
-                redelivered: offset == 0,
-            })),
-            None if offset < 9 => Ok(None),
-            None => Err(BrowseError::NoLeader),
-        }
+    ) -> BoxFuture<'_, Result<Option<PeekedMessage>, BrowseError>> {
+        Box::pin(async move {
+            let texts = ["first, and rather long", "second"];
+            match usize::try_from(offset).ok().and_then(|offset| texts.get(offset)) {
+                Some(text) => Ok(Some(PeekedMessage {
+                    message: Message::from_parts(
+                        "x",
+                        "k",
+                        &[0, 0],
+                        &text.as_bytes()[..max_bytes.min(6)],
+                    ),
+                    payload_bytes: text.len() as u64,
+                    redelivered: offset == 0,
+                })),
+                None if offset < 9 => Ok(None),
+                None => Err(BrowseError::NoLeader),
+            }
+        })
     }
 
-    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
-        Ok(self.read_page(query))
+    fn browse(&self, query: BrowseQuery) -> BoxFuture<'_, Result<Page, BrowseError>> {
+        Box::pin(async move { Ok(self.read_page(query)) })
     }
 
-    async fn unacknowledged(&self, _: UnacknowledgedQuery) -> Result<UnacknowledgedPage, Refusal> {
-        Ok(self.held_messages())
+    fn unacknowledged(&self, _: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
+        Box::pin(async move { Ok(self.held_messages()) })
     }
 
-    async fn stream_offsets(
-        &self,
-        queue: QueueId,
-        command: OffsetCommand,
-    ) -> Result<OffsetReply, Refusal> {
-        self.apply_offset_command(queue, command)
+    fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {
+        Box::pin(async move { self.apply_offset_command(queue, command) })
     }
 
     fn local_shovels(&self) -> Vec<ShovelStatus> {
@@ -740,20 +770,20 @@ impl AdminApi for FakeNode {
         inner.shovels.iter().filter(|status| status.node == LOCAL_NAME).cloned().collect()
     }
 
-    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
-        self.read_delayed(&query)
+    fn delayed_messages(&self, query: DelayedQuery) -> Answer<'_, DelayedPage> {
+        Box::pin(async move { self.read_delayed(&query) })
     }
 
-    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal> {
-        Ok(self.remove_delayed(queue, Some(id))? > 0)
+    fn cancel_delayed(&self, queue: QueueId, id: u64) -> Answer<'_, bool> {
+        Box::pin(async move { Ok(self.remove_delayed(queue, Some(id))? > 0) })
     }
 
-    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal> {
-        self.remove_delayed(queue, None)
+    fn purge_delayed(&self, queue: QueueId) -> Answer<'_, u64> {
+        Box::pin(async move { self.remove_delayed(queue, None) })
     }
 
-    async fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Result<(), Refusal> {
-        Ok(())
+    fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Answer<'_, ()> {
+        Box::pin(async move { Ok(()) })
     }
 
     fn start_move(
@@ -780,51 +810,66 @@ impl AdminApi for FakeNode {
         Ok(status)
     }
 
-    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
-        let mut inner = self.inner.lock();
-        Ok(inner.moves.get_mut(usize::try_from(id).unwrap()).map(|status| {
-            if cancel {
-                status.state = MoveState::Cancelled;
+    fn move_status(&self, id: u64, cancel: bool) -> Answer<'_, Option<MoveStatus>> {
+        Box::pin(async move {
+            let mut inner = self.inner.lock();
+            Ok(inner.moves.get_mut(usize::try_from(id).unwrap()).map(|status| {
+                if cancel {
+                    status.state = MoveState::Cancelled;
+                }
+                status.clone()
+            }))
+        })
+    }
+
+    fn force_shrink(&self, queue: QueueId, node: NodeId) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(async move {
+            let found =
+                self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
+            let Some(member) = found.member(node) else { return Err(MemberError::NoLocalMember) };
+            let keyspace = member.keyspace.0;
+            let name = MemberRef { queue, node: node.0, keyspace };
+            self.apply(Command::MembersStarted(vec![name])).expect("member exists");
+            self.apply(Command::ForceShrink(name)).expect("member has started");
+            Ok(MemberChangeOutcome { changed: true, size: 1 })
+        })
+    }
+
+    fn delete_member(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        force: bool,
+    ) -> BoxFuture<'_, MemberChangeResult> {
+        Box::pin(async move {
+            let found =
+                self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
+            let Some(member) = found.member(node) else {
+                return Ok(MemberChangeOutcome { changed: false, size: found.members.len() });
+            };
+            let stopped = self.inner.lock().stopped.clone();
+            let running = found.nodes().filter(|node| !stopped.contains(node)).count();
+            match found.members.len() {
+                // As on a real node, there is no leader without a majority.
+                voters if running * 2 <= voters => return Err(MemberError::NoLeader),
+                1 => return Err(MemberError::LastMember),
+                2 if !force => return Err(MemberError::WouldLoseQuorum { running: 0, voters: 1 }),
+                _ => {}
             }
-            status.clone()
-        }))
+            let keyspace = member.keyspace.0;
+            let name = MemberRef { queue, node: node.0, keyspace };
+            self.apply(Command::RemoveMember(name)).expect("member exists");
+            Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
+        })
     }
 
-    async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
-        let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
-        let Some(member) = found.member(node) else { return Err(MemberError::NoLocalMember) };
-        let keyspace = member.keyspace.0;
-        let name = MemberRef { queue, node: node.0, keyspace };
-        self.apply(Command::MembersStarted(vec![name])).expect("member exists");
-        self.apply(Command::ForceShrink(name)).expect("member has started");
-        Ok(MemberChangeOutcome { changed: true, size: 1 })
-    }
-
-    async fn delete_member(&self, queue: QueueId, node: NodeId, force: bool) -> MemberChangeResult {
-        let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
-        let Some(member) = found.member(node) else {
-            return Ok(MemberChangeOutcome { changed: false, size: found.members.len() });
-        };
-        let stopped = self.inner.lock().stopped.clone();
-        let running = found.nodes().filter(|node| !stopped.contains(node)).count();
-        match found.members.len() {
-            // As on a real node, there is no leader without a majority.
-            voters if running * 2 <= voters => return Err(MemberError::NoLeader),
-            1 => return Err(MemberError::LastMember),
-            2 if !force => return Err(MemberError::WouldLoseQuorum { running: 0, voters: 1 }),
-            _ => {}
-        }
-        let keyspace = member.keyspace.0;
-        let name = MemberRef { queue, node: node.0, keyspace };
-        self.apply(Command::RemoveMember(name)).expect("member exists");
-        Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
-    }
-
-    async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
-        let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
-        let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
-        let id = Some(queue.id);
-        self.apply(Command::DeleteQueue { vhost, name, id, term: None }).map(drop)
+    fn delete_lost_queue(&self, queue: QueueId) -> Answer<'_, ()> {
+        Box::pin(async move {
+            let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
+            let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
+            let id = Some(queue.id);
+            self.apply(Command::DeleteQueue { vhost, name, id, term: None }).map(drop)
+        })
     }
 
     fn sample_history_bytes(&self) -> usize {
@@ -847,49 +892,54 @@ impl AdminApi for FakeNode {
         local.map(|entry| entry.copies.clone()).unwrap_or_default()
     }
 
-    async fn sync_metadata(&self) -> Result<(), Refusal> {
-        if self.no_majority.load(Ordering::Relaxed) {
-            return Err(Refusal::unavailable("no majority of the cluster is reachable"));
-        }
-        Ok(())
+    fn sync_metadata(&self) -> Answer<'_, ()> {
+        Box::pin(async move {
+            if self.no_majority.load(Ordering::Relaxed) {
+                return Err(Refusal::unavailable("no majority of the cluster is reachable"));
+            }
+            Ok(())
+        })
     }
 
-    async fn member_health(&self, _: Option<QueueId>) -> ClusterHealth {
-        let (state, mut reports) = (self.state(), vec![self.local_report()]);
-        let inner = self.inner.lock();
-        reports.extend(inner.peers.iter().map(|(_, report)| report.clone()));
-        let mut voters: Vec<NodeId> = reports.iter().map(|report| report.id).collect();
-        voters.truncate(reports.len() - inner.metadata_learners);
-        voters.extend(inner.unreachable.keys());
-        let replica = |queue: Option<u64>, voters: Vec<NodeId>| ReplicaProgress {
-            queue,
-            voters: voters.into_iter().map(|node| (node.0, 0)).collect(),
-            ..ReplicaProgress::default()
-        };
-        // Nodes that are only in the metadata may still report journal copies.
-        let mut sample: BTreeMap<NodeId, NodeProgress> =
-            state.nodes().map(|node| (node.id, NodeProgress::default())).collect();
-        for report in &reports {
-            let replicas = &mut sample.entry(report.id).or_default().replicas;
-            replicas.push(replica(None, voters.clone()));
-            for queue in report.members.iter().filter_map(|member| state.queue_by_id(member.queue))
-            {
-                let voters = queue.nodes().filter(|node| !inner.queue_learners.contains(node));
-                replicas.push(replica(Some(queue.id.0), voters.collect()));
+    fn member_health(&self, _: Option<QueueId>) -> BoxFuture<'_, ClusterHealth> {
+        Box::pin(async move {
+            let (state, mut reports) = (self.state(), vec![self.local_report()]);
+            let inner = self.inner.lock();
+            reports.extend(inner.peers.iter().map(|(_, report)| report.clone()));
+            let mut voters: Vec<NodeId> = reports.iter().map(|report| report.id).collect();
+            voters.truncate(reports.len() - inner.metadata_learners);
+            voters.extend(inner.unreachable.keys());
+            let replica = |queue: Option<u64>, voters: Vec<NodeId>| ReplicaProgress {
+                queue,
+                voters: voters.into_iter().map(|node| (node.0, 0)).collect(),
+                ..ReplicaProgress::default()
+            };
+            // Nodes that are only in the metadata may still report journal copies.
+            let mut sample: BTreeMap<NodeId, NodeProgress> =
+                state.nodes().map(|node| (node.id, NodeProgress::default())).collect();
+            for report in &reports {
+                let replicas = &mut sample.entry(report.id).or_default().replicas;
+                replicas.push(replica(None, voters.clone()));
+                for queue in
+                    report.members.iter().filter_map(|member| state.queue_by_id(member.queue))
+                {
+                    let voters = queue.nodes().filter(|node| !inner.queue_learners.contains(node));
+                    replicas.push(replica(Some(queue.id.0), voters.collect()));
+                }
             }
-        }
-        if let Some(node) = inner.stalled_node {
-            sample.entry(node).or_default().disk_stalled = true;
-        }
-        if let Some(lagging) = inner.lagging_node {
-            let others = sample.iter_mut().filter(|(node, _)| **node != lagging);
-            for replica in others.flat_map(|(_, progress)| &mut progress.replicas) {
-                replica.committed = 100;
+            if let Some(node) = inner.stalled_node {
+                sample.entry(node).or_default().disk_stalled = true;
             }
-        }
-        let mut health = ClusterHealth::default();
-        health.update(&sample);
-        health
+            if let Some(lagging) = inner.lagging_node {
+                let others = sample.iter_mut().filter(|(node, _)| **node != lagging);
+                for replica in others.flat_map(|(_, progress)| &mut progress.replicas) {
+                    replica.committed = 100;
+                }
+            }
+            let mut health = ClusterHealth::default();
+            health.update(&sample);
+            health
+        })
     }
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {

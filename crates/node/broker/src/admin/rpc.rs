@@ -8,13 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::request::{
-    AdminRequest, MemberStatus, Nodes, NodesExt as _, Report, Request as _, Snapshot,
+    AdminRequest, Answer, MemberStatus, Nodes, NodesExt as _, Report, Request as _, Snapshot,
     TransferLeadership,
 };
 use admin_api::stats_query::StatsQuery;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::report::NodeReport;
-use async_trait::async_trait;
 use bytes::Bytes;
 use cluster::channel::{self, ChannelHandler};
 use futures_util::FutureExt as _;
@@ -153,38 +152,40 @@ fn member_nodes(node: &Node, queue: QueueId, leader: Option<NodeId>) -> Vec<Node
     members
 }
 
-#[async_trait]
 impl Nodes for Node {
-    async fn send(
-        &self,
-        to: NodeId,
-        request: AdminRequest,
-        timeout: Duration,
-    ) -> Result<Bytes, Refusal> {
-        if to == self.cluster.local.node {
-            return Ok(handle_request(self, request).await);
-        }
-        let response =
-            self.cluster.transport.request(to, channel::ADMIN_REQUESTS, request.encode(), timeout);
-        response.await.ok_or_else(|| {
-            Refusal::unavailable(format!(
-                "node {} did not respond",
-                self.router.state().node_name(to)
-            ))
+    fn send(&self, to: NodeId, request: AdminRequest, timeout: Duration) -> Answer<'_, Bytes> {
+        Box::pin(async move {
+            if to == self.cluster.local.node {
+                return Ok(handle_request(self, request).await);
+            }
+            let response = self.cluster.transport.request(
+                to,
+                channel::ADMIN_REQUESTS,
+                request.encode(),
+                timeout,
+            );
+            response.await.ok_or_else(|| {
+                Refusal::unavailable(format!(
+                    "node {} did not respond",
+                    self.router.state().node_name(to)
+                ))
+            })
         })
     }
 
-    async fn send_to_all(
+    fn send_to_all(
         &self,
         request: AdminRequest,
         timeout: Duration,
-    ) -> Vec<(NodeId, Result<Bytes, Refusal>)> {
-        let cluster = &self.cluster;
-        let mut nodes = vec![cluster.local.node];
-        nodes.extend(cluster.connected_peers().iter().map(|peer| peer.id));
-        let requests: Vec<_> =
-            nodes.iter().map(|to| self.send(*to, request.clone(), timeout)).collect();
-        nodes.into_iter().zip(join_all(requests).await).collect()
+    ) -> BoxFuture<'_, Vec<(NodeId, Result<Bytes, Refusal>)>> {
+        Box::pin(async move {
+            let cluster = &self.cluster;
+            let mut nodes = vec![cluster.local.node];
+            nodes.extend(cluster.connected_peers().iter().map(|peer| peer.id));
+            let requests: Vec<_> =
+                nodes.iter().map(|to| self.send(*to, request.clone(), timeout)).collect();
+            nodes.into_iter().zip(join_all(requests).await).collect()
+        })
     }
 }
 

@@ -13,18 +13,17 @@ use metadata::object_name::ObjectName;
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use serde_json::{Value, json};
-use utoipa_axum::routes;
 
 use super::file::{Definitions, DefinitionsForm};
 use super::{ImportPlan, dead_lettering_vhosts, find_atomic_range, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
-use crate::api::router::{BodyKind, Route};
+use crate::api::router::{BodyKind, Route, handler};
 use crate::http::error::ApiResult;
 use crate::http::response::ApiResponse;
 
 pub(super) fn route() -> Route {
-    Route::new(Access::Administrator, routes!(dry_run))
+    Route::new(Access::Administrator, handler!(dry_run))
         .body(BodyKind::Definitions)
         .alias("/dry-run/definitions/{vhost}")
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use admin_api::AdminApi as _;
 use admin_api::body::cluster::{DrainFailure, DrainReport};
-use admin_api::request::{AdminRequest, Nodes, Request as _};
+use admin_api::request::{AdminRequest, Answer, Nodes, Request as _};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::raft::RaftMember;
-use async_trait::async_trait;
 use bytes::Bytes;
 use client_api::request::{self, Request};
+use futures_util::future::BoxFuture;
 use metadata::access::{Access, Right};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
@@ -160,42 +160,38 @@ impl FakeNode {
     }
 }
 
-#[async_trait]
 impl Nodes for FakeNode {
-    async fn send(
-        &self,
-        node: NodeId,
-        request: AdminRequest,
-        _: Duration,
-    ) -> Result<Bytes, Refusal> {
-        Ok(self.handle(node, request))
+    fn send(&self, node: NodeId, request: AdminRequest, _: Duration) -> Answer<'_, Bytes> {
+        Box::pin(async move { Ok(self.handle(node, request)) })
     }
 
     /// The local node answers for all.
-    async fn send_to_all(
+    fn send_to_all(
         &self,
         request: AdminRequest,
         _: Duration,
-    ) -> Vec<(NodeId, Result<Bytes, Refusal>)> {
-        let replies: Vec<Bytes> = match request {
-            AdminRequest::JournalCopies(it) => {
-                let copies = self.inner.lock().copies.clone();
-                let concurrent_commands =
-                    std::mem::take(&mut self.inner.lock().concurrent_commands);
-                for command in concurrent_commands {
-                    self.apply(command).unwrap();
+    ) -> BoxFuture<'_, Vec<(NodeId, Result<Bytes, Refusal>)>> {
+        Box::pin(async move {
+            let replies: Vec<Bytes> = match request {
+                AdminRequest::JournalCopies(it) => {
+                    let copies = self.inner.lock().copies.clone();
+                    let concurrent_commands =
+                        std::mem::take(&mut self.inner.lock().concurrent_commands);
+                    for command in concurrent_commands {
+                        self.apply(command).unwrap();
+                    }
+                    copies.into_iter().map(|copies| it.reply(Ok(copies))).collect()
                 }
-                copies.into_iter().map(|copies| it.reply(Ok(copies))).collect()
-            }
-            AdminRequest::AbandonedJournals(it) => self
-                .inner
-                .lock()
-                .abandoned
-                .iter()
-                .map(|journals| it.reply(Ok(journals.clone())))
-                .collect(),
-            request => vec![self.handle(LOCAL_ID, request)],
-        };
-        replies.into_iter().map(|reply| (LOCAL_ID, Ok(reply))).collect()
+                AdminRequest::AbandonedJournals(it) => self
+                    .inner
+                    .lock()
+                    .abandoned
+                    .iter()
+                    .map(|journals| it.reply(Ok(journals.clone())))
+                    .collect(),
+                request => vec![self.handle(LOCAL_ID, request)],
+            };
+            replies.into_iter().map(|reply| (LOCAL_ID, Ok(reply))).collect()
+        })
     }
 }
