@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the property tests SCALE times (default 1), with consecutive seeds from SEED (default: random).
+# Runs the property tests SCALE times (default 3), with consecutive seeds from SEED (default: random).
 # Repeating multiplies the cases of every test, whereas PROPTEST_CASES would replace the number that
 # a test sets for itself.
 set -euo pipefail
@@ -24,9 +24,9 @@ fi
 
 first=${SEED:-$SRANDOM}
 failed=()
-for ((seed = first; seed < first + ${SCALE:-1}; seed++)); do
+for ((seed = first; seed < first + ${SCALE:-3}; seed++)); do
   echo "property tests with seed $seed"
   PROPTEST_RNG_SEED=$seed cargo nextest run "${selection[@]}" || failed+=("$seed")
 done
-for seed in "${failed[@]}"; do echo "failed; repeat with: make proptest SEED=$seed" >&2; done
+for seed in "${failed[@]}"; do echo "failed; repeat with: make proptest SEED=$seed SCALE=1" >&2; done
 [ "${#failed[@]}" -eq 0 ]

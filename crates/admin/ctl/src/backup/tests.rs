@@ -351,7 +351,7 @@ fn message() -> impl Strategy<Value = BrowsedMessage> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
     fn accepted_definitions_and_messages_are_restored(

@@ -540,7 +540,7 @@ enum Fault {
 
 proptest! {
     // Rare interleavings matter, and a case takes only about 0.1 ms.
-    #![proptest_config(ProptestConfig::with_cases(5000))]
+    #![proptest_config(ProptestConfig::with_cases(2000))]
 
     /// Once faults stop, both ends eventually come up and stay up.
     #[test]

@@ -517,7 +517,7 @@ fn scenario(semantics: Semantics) -> impl Strategy<Value = (Settings, Vec<Step>)
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(1_000))]
 
     #[test]
     fn classic_queue_matches_model((settings, steps) in scenario(Semantics::Classic)) {

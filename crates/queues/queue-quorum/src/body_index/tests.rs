@@ -245,7 +245,7 @@ fn build_history(entries: Vec<(u32, u64)>) -> Vec<Committed> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1000))]
+    #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
     fn bodies_survive_transfers_compaction_and_crashes(
