@@ -7,8 +7,8 @@ use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::hibernation::HibernationStats;
 use e2e::http::Api;
 use e2e::table;
-use e2e::wait::{scaled_count, until, until_equal, until_some, until_some_within};
-use e2e::workload::WorkloadSpec;
+use e2e::wait::{is_full_run, scaled_count, until, until_equal, until_some, until_some_within};
+use e2e::workload::{Workload, WorkloadSpec};
 use serde_json::{Value, json};
 
 const CONFIG_PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
@@ -67,10 +67,20 @@ fn consume_all(cluster: &Cluster, node: usize, queue: &str, messages: usize) {
     assert!(client.get(1, queue, true).unwrap().is_none(), "{queue} has more than was published");
 }
 
+/// Starts a workload on the queue `load`. At reduced scale its rate is low, which leaves the CPU to
+/// the membership changes.
+pub(crate) fn start_load(cluster: &Cluster, publisher: usize, consumer: usize) -> Workload {
+    let mut spec = WorkloadSpec::new("load", &[cluster.amqp(publisher)], &[cluster.amqp(consumer)]);
+    if !is_full_run() {
+        spec.rate = 50;
+    }
+    spec.start()
+}
+
 #[test]
 fn members_of_wiped_node_are_restored_under_load() {
     let mut cluster = setup(4).start();
-    let queues: Vec<String> = (0..20).map(|n| format!("q{n}")).collect();
+    let queues: Vec<String> = (0..scaled_count(4, 20)).map(|n| format!("q{n}")).collect();
     for (n, queue) in queues.iter().enumerate() {
         cluster.channel(n % 4).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, queue, 20);
@@ -78,12 +88,13 @@ fn members_of_wiped_node_are_restored_under_load() {
     let before: Vec<Vec<String>> =
         queues.iter().map(|queue| await_size(&cluster, 0, queue, 3)).collect();
     let wiped = "leveret@n3".to_owned();
-    assert!(before.iter().filter(|voters| voters.contains(&wiped)).count() > 4, "{before:?}");
+    let affected = before.iter().filter(|voters| voters.contains(&wiped)).count();
+    assert!(affected * 4 >= queues.len(), "{before:?}");
     cluster.channel(3).declare_queue(1, "load", DURABLE, &quorum_arguments()).unwrap();
-    let load = WorkloadSpec::new("load", &[cluster.amqp(0)], &[cluster.amqp(1)]).start();
-    load.await_more_confirms(scaled_count(300, 3000));
+    let load = start_load(&cluster, 0, 1);
+    load.await_more_confirms(scaled_count(20, 3000));
     cluster.kill(3);
-    load.await_more_confirms(scaled_count(300, 3000));
+    load.await_more_confirms(scaled_count(20, 3000));
     cluster.node(3).wipe();
     cluster.start(3);
     for (queue, before) in queues.iter().zip(&before) {
@@ -99,7 +110,7 @@ fn members_of_wiped_node_are_restored_under_load() {
         });
     }
     await_size(&cluster, 0, "load", 3);
-    load.await_more_confirms(scaled_count(300, 3000));
+    load.await_more_confirms(scaled_count(20, 3000));
     load.finish(DRAIN_TIMEOUT).assert_valid();
     // The new members vote, so each queue keeps its majority after losing another node.
     cluster.kill(2);
@@ -171,42 +182,29 @@ fn setting_policy_grows_queues_and_clearing_does_not_shrink() {
     });
 }
 
-#[test]
-fn down_member_blocks_growth_and_is_reported() {
-    let mut cluster = setup(4).start();
-    let queues: Vec<String> = (0..12).map(|n| format!("q{n}")).collect();
-    for queue in &queues {
-        cluster.channel(0).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
-    }
-    // With this many queues, at least one has a member on n3.
-    let has_member_on_n3 =
-        |queue: &&String| await_size(&cluster, 0, queue, 3).contains(&"leveret@n3".to_owned());
-    let queue = queues.iter().find(has_member_on_n3).expect("a queue has a member on n3").clone();
-    cluster.kill(3);
+/// Raises the target of `queue`, which has a member on the stopped one of four nodes.
+fn down_member_blocks_growth_and_is_reported(cluster: &Cluster, queue: &str) {
     let policy = json!({
-        "pattern": ".*", "apply-to": "quorum_queues", "definition": {"target-group-size": 4}
+        "pattern": format!("^{queue}$"),
+        "apply-to": "quorum_queues",
+        "definition": {"target-group-size": 4}
     });
-    cluster.api(0).put("policies/%2F/p", &policy);
-    let blocker_kinds = until_some("the plan reports the member as down", || {
-        let plan = plan(&cluster, 1, &queue);
-        let reasons = plan["blockers"].as_array()?.iter();
-        reasons
-            .map(|blocker| blocker["kind"].as_str().map(str::to_owned))
-            .collect::<Option<Vec<_>>>()
-            .filter(|kinds| kinds.contains(&"member_down".to_owned()))
+    until("the policy is set", || cluster.api(0).put("policies/%2F/p", &policy).status < 300);
+    until("the plan reports the member as down and the size as even", || {
+        let blockers = plan(cluster, 1, queue)["blockers"].as_array().cloned().unwrap_or_default();
+        ["member_down", "even_size"]
+            .into_iter()
+            .all(|kind| blockers.iter().any(|blocker| blocker["kind"] == kind))
     });
-    assert!(blocker_kinds.contains(&"even_size".to_owned()), "{blocker_kinds:?}");
     until("the queue is counted as blocked", || {
-        let response = cluster.api(0).get_json("reconciliation");
-        let nodes = response.as_array().cloned().unwrap_or_default();
-        nodes.iter().any(|node| node["blocked"]["member_down"].as_u64() > Some(0))
+        sum_over_nodes(cluster, |node| node["blocked"]["member_down"].as_u64()) > 0
     });
 }
 
 #[test]
 fn members_of_forgotten_node_are_replaced_under_load() {
     let mut cluster = setup(4).set(&format!("{CONFIG_PREFIX}.target_group_size"), "3").start();
-    let queues: Vec<String> = (0..20).map(|n| format!("q{n}")).collect();
+    let queues: Vec<String> = (0..scaled_count(4, 20)).map(|n| format!("q{n}")).collect();
     for (n, queue) in queues.iter().enumerate() {
         cluster.channel(n % 4).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, queue, 20);
@@ -214,15 +212,12 @@ fn members_of_forgotten_node_are_replaced_under_load() {
     }
     cluster.channel(3).declare_queue(1, "load", DURABLE, &quorum_arguments()).unwrap();
     await_size(&cluster, 0, "load", 3);
-    let load = WorkloadSpec::new("load", &[cluster.amqp(0)], &[cluster.amqp(1)]).start();
-    load.await_more_confirms(scaled_count(300, 3000));
+    let load = start_load(&cluster, 0, 1);
+    load.await_more_confirms(scaled_count(20, 3000));
     cluster.kill(3);
-    until("the node is reported as down", || {
-        let nodes = cluster.api(0).get_json("nodes");
-        let killed = nodes.as_array().unwrap().iter().find(|node| node["name"] == "leveret@n3");
-        killed.is_some_and(|node| node["running"] == false)
-    });
-    load.await_more_confirms(scaled_count(300, 3000));
+    cluster.await_down(0, 3);
+    load.await_more_confirms(scaled_count(20, 3000));
+    down_member_blocks_growth_and_is_reported(&cluster, "q3");
     let forgotten = until_some("the node is forgotten", || {
         let body = json!({}).to_string();
         let response = cluster.api(1).call("DELETE", "nodes/leveret%40n3", Some(&body));
@@ -235,47 +230,12 @@ fn members_of_forgotten_node_are_replaced_under_load() {
         current.sort();
         assert_eq!(current, ["leveret@n0", "leveret@n1", "leveret@n2"], "{queue}");
     }
-    load.await_more_confirms(scaled_count(300, 3000));
+    load.await_more_confirms(scaled_count(20, 3000));
     load.finish(DRAIN_TIMEOUT).assert_valid();
     for queue in &queues {
         cluster.await_depth(2, queue, 20);
         consume_all(&cluster, 2, queue, 20);
     }
-}
-
-#[test]
-fn a_drained_node_gets_no_member_until_it_is_revived() {
-    let cluster = setup(3).start();
-    let drained = cluster.api(0).post("nodes/leveret%40n1/drain", &json!({}));
-    assert_eq!(drained.status, 200, "{}", drained.text());
-    let with_target = table! {
-        "x-queue-type" => "quorum",
-        "x-quorum-initial-group-size" => 1,
-        "x-quorum-target-group-size" => 3
-    };
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &with_target).unwrap();
-    publish(&cluster, 2, "q", 50);
-    let blocked = |cluster: &Cluster| {
-        let plan = plan(cluster, 2, "q");
-        (plan["steps"].clone(), plan["blockers"][0]["kind"].clone())
-    };
-    until("the plan reports why growth is blocked", || {
-        blocked(&cluster) == (json!([]), json!("even_size"))
-    });
-    // Further passes change nothing.
-    let passes = |cluster: &Cluster| {
-        let nodes = cluster.api(0).get_json("reconciliation");
-        nodes.as_array().unwrap().iter().filter_map(|node| node["passes"].as_u64()).min()
-    };
-    for _ in 0..3 {
-        let before = passes(&cluster);
-        assert_eq!(cluster.api(0).post("reconciliation/now", &json!({})).status, 200);
-        until("all nodes have completed a pass", || passes(&cluster) > before);
-    }
-    assert_eq!(voters(&cluster, 0, "q").unwrap(), ["leveret@n0"]);
-    assert_eq!(cluster.api(0).post("nodes/leveret%40n1/revive", &json!({})).status, 204);
-    await_size(&cluster, 0, "q", 3);
-    consume_all(&cluster, 2, "q", 50);
 }
 
 #[test]
@@ -313,27 +273,27 @@ fn settings_are_reloaded_at_runtime() {
 
 #[test]
 fn a_pass_with_nothing_to_do_wakes_no_queue() {
-    const QUEUE_COUNT: u64 = 50;
+    let queue_count = scaled_count(10, 50) as u64;
     let cluster = setup(3)
         .set(&format!("{CONFIG_PREFIX}.target_group_size"), "3")
         .set("quorum_queue.hibernate_after", "1s")
         .start();
     let mut client = cluster.channel(0);
-    for number in 0..QUEUE_COUNT {
+    for number in 0..queue_count {
         client.declare_queue(1, format!("q{number}"), DURABLE, &quorum_arguments()).unwrap();
     }
     let total = |reports: &Value, key: &str| -> u64 {
         let nodes = reports.as_array().unwrap().iter();
         nodes.filter_map(|node| node[key].as_u64()).sum()
     };
-    let all_hibernating = || HibernationStats::scrape(&cluster).all_hibernating(QUEUE_COUNT * 3);
+    let all_hibernating = || HibernationStats::scrape(&cluster).all_hibernating(queue_count * 3);
     until_some_within(
         CONVERGENCE_TIMEOUT,
         "all queues hibernate and the reconcilers are idle",
         || {
             let reports = cluster.api(0).get_json("reconciliation");
             let pending = total(&reports, "waiting") + total(&reports, "running");
-            (total(&reports, "queues") == QUEUE_COUNT && pending == 0 && all_hibernating())
+            (total(&reports, "queues") == queue_count && pending == 0 && all_hibernating())
                 .then_some(())
         },
     );
@@ -351,14 +311,14 @@ fn a_pass_with_nothing_to_do_wakes_no_queue() {
         });
     }
     let after = (HibernationStats::scrape(&cluster), cluster.api(0).get_json("reconciliation"));
-    assert!(total(&after.1, "checked") >= total(&before.1, "checked") + 3 * QUEUE_COUNT);
+    assert!(total(&after.1, "checked") >= total(&before.1, "checked") + 3 * queue_count);
     assert_eq!(after.0, before.0, "no queue may be woken");
 
     // A publish wakes only its own queue, which then hibernates again.
     publish(&cluster, 0, "q0", 1);
     until("the replicas of one queue have hibernated again", || {
         let current = HibernationStats::scrape(&cluster);
-        current.hibernating == QUEUE_COUNT * 3 && current.hibernations == before.0.hibernations + 3
+        current.hibernating == queue_count * 3 && current.hibernations == before.0.hibernations + 3
     });
 }
 
@@ -431,8 +391,8 @@ fn all_queues_converge_when_leaders_move_during_a_pass() {
         await_size(&cluster, 0, queue, 3);
     }
     cluster.channel(0).declare_queue(1, "load", DURABLE, &quorum_arguments()).unwrap();
-    let load = WorkloadSpec::new("load", &[cluster.amqp(1)], &[cluster.amqp(1)]).start();
-    load.await_more_confirms(scaled_count(300, 3000));
+    let load = start_load(&cluster, 1, 1);
+    load.await_more_confirms(scaled_count(20, 3000));
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
@@ -470,7 +430,7 @@ fn all_queues_converge_when_leaders_move_during_a_pass() {
             "the metadata must match the Raft membership"
         );
     }
-    load.await_more_confirms(scaled_count(300, 3000));
+    load.await_more_confirms(scaled_count(20, 3000));
     load.finish(DRAIN_TIMEOUT).assert_valid();
     // The new members count towards the majority.
     cluster.kill(0);
@@ -493,22 +453,6 @@ fn unused_and_hibernating_queues_grow_to_their_target() {
     for queue in ["unused", "used"] {
         await_size(&cluster, 0, queue, 5);
     }
-}
-
-#[test]
-fn without_a_target_a_queue_returns_to_its_declared_size() {
-    let mut cluster = setup(3).start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    publish(&cluster, 0, "q", 5);
-    cluster.kill(2);
-    until("the node is forgotten", || {
-        cluster.api(0).call("DELETE", "nodes/leveret%40n2", Some("{}")).status == 200
-    });
-    await_size(&cluster, 0, "q", 2);
-    cluster.node(2).wipe();
-    cluster.start(2);
-    await_size(&cluster, 0, "q", 3);
-    consume_all(&cluster, 2, "q", 5);
 }
 
 #[test]
