@@ -1,6 +1,6 @@
 //! Reconciliation outcomes for combinations of cluster size, queue size and target size.
 //!
-//! The `reconciler-planner` crate tests the same combinations against the planner in isolation.
+//! The `reconciler-planner` crate tests more combinations against the planner in isolation.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name};
 use e2e::ctl::leveretctl;
 use e2e::table;
-use e2e::wait::{until, until_equal, until_some_within};
+use e2e::wait::{scaled_count, until, until_equal, until_some_within};
 use serde_json::{Value, json};
 
 const CONFIG_PREFIX: &str = "quorum_queue.continuous_membership_reconciliation";
@@ -38,11 +38,13 @@ fn declare(cluster: &Cluster, queue: &str, size: i32, target: i32) {
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
 }
 
-/// Declares at least six three-member queues, and continues until one has a member on `node`.
+/// Declares a few three-member queues, and continues until one has a member on `node`.
 /// Placement depends on node IDs, which are random.
 fn declare_until_on(cluster: &Cluster, node: &str, target: i32) -> Vec<String> {
     let mut queues: Vec<String> = Vec::new();
-    while queues.len() < 6 || !queues.iter().any(|queue| has_member_on(cluster, queue, node)) {
+    while queues.len() < scaled_count(2, 6)
+        || !queues.iter().any(|queue| has_member_on(cluster, queue, node))
+    {
         assert!(queues.len() < 40, "no queue was placed on the node");
         let queue = format!("q{}", queues.len());
         declare(cluster, &queue, 3, target);
@@ -187,70 +189,86 @@ fn a_queue_grows_as_nodes_join() {
 }
 
 #[test]
-fn drained_leader_leaves_reconciliation_to_its_successor() {
-    let cluster = start_cluster(5, false);
-    declare(&cluster, "alone", 1, 0);
-    declare(&cluster, "q", 3, 0);
-    for (queue, size) in [("alone", 1), ("q", 3)] {
-        await_converged(&cluster, queue, size, &[]);
-    }
-    set_drained(&cluster, 0, true);
-    let policy = json!({
-        "pattern": "", "apply-to": "quorum_queues", "definition": {"target-group-size": 5}
-    });
-    assert!(cluster.api(1).put("policies/%2F/p", &policy).status < 300);
-    // A single-member queue cannot move its leader off the drained node.
-    await_converged(&cluster, "alone", 1, &["maintenance"]);
-    // The new leader of `q` grows the queue. The drained node keeps its member.
-    await_converged(&cluster, "q", 5, &[]);
-    assert_ne!(cluster.queue_info(1, "q")["leader"], "leveret@n0");
-    run_passes(&cluster, 3);
-    await_converged(&cluster, "alone", 1, &["maintenance"]);
-    set_drained(&cluster, 0, false);
-    await_converged(&cluster, "alone", 5, &[]);
-}
-
-#[test]
-fn partitioned_member_blocks_growth_until_it_rejoins() {
+fn outcomes_with_five_nodes() {
     let setup =
         ClusterBuilder::new().size(5).proxied().set(&format!("{CONFIG_PREFIX}.enabled"), "true");
     let setup = setup.set(&format!("{CONFIG_PREFIX}.auto_remove"), "true");
     let mut cluster = setup.set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms").start();
+    drained_leader_leaves_reconciliation_to_its_successor(&cluster);
     let queues = declare_until_on(&cluster, "n4", 3);
+    partitioned_member_blocks_growth_until_it_rejoins(&mut cluster, &queues);
+    members_of_two_forgotten_nodes_are_removed(&mut cluster, &queues);
+}
+
+fn set_target(cluster: &Cluster, policy: &str, pattern: &str, size: u64) {
+    let path = format!("policies/%2F/{policy}");
+    let body = json!({
+        "pattern": pattern, "apply-to": "quorum_queues", "definition": {"target-group-size": size}
+    });
+    until("the policy is set", || cluster.api(1).put(&path, &body).status < 300);
+}
+
+fn drained_leader_leaves_reconciliation_to_its_successor(cluster: &Cluster) {
+    declare(cluster, "alone", 1, 0);
+    declare(cluster, "moved", 3, 0);
+    for (queue, size) in [("alone", 1), ("moved", 3)] {
+        await_converged(cluster, queue, size, &[]);
+    }
+    set_drained(cluster, 0, true);
+    set_target(cluster, "drained", "^(alone|moved)$", 5);
+    // A single-member queue cannot move its leader off the drained node.
+    await_converged(cluster, "alone", 1, &["maintenance"]);
+    // The new leader of `moved` grows the queue. The drained node keeps its member.
+    await_converged(cluster, "moved", 5, &[]);
+    assert_ne!(cluster.queue_info(1, "moved")["leader"], "leveret@n0");
+    run_passes(cluster, 3);
+    await_converged(cluster, "alone", 1, &["maintenance"]);
+    set_drained(cluster, 0, false);
+    await_converged(cluster, "alone", 5, &[]);
+    cluster.await_depth(0, "alone", 1);
+}
+
+fn partitioned_member_blocks_growth_until_it_rejoins(cluster: &mut Cluster, queues: &[String]) {
     let affected: Vec<&String> =
-        queues.iter().filter(|queue| has_member_on(&cluster, queue, "n4")).collect();
+        queues.iter().filter(|queue| has_member_on(cluster, queue, "n4")).collect();
     cluster.isolate(4);
     // All nodes must see n4 as down before the target is increased.
     for via in 0..4 {
         cluster.await_down(via, 4);
     }
-    let policy = json!({
-        "pattern": "^q", "apply-to": "quorum_queues", "definition": {"target-group-size": 5}
-    });
-    let set_policy = || cluster.api(0).put("policies/%2F/p", &policy).status < 300;
-    until("a policy can be set", set_policy);
+    set_target(cluster, "p", "^q", 5);
     // n4 may return, so its members are not replaced and their queues do not grow.
     for queue in &affected {
-        await_converged(&cluster, queue, 3, &["member_down"]);
+        await_converged(cluster, queue, 3, &["member_down"]);
     }
-    run_passes(&cluster, 3);
+    run_passes(cluster, 3);
     for queue in &affected {
-        await_converged(&cluster, queue, 3, &["member_down"]);
-        assert!(has_member_on(&cluster, queue, "n4"));
+        await_converged(cluster, queue, 3, &["member_down"]);
+        assert!(has_member_on(cluster, queue, "n4"));
     }
     cluster.rejoin(4);
-    for queue in &queues {
-        await_converged(&cluster, queue, 5, &[]);
+    for queue in queues {
+        await_converged(cluster, queue, 5, &[]);
         cluster.await_depth(4, queue, 1);
     }
 }
 
-#[test]
-fn outcomes_with_two_nodes() {
-    let cluster = start_cluster(2, false);
-    declare(&cluster, "one-of-three", 1, 3);
-    await_converged(&cluster, "one-of-three", 1, &["even_size"]);
-    assert_stable(&cluster, &[("one-of-three", 1)]);
+fn members_of_two_forgotten_nodes_are_removed(cluster: &mut Cluster, queues: &[String]) {
+    kill_and_await_down(cluster, 3);
+    kill_and_await_down(cluster, 4);
+    set_target(cluster, "p", "^q", 3);
+    forget(cluster, 3);
+    forget(cluster, 4);
+    for queue in queues {
+        await_converged(cluster, queue, 3, &[]);
+    }
+    until_equal("no members of forgotten nodes remain", &0, || {
+        let nodes = cluster.api(0).get_json("reconciliation");
+        let nodes = nodes.as_array().cloned().unwrap_or_default();
+        nodes.iter().filter_map(|node| node["blocked"]["node_forgotten"].as_u64()).sum::<u64>()
+    });
+    let rows: Vec<(&str, usize)> = queues.iter().map(|queue| (queue.as_str(), 3)).collect();
+    assert_stable(cluster, &rows);
 }
 
 #[test]
@@ -285,86 +303,4 @@ fn outcomes_with_three_nodes() {
         await_converged(&cluster, queue, 3, &[]);
         cluster.await_depth(2, queue, 1);
     }
-}
-
-#[test]
-fn outcomes_with_four_nodes() {
-    let mut cluster = start_cluster(4, false);
-    declare(&cluster, "three-of-four", 3, 4);
-    await_converged(&cluster, "three-of-four", 3, &["even_size"]);
-    assert_stable(&cluster, &[("three-of-four", 3)]);
-    // Without `auto_remove`, a forgotten node's member is reported and the queue does not grow.
-    let queues = declare_until_on(&cluster, "n3", 3);
-    let affected: Vec<&String> =
-        queues.iter().filter(|queue| has_member_on(&cluster, queue, "n3")).collect();
-    kill_and_await_down(&mut cluster, 3);
-    forget(&cluster, 3);
-    for queue in &affected {
-        await_converged(&cluster, queue, 3, &["node_forgotten"]);
-    }
-    let rows: Vec<(&str, usize)> = affected.iter().map(|queue| (queue.as_str(), 3)).collect();
-    assert_stable(&cluster, &rows);
-    for queue in &affected {
-        assert!(plan(&cluster, queue)["members"].to_string().contains("node_forgotten"));
-    }
-}
-
-#[test]
-fn outcomes_with_five_nodes() {
-    let mut cluster = start_cluster(5, true);
-    declare(&cluster, "three-of-four", 3, 4);
-    declare(&cluster, "three-of-five", 3, 5);
-    declare(&cluster, "five-of-three", 5, 3);
-    await_converged(&cluster, "three-of-four", 4, &[]);
-    await_converged(&cluster, "three-of-five", 5, &[]);
-    await_converged(&cluster, "five-of-three", 5, &[]);
-    assert_stable(&cluster, &[("three-of-four", 4), ("five-of-three", 5)]);
-
-    // Move the leaders off n0, so that the new leaders do the reconciliation.
-    let queues = declare_until_on(&cluster, "n4", 0);
-    let set_target = |cluster: &Cluster, size: u64| {
-        let policy = json!({
-            "pattern": "^q", "apply-to": "quorum_queues", "definition": {"target-group-size": size}
-        });
-        assert!(cluster.api(1).put("policies/%2F/p", &policy).status < 300);
-    };
-    set_drained(&cluster, 0, true);
-    for queue in &queues {
-        until("another node is the leader", || {
-            let leader = cluster.queue_info(1, queue)["leader"].clone();
-            leader != Value::Null && leader != "leveret@n0"
-        });
-    }
-    set_drained(&cluster, 0, false);
-
-    // While a member is down, the queue does not grow, despite having two eligible nodes.
-    let affected: Vec<&String> =
-        queues.iter().filter(|queue| has_member_on(&cluster, queue, "n4")).collect();
-    kill_and_await_down(&mut cluster, 4);
-    set_target(&cluster, 5);
-    for queue in &affected {
-        await_converged(&cluster, queue, 3, &["member_down"]);
-    }
-    let rows: Vec<(&str, usize)> = affected.iter().map(|queue| (queue.as_str(), 3)).collect();
-    assert_stable(&cluster, &rows);
-    cluster.start(4);
-    for queue in &queues {
-        await_converged(&cluster, queue, 5, &[]);
-    }
-
-    // Two members of forgotten nodes out of five are removed one at a time.
-    kill_and_await_down(&mut cluster, 3);
-    kill_and_await_down(&mut cluster, 4);
-    set_target(&cluster, 3);
-    forget(&cluster, 3);
-    forget(&cluster, 4);
-    for queue in queues.iter().map(String::as_str).chain(["five-of-three"]) {
-        await_converged(&cluster, queue, 3, &[]);
-    }
-    until_equal("no members of forgotten nodes remain", &0, || {
-        let nodes = cluster.api(0).get_json("reconciliation");
-        let nodes = nodes.as_array().cloned().unwrap_or_default();
-        nodes.iter().filter_map(|node| node["blocked"]["node_forgotten"].as_u64()).sum::<u64>()
-    });
-    assert_stable(&cluster, &[("five-of-three", 3), ("three-of-five", 3)]);
 }
