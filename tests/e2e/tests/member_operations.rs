@@ -1,17 +1,18 @@
 //! Failure handling in member and node operations: refusals, timeouts, interruptions and forced
 //! recovery from the permanent loss of a majority.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::table;
-use e2e::wait::{scaled_count, until, until_equal, until_some, until_some_within};
-use e2e::workload::WorkloadSpec;
+use e2e::wait::{is_full_run, scaled_count, until, until_equal, until_some, until_some_within};
 use serde_json::{Value, json};
 
 use crate::member_refusals::{bulk_cases, refusal_cases};
+use crate::reconciliation::start_load;
 
 const NODE_NAMES: [&str; 5] =
     ["leveret@n0", "leveret@n1", "leveret@n2", "leveret@n3", "leveret@n4"];
@@ -43,7 +44,10 @@ fn members(cluster: &Cluster, via: usize, queue: &str) -> Value {
 
 /// Returns the nodes that have a running voter of `queue`.
 fn voters(cluster: &Cluster, via: usize, queue: &str) -> Vec<String> {
-    let members = members(cluster, via, queue);
+    running_voters(&members(cluster, via, queue))
+}
+
+fn running_voters(members: &Value) -> Vec<String> {
     let is_running_voter = |member: &&Value| {
         member[2] == "voter" && (member[1] == "leader" || member[1] == "follower")
     };
@@ -66,8 +70,7 @@ fn await_voters(cluster: &Cluster, via: usize, queue: &str, nodes: &[usize]) {
         || {
             let status = members(cluster, via, queue);
             let member_count = status.as_array()?.len();
-            (voters(cluster, via, queue) == expected && member_count == expected.len())
-                .then_some(())
+            (running_voters(&status) == expected && member_count == expected.len()).then_some(())
         },
     );
 }
@@ -112,8 +115,8 @@ fn http_and_cli_refuse_invalid_operations_without_side_effects() {
         if (output.code, output.error.as_str()) != (case.exit_code, case.error) {
             mismatches.push(format!("{:?}: {output:?}", case.cli_args));
         }
-        assert_eq!(snapshot(&cluster), before, "{} {}", case.method, case.path);
     }
+    assert_eq!(snapshot(&cluster), before, "a refused operation changed the members");
     for case in bulk_cases() {
         let response = cluster.api(1).call(case.method, case.path, Some(&case.body.to_string()));
         let row = |row: &Value| json!([row["name"], row["size"], row["result"]]);
@@ -129,8 +132,8 @@ fn http_and_cli_refuse_invalid_operations_without_side_effects() {
         if (output.code, &printed) != (69, &case.expected) {
             mismatches.push(format!("{:?}: {output:?}", case.cli_args));
         }
-        assert_eq!(snapshot(&cluster), before, "{} {}", case.method, case.path);
     }
+    assert_eq!(snapshot(&cluster), before, "a refused bulk operation changed the members");
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
     // Adding an existing member or deleting an absent one succeeds without changing anything.
     let repeated = leveretctl(&cluster.api(1), &["add_member", "q", "leveret@n1"]);
@@ -319,7 +322,7 @@ fn interrupted_forget_leaves_members_until_auto_remove() {
         cluster.spawn(node);
     }
     cluster.await_formed();
-    let queues: Vec<String> = (0..scaled_count(24, 600)).map(|n| format!("q{n}")).collect();
+    let queues: Vec<String> = (0..scaled_count(8, 600)).map(|n| format!("q{n}")).collect();
     for (number, queue) in queues.iter().enumerate() {
         cluster.channel(number % 4).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, queue, 0..3);
@@ -363,12 +366,13 @@ fn interrupted_forget_leaves_members_until_auto_remove() {
         kinds.contains(&json!("node_forgotten")).then_some(plan)
     });
     assert_eq!(plan["steps"], json!([]));
+    assert!(plan["members"].to_string().contains("node_forgotten"), "{plan}");
     for queue in &affected {
         assert_eq!(members(&cluster, 0, queue).as_array().unwrap().len(), 3, "{queue}");
     }
     cluster.channel(0).declare_queue(1, "load", DURABLE, &quorum_arguments()).unwrap();
-    let load = WorkloadSpec::new("load", &[cluster.amqp(0)], &[cluster.amqp(2)]).start();
-    load.await_more_confirms(100);
+    let load = start_load(&cluster, 0, 2);
+    load.await_more_confirms(scaled_count(20, 100));
 
     // With `auto_remove`, each member of a forgotten node is replaced by one on another node.
     for node in 0..3 {
@@ -382,32 +386,34 @@ fn interrupted_forget_leaves_members_until_auto_remove() {
     until_equal("the lost member check passes", &0, || {
         leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_lost_members"]).code
     });
-    load.await_more_confirms(100);
+    load.await_more_confirms(scaled_count(20, 100));
     load.finish(CONVERGENCE_TIMEOUT).assert_valid();
     for queue in &queues {
         cluster.await_depth(2, queue, 3);
     }
 }
 
+/// No target is set, so the queues return to their declared size.
 #[test]
 fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     let mut cluster = ClusterBuilder::new()
         .set(&format!("{CONFIG_PREFIX}.enabled"), "true")
         .set(&format!("{CONFIG_PREFIX}.trigger_interval"), "300ms")
-        .set(&format!("{CONFIG_PREFIX}.target_group_size"), "3")
         .start();
-    let names: Vec<String> = (0..6).map(|number| format!("q{number}")).collect();
+    let names: Vec<String> = (0..scaled_count(3, 6)).map(|number| format!("q{number}")).collect();
     for (number, name) in names.iter().enumerate() {
         cluster.channel(number % 3).declare_queue(1, name, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, name, 0..10);
     }
-    let assert_repaired = |cluster: &Cluster, numbers: std::ops::Range<usize>| {
+    let published = Cell::new(10_usize);
+    let assert_repaired = |cluster: &Cluster| {
+        let number = published.replace(published.get() + 1);
         for name in &names {
             await_voters(cluster, 0, name, &[0, 1, 2]);
-            publish(cluster, 1, name, numbers.clone());
+            publish(cluster, 1, name, number..published.get());
         }
     };
-    assert_repaired(&cluster, 10..11);
+    assert_repaired(&cluster);
     let forget =
         |cluster: &Cluster| leveretctl(&cluster.api(0), &["forget_cluster_node", NODE_NAMES[2]]);
 
@@ -415,7 +421,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
-    assert_repaired(&cluster, 11..12);
+    assert_repaired(&cluster);
     // While the node is running, neither its current nor its previous incarnation can be forgotten.
     assert_eq!(forget(&cluster).code, 65);
 
@@ -429,15 +435,17 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     }
     cluster.node(2).wipe();
     cluster.start(2);
-    assert_repaired(&cluster, 12..13);
+    assert_repaired(&cluster);
 
-    // Stop, wipe, forget, start.
-    cluster.kill(2);
-    cluster.node(2).wipe();
-    cluster.await_down(0, 2);
-    assert_eq!(forget(&cluster).code, 0);
-    cluster.start(2);
-    assert_repaired(&cluster, 13..14);
+    // Stop, wipe, forget, start. The other nodes see the same events as in the previous order.
+    if is_full_run() {
+        cluster.kill(2);
+        cluster.node(2).wipe();
+        cluster.await_down(0, 2);
+        assert_eq!(forget(&cluster).code, 0);
+        cluster.start(2);
+        assert_repaired(&cluster);
+    }
 
     // Stop, reset, start. `reset` also forgets the node.
     let directory = cluster.node(2).directory.display().to_string();
@@ -453,7 +461,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
         "the data directory must be empty"
     );
     cluster.start(2);
-    assert_repaired(&cluster, 14..15);
+    assert_repaired(&cluster);
 
     // Stop, wipe and start twice, without waiting for the repair in between.
     for _ in 0..2 {
@@ -461,7 +469,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
         cluster.node(2).wipe();
         cluster.start(2);
     }
-    assert_repaired(&cluster, 15..16);
+    assert_repaired(&cluster);
 
     // The repaired members have all messages.
     for name in &names {
@@ -469,9 +477,9 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     }
     cluster.kill(0);
     for name in &names {
-        cluster.await_depth(2, name, 16);
+        cluster.await_depth(2, name, u32::try_from(published.get()).unwrap());
         let mut client = cluster.channel(2);
-        for number in 0..16 {
+        for number in 0..published.get() {
             assert_eq!(client.await_get(1, name).text(), number.to_string(), "queue {name}");
         }
     }
