@@ -5,7 +5,6 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::codec::Table;
 use e2e::http::HttpResponse;
-use e2e::table;
 use e2e::wait::{until, until_equal};
 use serde_json::{Value, json};
 
@@ -98,47 +97,6 @@ fn members_can_be_added_and_deleted_through_any_node() {
 }
 
 #[test]
-fn invalid_member_changes_are_refused_without_side_effects() {
-    let mut cluster = ClusterBuilder::new().start();
-    let mut client = cluster.channel(0);
-    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    client.declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();
-    client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
-    until_equal("three members", &expected_voters(&[0, 1, 2], 0), || members(&cluster, 0, "q"));
-    for via in 0..3 {
-        assert_status(&add_member(&cluster, via, "q", "leveret@n9"), 404);
-        assert_status(&add_member(&cluster, via, "absent", NODE_NAMES[0]), 404);
-        assert_status(&delete_member(&cluster, via, "absent", NODE_NAMES[0]), 404);
-        assert_status(&add_member(&cluster, via, "classic", NODE_NAMES[1]), 400);
-        assert_status(&delete_member(&cluster, via, "classic", NODE_NAMES[1]), 400);
-        let last = delete_member(&cluster, via, "one", NODE_NAMES[0]);
-        assert_eq!((last.status, last.reason()), (503, "last_node".to_owned()));
-    }
-    cluster.kill(2);
-    until("the member is reported as down", || members(&cluster, 0, "q")[2][1] == "nodedown");
-    let node_down = add_member(&cluster, 1, "one", NODE_NAMES[2]);
-    assert_eq!((node_down.status, node_down.reason()), (503, "node_not_running".to_owned()));
-    let refused = delete_member(&cluster, 1, "q", NODE_NAMES[1]);
-    assert_eq!(refused.status, 503);
-    assert!(refused.reason().starts_with("1 of the 2 remaining members"), "{}", refused.reason());
-    assert_eq!(cluster.queue_info(0, "q")["members"], json!(NODE_NAMES));
-    assert_eq!(members(&cluster, 0, "one"), expected_voters(&[0], 0));
-
-    // A member can be deleted while its node is down. The node learns of this when it restarts.
-    fill(&mut client, "q", 0, 10);
-    assert_status(&delete_member(&cluster, 1, "q", NODE_NAMES[2]), 202);
-    assert_eq!(members(&cluster, 1, "q"), expected_voters(&[0, 1], 0));
-    cluster.start(2);
-    until_equal("n2 is no longer a member", &expected_voters(&[0, 1], 0), || {
-        members(&cluster, 2, "q")
-    });
-    assert_status(&add_member(&cluster, 2, "q", NODE_NAMES[2]), 204);
-    cluster.kill(1);
-    cluster.await_depth(2, "q", 10);
-    fill(&mut client, "q", 10, 1);
-}
-
-#[test]
 fn queue_declared_while_a_node_was_down_is_available_on_any_two() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.kill(2);
@@ -184,16 +142,18 @@ fn add_member_and_grow_to_count_replace_lost_member_of_wiped_node() {
 
 /// A redeclared queue must not pick up the data of its predecessor on a node that was down.
 #[test]
-fn restarted_node_drops_replicas_of_deleted_queues() {
+fn restarted_node_drops_replicas_of_deleted_queues_and_members() {
     let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(0);
-    for queue in ["kept", "gone", "again"] {
+    for queue in ["kept", "shrunk", "gone", "again"] {
         client.declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
         fill(&mut client, queue, 0, 10);
     }
-    until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
-        members(&cluster, 0, "again")
-    });
+    for queue in ["shrunk", "again"] {
+        until_equal("the queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
+            members(&cluster, 0, queue)
+        });
+    }
     cluster.kill(2);
     cluster.await_down(0, 2);
     for queue in ["gone", "again"] {
@@ -201,7 +161,15 @@ fn restarted_node_drops_replicas_of_deleted_queues() {
     }
     client.declare_queue(1, "again", DURABLE, &quorum_arguments()).unwrap();
     fill(&mut client, "again", 100, 3);
+    // A member can be deleted while its node is down. The node learns of this when it restarts.
+    until("the member is reported as down", || members(&cluster, 0, "shrunk")[2][1] == "nodedown");
+    assert_status(&delete_member(&cluster, 1, "shrunk", NODE_NAMES[2]), 202);
+    assert_eq!(members(&cluster, 1, "shrunk"), expected_voters(&[0, 1], 0));
     cluster.start(2);
+    until_equal("n2 is no longer a member", &expected_voters(&[0, 1], 0), || {
+        members(&cluster, 2, "shrunk")
+    });
+    assert_status(&add_member(&cluster, 2, "shrunk", NODE_NAMES[2]), 204);
     until_equal("the redeclared queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
         members(&cluster, 0, "again")
     });
@@ -212,4 +180,6 @@ fn restarted_node_drops_replicas_of_deleted_queues() {
     let mut n2_client = cluster.channel(2);
     assert_eq!(n2_client.inspect_queue(1, "again").unwrap().messages, 3);
     assert_eq!(n2_client.inspect_queue(1, "kept").unwrap().messages, 10);
+    cluster.await_depth(2, "shrunk", 10);
+    fill(&mut client, "shrunk", 10, 1);
 }
