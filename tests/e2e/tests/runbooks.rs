@@ -24,6 +24,11 @@ fn follow(file: &str, test: impl FnOnce(&mut Runbook)) {
 
 fn await_healthy(cluster: &Cluster) {
     until_ok_within(SYNC_TIMEOUT, || check_health(cluster)).unwrap();
+}
+
+/// Runs the cluster checks on every node, where a runbook asks for them.
+fn check_cluster(cluster: &Cluster) {
+    await_healthy(cluster);
     follow("README.md", |runbook| {
         for node in cluster.reachable() {
             runbook.target(cluster, node);
@@ -34,7 +39,7 @@ fn await_healthy(cluster: &Cluster) {
 
 /// Kills `node` before consuming, so that the backlog depends on the newly made copies.
 fn assert_survives_loss(cluster: &mut Cluster, node: usize, loads: Vec<Workload>) {
-    await_healthy(cluster);
+    check_cluster(cluster);
     cluster.kill(node);
     for load in loads {
         load.await_more_confirms(10);
@@ -135,7 +140,7 @@ fn damaged_node_is_repaired_or_rebuilt() {
         cluster.kill(0);
         fs::remove_dir_all(directory.join("journal")).unwrap();
         cluster.start(0);
-        await_healthy(&cluster);
+        check_cluster(&cluster);
         runbook.set("DATA_DIR", &directory);
         runbook.run("Acknowledge a repaired loss");
         until("the loss is acknowledged", || {
@@ -225,7 +230,7 @@ fn upgrades_keep_confirmed_messages() {
             runbook.target(&cluster, node);
             runbook.run("Restart all nodes");
         }
-        await_healthy(&cluster);
+        check_cluster(&cluster);
 
         for node in 0..3 {
             runbook.target(&cluster, node);
@@ -235,7 +240,7 @@ fn upgrades_keep_confirmed_messages() {
             cluster.node(node).restart();
             runbook.run("Restart the node");
         }
-        await_healthy(&cluster);
+        check_cluster(&cluster);
         runbook.run("Rebalance the leaders");
         for load in loads {
             load.finish(SYNC_TIMEOUT).assert_valid();
