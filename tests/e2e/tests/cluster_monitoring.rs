@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use e2e::client::ClientError;
 use e2e::client::confirms::Confirms;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{ClusterBuilder, quorum_arguments};
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::hibernation::HibernationStats;
 use e2e::http::Api;
@@ -16,8 +16,15 @@ use serde_json::{Value, json};
 const NODE_NAMES: [&str; 3] = ["leveret@n0", "leveret@n1", "leveret@n2"];
 
 #[test]
-fn every_node_shows_the_whole_cluster() {
-    let cluster = ClusterBuilder::new().start();
+fn listings_and_health_checks_cover_the_cluster() {
+    let mut cluster = ClusterBuilder::new().start();
+    every_node_shows_the_whole_cluster(&cluster);
+    // The health checks below must list only their own queues.
+    cluster.channel(0).delete_queue(1, "quorum").unwrap();
+    member_status_and_health_checks_track_failures(&mut cluster);
+}
+
+fn every_node_shows_the_whole_cluster(cluster: &Cluster) {
     let mut first = cluster.channel(0);
     first.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
     first.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
@@ -95,16 +102,14 @@ fn every_node_shows_the_whole_cluster() {
     });
 }
 
-#[test]
-fn member_status_and_health_checks_track_failures() {
-    let mut cluster = ClusterBuilder::new().start();
+fn member_status_and_health_checks_track_failures(cluster: &mut Cluster) {
     let mut client = cluster.channel(0);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     // Publish a message, because the Raft log of an unused queue is empty.
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
     client.collect_confirms(1, 1).unwrap();
-    let states = |cluster: &e2e::cluster::Cluster, node: usize| -> Vec<(String, String)> {
+    let states = |cluster: &Cluster, node: usize| -> Vec<(String, String)> {
         let members = cluster.api(node).get_json("queues/quorum/%2F/q/status");
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let summarize = |member: &Value| (text(&member["Node Name"]), text(&member["Raft State"]));
@@ -114,7 +119,7 @@ fn member_status_and_health_checks_track_failures() {
         let state = |node: usize| if node == leader { "leader" } else { "follower" };
         (0..3).map(|node| (NODE_NAMES[node].to_owned(), state(node).to_owned())).collect()
     };
-    until_equal("n0 leads", &led_by(0), || states(&cluster, 1));
+    until_equal("n0 leads", &led_by(0), || states(cluster, 1));
     // Followers learn the commit index slightly after the leader.
     until("all members are voters with a commit index", || {
         let members = cluster.api(1).get_json("queues/quorum/%2F/q/status");
@@ -130,7 +135,7 @@ fn member_status_and_health_checks_track_failures() {
     let body = json!({ "node": NODE_NAMES[2] });
     let moved = cluster.api(1).put("queues/quorum/%2F/q/leader", &body);
     assert_eq!(moved.status, 204, "{}", moved.text());
-    until_equal("n2 leads", &led_by(2), || states(&cluster, 0));
+    until_equal("n2 leads", &led_by(2), || states(cluster, 0));
     until_equal("the new leader is reported", &json!(NODE_NAMES[2]), || {
         cluster.queue_info(0, "q")["leader"].clone()
     });
@@ -141,7 +146,7 @@ fn member_status_and_health_checks_track_failures() {
         queue["state"] == "running" && queue["online"] == json!([NODE_NAMES[0], NODE_NAMES[1]])
     });
     let down = ("leveret@n2".to_owned(), "nodedown".to_owned());
-    until("n2 is reported as down", || states(&cluster, 0).contains(&down));
+    until("n2 is reported as down", || states(cluster, 0).contains(&down));
     until("n0 is quorum critical", || {
         let response = cluster.api(0).get(critical);
         response.status == 503 && response.json()["queues"][0]["name"] == "q"
@@ -245,9 +250,10 @@ fn peek_works_through_any_node_without_side_effects() {
     assert_eq!(HibernationStats::scrape(&cluster), before);
 }
 
+/// `member_status_and_health_checks_track_failures` covers three nodes.
 #[test]
 fn quorum_critical_check_depends_on_running_members() {
-    for (size, tolerated_failures) in [(1, 0), (2, 0), (3, 1), (5, 2)] {
+    for (size, tolerated_failures) in [(1, 0), (2, 0), (5, 2)] {
         let mut cluster = ClusterBuilder::new().size(size).start();
         let arguments = table! {
             "x-queue-type" => "quorum",
@@ -259,9 +265,8 @@ fn quorum_critical_check_depends_on_running_members() {
         let mut confirms = Confirms::default();
         client.publish_to_queue(1, "q", "m").unwrap();
         client.await_confirms(1, &mut confirms, 1).unwrap();
-        let status = |cluster: &e2e::cluster::Cluster| {
-            cluster.api(0).get("health/checks/node-is-quorum-critical").status
-        };
+        let status =
+            |cluster: &Cluster| cluster.api(0).get("health/checks/node-is-quorum-critical").status;
         // The only node of a queue is not reported as critical, since there are no other members to
         // keep available.
         let initial_status = if size == 2 { 503 } else { 200 };
