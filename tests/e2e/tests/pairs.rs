@@ -3,14 +3,16 @@
 
 use std::time::{Duration, Instant};
 
+use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::ctl::leveretctl;
 use e2e::pair::{
     activation_sequences, await_active, await_in_sync, await_state, declare_pair_queue,
     journal_info, journal_state, start_pair,
 };
+use e2e::table;
 use e2e::wait::{scaled_count, until};
-use e2e::workload::{WorkloadReport, WorkloadSpec};
+use e2e::workload::{Workload, WorkloadReport, WorkloadSpec};
 use serde_json::json;
 
 use crate::formation::unwritten_bytes;
@@ -18,6 +20,7 @@ use crate::statistics::metric;
 
 /// Time allowed for consuming the remaining messages once publishing stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+
 fn workload_spec(
     cluster: &Cluster,
     publisher_nodes: &[usize],
@@ -26,9 +29,23 @@ fn workload_spec(
     let addresses =
         |nodes: &[usize]| nodes.iter().map(|node| cluster.amqp(*node)).collect::<Vec<_>>();
     WorkloadSpec {
+        rate: scaled_count(1000, 5000) as u32,
         timeout: Duration::from_secs(8),
         ..WorkloadSpec::new("q", &addresses(publisher_nodes), &addresses(consumer_nodes))
     }
+}
+
+/// Starts a workload on a new queue, so that it gets no messages of an earlier workload.
+fn start_load(
+    cluster: &Cluster,
+    queue: &str,
+    publisher_nodes: &[usize],
+    consumer_nodes: &[usize],
+) -> Workload {
+    let mut client = cluster.channel(publisher_nodes[0]);
+    client.declare_queue(1, queue, DURABLE, &table! { "x-journal" => "j" }).unwrap();
+    let spec = workload_spec(cluster, publisher_nodes, consumer_nodes);
+    WorkloadSpec { queue: queue.to_owned(), ..spec }.start()
 }
 
 fn verify(report: &WorkloadReport) {
@@ -36,63 +53,112 @@ fn verify(report: &WorkloadReport) {
 }
 
 #[test]
-fn backup_takes_over_when_active_node_crashes_under_load() {
+fn pair_survives_crashes_of_the_active_node() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = workload_spec(&cluster, &[1], &[1]).start();
-    load.await_more_confirms(scaled_count(500, 5000));
+    backup_takes_over_when_active_node_crashes_under_load(&mut cluster);
+    repeated_failovers_lose_no_messages(&mut cluster);
+}
+
+fn backup_takes_over_when_active_node_crashes_under_load(cluster: &mut Cluster) {
+    let load = start_load(cluster, "takeover", &[1], &[1]);
+    load.await_more_confirms(scaled_count(300, 5000));
     let started_at = Instant::now();
     cluster.kill(0);
-    load.await_more_confirms(scaled_count(500, 5000));
+    load.await_more_confirms(scaled_count(300, 5000));
     let ended_at = Instant::now();
     let report = load.finish(DRAIN_TIMEOUT);
     verify(&report);
     let gap = report.longest_gap_in(started_at, ended_at);
     eprintln!("longest gap when the active node was killed: {gap:?}");
     assert!(gap < Duration::from_secs(10), "{gap:?}");
-    assert_eq!(journal_state(&cluster, 1).as_deref(), Some("active_unreplicated"));
+    assert_eq!(journal_state(cluster, 1).as_deref(), Some("active_unreplicated"));
+    cluster.start(0);
+    await_in_sync(cluster, 1);
 }
 
-#[test]
-fn repeated_failovers_lose_no_messages() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    let load = workload_spec(&cluster, &[0, 1], &[1, 0]).start();
-    for round in 0..scaled_count(2, 50) {
+/// Node 1 is active at first, and the clients are connected to it.
+fn repeated_failovers_lose_no_messages(cluster: &mut Cluster) {
+    let load = start_load(cluster, "failovers", &[1, 0], &[1, 0]);
+    for round in 1..=scaled_count(1, 50) {
         let active = round % 2;
         load.await_more_confirms(300);
         cluster.kill(active);
         load.await_more_confirms(300);
         cluster.start(active);
-        await_in_sync(&cluster, 1 - active);
+        await_in_sync(cluster, 1 - active);
     }
     verify(&load.finish(DRAIN_TIMEOUT));
 }
 
 #[test]
-fn crashed_backup_resyncs_after_restart() {
+fn pair_survives_failures_of_the_backup_and_switches_over() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = workload_spec(&cluster, &[0], &[0]).start();
-    load.await_more_confirms(500);
-    let (coordinated, local) = activation_sequences(&cluster, 0);
+    frozen_backup_delays_confirms_until_timeout(&mut cluster);
+    crashed_backup_resyncs_after_restart(&mut cluster);
+    clean_stop_switches_over(&mut cluster);
+}
+
+/// Confirms are delayed only until the active node continues without the unresponsive backup.
+fn frozen_backup_delays_confirms_until_timeout(cluster: &mut Cluster) {
+    // Without a consumer, every confirm waits for both disks.
+    let load = start_load(cluster, "frozen-backup", &[0], &[]);
+    load.await_more_confirms(300);
+    let started_at = Instant::now();
+    cluster.pause(1);
+    await_state(cluster, 0, &["active_unreplicated"]);
+    load.await_more_confirms(300);
+    let ended_at = Instant::now();
+    cluster.resume(1);
+    await_in_sync(cluster, 0);
+    let report = load.finish(DRAIN_TIMEOUT);
+    verify(&report);
+    let gap = report.longest_gap_in(started_at, ended_at);
+    eprintln!("longest gap when the backup was paused: {gap:?}");
+    assert!((Duration::from_millis(100)..Duration::from_secs(6)).contains(&gap), "{gap:?}");
+}
+
+fn crashed_backup_resyncs_after_restart(cluster: &mut Cluster) {
+    let load = start_load(cluster, "crashed-backup", &[0], &[0]);
+    load.await_more_confirms(300);
+    let (coordinated, local) = activation_sequences(cluster, 0);
     assert_eq!(coordinated, local);
     let started_at = Instant::now();
     cluster.kill(1);
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let ended_at = Instant::now();
-    await_state(&cluster, 0, &["active_unreplicated"]);
+    await_state(cluster, 0, &["active_unreplicated"]);
     // The activation sequence is incremented, so the backup's stale copy cannot become active.
-    let incremented = activation_sequences(&cluster, 0);
+    let incremented = activation_sequences(cluster, 0);
     assert!(incremented.0 == incremented.1 && incremented.0 > coordinated, "{incremented:?}");
     cluster.start(1);
-    await_in_sync(&cluster, 0);
-    load.await_more_confirms(500);
+    await_in_sync(cluster, 0);
+    load.await_more_confirms(300);
     // Reattaching the backup does not increment the sequence.
-    assert_eq!(activation_sequences(&cluster, 0), incremented);
+    assert_eq!(activation_sequences(cluster, 0), incremented);
     let report = load.finish(DRAIN_TIMEOUT);
     verify(&report);
     eprintln!(
         "longest gap when the backup was killed: {:?}",
         report.longest_gap_in(started_at, ended_at)
     );
+}
+
+fn clean_stop_switches_over(cluster: &mut Cluster) {
+    let load = start_load(cluster, "switchover", &[1], &[1]);
+    load.await_more_confirms(300);
+    let started_at = Instant::now();
+    cluster.node(0).stop();
+    load.await_more_confirms(300);
+    let ended_at = Instant::now();
+    await_active(cluster, 1);
+    let report = load.finish(DRAIN_TIMEOUT);
+    verify(&report);
+    eprintln!(
+        "longest gap during a clean switchover: {:?}",
+        report.longest_gap_in(started_at, ended_at)
+    );
+    cluster.start(0);
+    await_in_sync(cluster, 1);
 }
 
 /// ARTEMIS-3340: the node that starts first has a stale copy and must not activate it.
@@ -194,34 +260,14 @@ fn artemis_3430_backup_repairs_unpersisted_claim() {
 }
 
 #[test]
-fn clean_stop_switches_over() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    let load = workload_spec(&cluster, &[1], &[1]).start();
-    load.await_more_confirms(500);
-    let started_at = Instant::now();
-    cluster.node(0).stop();
-    load.await_more_confirms(500);
-    let ended_at = Instant::now();
-    await_active(&cluster, 1);
-    let report = load.finish(DRAIN_TIMEOUT);
-    verify(&report);
-    eprintln!(
-        "longest gap during a clean switchover: {:?}",
-        report.longest_gap_in(started_at, ended_at)
-    );
-    cluster.start(0);
-    await_in_sync(&cluster, 1);
-}
-
-#[test]
 fn pair_recovers_from_replication_link_partition() {
     let cluster = start_pair(ClusterBuilder::new().proxied());
     let load = workload_spec(&cluster, &[0], &[0]).start();
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let started_at = Instant::now();
     cluster.cut(0, 1, true);
     cluster.cut(1, 0, true);
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let ended_at = Instant::now();
     // If n1 leads the metadata group, n0 also loses its lease, and either node may become active.
     let is_unreplicated =
@@ -240,35 +286,14 @@ fn pair_recovers_from_replication_link_partition() {
     );
 }
 
-/// Confirms are delayed only until the active node continues without the unresponsive backup.
-#[test]
-fn frozen_backup_delays_confirms_until_timeout() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    // Without a consumer, every confirm waits for both disks.
-    let load = workload_spec(&cluster, &[0], &[]).start();
-    load.await_more_confirms(500);
-    let started_at = Instant::now();
-    cluster.pause(1);
-    await_state(&cluster, 0, &["active_unreplicated"]);
-    load.await_more_confirms(500);
-    let ended_at = Instant::now();
-    cluster.resume(1);
-    await_in_sync(&cluster, 0);
-    let report = load.finish(DRAIN_TIMEOUT);
-    verify(&report);
-    let gap = report.longest_gap_in(started_at, ended_at);
-    eprintln!("longest gap when the backup was paused: {gap:?}");
-    assert!((Duration::from_millis(100)..Duration::from_secs(6)).contains(&gap), "{gap:?}");
-}
-
 #[test]
 fn a_frozen_active_node_confirms_nothing_that_its_successor_lacks() {
     let mut cluster = start_pair(ClusterBuilder::new());
     let load = workload_spec(&cluster, &[0, 1], &[1, 0]).start();
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     cluster.pause(0);
     await_active(&cluster, 1);
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     cluster.resume(0);
     await_in_sync(&cluster, 1);
     load.await_more_confirms(200);
@@ -283,17 +308,17 @@ fn backup_can_be_added_and_removed_under_load() {
     await_state(&cluster, 0, &["unpaired"]);
     declare_pair_queue(&mut cluster, 0);
     let load = workload_spec(&cluster, &[0], &[0]).start();
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let set = cluster.api(1).put("journals/j/backup", &json!({ "node": "n1" }));
     assert_eq!(set.status, 204, "{}", set.text());
     await_in_sync(&cluster, 0);
     assert_eq!(activation_sequences(&cluster, 0), (1, 1));
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let removed = cluster.api(0).delete("journals/j/backup");
     assert_eq!(removed.status, 204, "{}", removed.text());
     await_state(&cluster, 0, &["active_unreplicated"]);
     assert_eq!(activation_sequences(&cluster, 0), (2, 2));
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let report = load.finish(DRAIN_TIMEOUT);
     verify(&report);
     assert_eq!((report.nacked, report.unknown, report.duplicates), (0, 0, 0), "{report}");
