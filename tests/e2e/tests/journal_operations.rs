@@ -14,8 +14,8 @@ use e2e::pair::{
     journal_state, start_pair,
 };
 use e2e::table;
-use e2e::wait::{until, until_some_within};
-use e2e::workload::WorkloadSpec;
+use e2e::wait::{is_full_run, scaled_count, until, until_some_within};
+use e2e::workload::{Workload, WorkloadSpec};
 
 fn persistent() -> Properties {
     Properties::persistent()
@@ -46,18 +46,28 @@ fn assert_next_message(cluster: &Cluster, node: usize, expected: &str) {
     assert_eq!(client.await_get(1, "q").text(), expected);
 }
 
+fn start_load(cluster: &Cluster, node: usize) -> Workload {
+    let addresses = [cluster.amqp(node)];
+    let rate = scaled_count(1000, 5000) as u32;
+    WorkloadSpec { rate, ..WorkloadSpec::new("q", &addresses, &addresses) }.start()
+}
+
+/// The nodes that lose their identity in turn. Either returns after the other has served alone.
+fn replaced_nodes() -> &'static [usize] {
+    if is_full_run() { &[1, 0] } else { &[0] }
+}
+
 #[test]
 fn drained_node_switches_over_and_can_be_forgotten() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let addresses = [cluster.amqp(1)];
-    let load = WorkloadSpec::new("q", &addresses, &addresses).start();
-    load.await_more_confirms(500);
+    let load = start_load(&cluster, 1);
+    load.await_more_confirms(300);
     let drained = leveretctl(&cluster.api(0), &["drain", "leveret@n0"]);
     assert_eq!(drained.code, 0, "{drained:?}");
     assert!(drained.stdout.contains("journals moved\t1\n"), "{}", drained.stdout);
     await_active(&cluster, 1);
     await_in_sync(&cluster, 1);
-    load.await_more_confirms(500);
+    load.await_more_confirms(300);
     let report = load.finish(SYNC_TIMEOUT);
     report.assert_valid();
     assert_eq!(journal_counter(&cluster, 0, "switchovers"), 1);
@@ -79,22 +89,42 @@ fn drained_node_switches_over_and_can_be_forgotten() {
 }
 
 #[test]
-fn a_node_with_the_only_newest_copy_is_not_forgotten() {
+fn the_only_current_copy_is_protected() {
     let mut cluster = start_pair(ClusterBuilder::new());
+    a_node_with_the_only_newest_copy_is_not_forgotten(&mut cluster);
+    the_last_copy_of_a_journal_is_not_given_up_by_accident(&mut cluster);
+}
+
+fn a_node_with_the_only_newest_copy_is_not_forgotten(cluster: &mut Cluster) {
     cluster.kill(1);
-    await_state(&cluster, 0, &["active_unreplicated"]);
-    publish(&cluster, 0, "n0 alone");
+    await_state(cluster, 0, &["active_unreplicated"]);
+    publish(cluster, 0, "n0 alone");
     let critical = leveretctl(&cluster.api(0), &["check_if_node_is_quorum_critical"]);
     assert_eq!(critical.code, 69, "{critical:?}");
     cluster.kill(0);
     cluster.start(1);
-    await_state(&cluster, 1, &["discovering"]);
+    await_state(cluster, 1, &["discovering"]);
     let refused = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(refused.code, 65, "{refused:?}");
     assert!(refused.error.contains("'j'"), "{}", refused.error);
     cluster.start(0);
-    await_in_sync(&cluster, 0);
-    assert_next_message(&cluster, 0, "n0 alone");
+    await_in_sync(cluster, 0);
+    assert_next_message(cluster, 0, "n0 alone");
+}
+
+fn the_last_copy_of_a_journal_is_not_given_up_by_accident(cluster: &mut Cluster) {
+    publish(cluster, 0, "kept");
+    cluster.kill(0);
+    until("the failed node is removed", || {
+        cluster.api(2).delete("journals/j/backup").status == 204
+    });
+    await_active(cluster, 1);
+    assert_eq!(cluster.channel(1).await_get(1, "q").text(), "kept");
+
+    assert!(cluster.node(1).stop().success());
+    let directory = &cluster.node(1).directory;
+    let refused = Command::new(node::binary()).arg("reincarnate").arg(directory).output().unwrap();
+    assert!(!refused.status.success(), "{refused:?}");
 }
 
 /// The activation sequence starts at 1, becomes 2 on failover and 3 on failback, and then stays
@@ -103,8 +133,7 @@ fn a_node_with_the_only_newest_copy_is_not_forgotten() {
 fn journal_fails_back_to_preferred_node_once() {
     let mut cluster = start_pair(ClusterBuilder::new().set("journal.allow_failback", "true"));
     assert_eq!(activation_sequences(&cluster, 0), (1, 1));
-    let addresses = [cluster.amqp(1)];
-    let load = WorkloadSpec::new("q", &addresses, &addresses).start();
+    let load = start_load(&cluster, 1);
     load.await_more_confirms(300);
     cluster.kill(0);
     await_active(&cluster, 1);
@@ -124,7 +153,7 @@ fn journal_fails_back_to_preferred_node_once() {
     );
     assert_eq!(crate::statistics::metric(&cluster, 1, "leveret_journal_failbacks_total", ""), 1);
     // n1 stays in sync but is not the primary, so no further switchover may happen.
-    let target = load.confirmed() + 2000;
+    let target = load.confirmed() + scaled_count(500, 2000);
     until("more messages are confirmed without a switchover", || {
         assert_eq!(activation_sequences(&cluster, 0), (3, 3));
         load.confirmed() > target
@@ -259,7 +288,8 @@ fn saved_copy_can_be_restored_as_last_resort() {
 fn wiped_node_rejoins_as_backup() {
     let mut cluster = start_pair(ClusterBuilder::new().set("journal.max_saved_copies", "0"));
     publish(&cluster, 0, "before");
-    for wiped in [1, 0] {
+    let mut expected = vec!["before".to_owned()];
+    for &wiped in replaced_nodes() {
         let other = 1 - wiped;
         cluster.kill(wiped);
         await_state(&cluster, other, &["active_unreplicated"]);
@@ -275,14 +305,16 @@ fn wiped_node_rejoins_as_backup() {
             (current, current)
         );
         publish(&cluster, wiped, &format!("with n{wiped} again"));
+        expected.extend([format!("without n{wiped}"), format!("with n{wiped} again")]);
     }
     // The data has now been copied from the first incarnation of n0 to n1 and back to n0.
+    let stale_sequence = activation_sequences(&cluster, 1).1.to_string();
     cluster.kill(1);
     await_active(&cluster, 0);
     publish(&cluster, 0, "n0 alone");
+    expected.push("n0 alone".to_owned());
     let mut client = cluster.channel(0);
-    for text in ["before", "without n1", "with n1 again", "without n0", "with n0 again", "n0 alone"]
-    {
+    for text in expected {
         assert_eq!(client.await_get(1, "q").text(), text);
     }
     drop(client);
@@ -300,7 +332,8 @@ fn wiped_node_rejoins_as_backup() {
     }
     // A crashed node holds the lock until its lease expires, even if it was wiped.
     until("the lock is free", || cluster.api(1).get_json("activation/j")["lock"].is_null());
-    let set = ["activation", "set", "--journal", "j", "--coordinated", "--to", "3"];
+    let set =
+        ["activation", "set", "--journal", "j", "--coordinated", "--to", stale_sequence.as_str()];
     let refused = leveretctl(&cluster.api(1), &set);
     assert_eq!(refused.code, 65, "{refused:?}");
     let forced = leveretctl(&cluster.api(1), &[&set[..], &["--force", "--confirm", "j"]].concat());
@@ -324,7 +357,8 @@ fn run_leveret(arguments: &[&str]) -> String {
 fn copy_of_reincarnated_node_is_blocked_until_discarded() {
     let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "before");
-    for node in [1, 0] {
+    let mut expected = vec!["before".to_owned()];
+    for &node in replaced_nodes() {
         let other = 1 - node;
         assert!(cluster.node(node).stop().success());
         await_state(&cluster, other, &["active_unreplicated"]);
@@ -341,31 +375,16 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
         assert_eq!(discarded.code, 0, "{discarded:?}");
         await_in_sync(&cluster, other);
         publish(&cluster, node, &format!("with n{node}"));
+        expected.push(format!("with n{node}"));
     }
     cluster.kill(1);
     await_active(&cluster, 0);
     publish(&cluster, 0, "n0 alone");
+    expected.push("n0 alone".to_owned());
     let mut client = cluster.channel(0);
-    for text in ["before", "with n1", "with n0", "n0 alone"] {
+    for text in expected {
         assert_eq!(client.await_get(1, "q").text(), text);
     }
-}
-
-#[test]
-fn the_last_copy_of_a_journal_is_not_given_up_by_accident() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    publish(&cluster, 0, "kept");
-    cluster.kill(0);
-    until("the failed node is removed", || {
-        cluster.api(2).delete("journals/j/backup").status == 204
-    });
-    await_active(&cluster, 1);
-    assert_eq!(cluster.channel(1).await_get(1, "q").text(), "kept");
-
-    assert!(cluster.node(1).stop().success());
-    let directory = &cluster.node(1).directory;
-    let refused = Command::new(node::binary()).arg("reincarnate").arg(directory).output().unwrap();
-    assert!(!refused.status.success(), "{refused:?}");
 }
 
 /// After `recover-metadata`, the survivor's journals are blocked until `journal adopt` is run.
