@@ -10,7 +10,7 @@ use e2e::ctl::leveretctl;
 use e2e::pair::{
     SYNC_TIMEOUT, await_in_sync, await_state, journal_info, journal_state, start_pair,
 };
-use e2e::wait::{until, until_some_within};
+use e2e::wait::{scaled_count, until, until_some_within};
 use serde_json::json;
 
 const BODY_BYTES: usize = 16 << 10;
@@ -92,9 +92,12 @@ fn await_log(cluster: &Cluster, node: usize, text: &str) {
 #[test]
 fn returning_node_receives_only_what_it_missed() {
     let mut cluster = start_pair(ClusterBuilder::new().proxied());
-    publish(&cluster, 0, 0..300);
+    // Sending the backlog again would exceed the bound below.
+    let backlog = scaled_count(80, 300);
+    publish(&cluster, 0, 0..backlog);
     // The backup crashes, and then the active node.
-    for (node, consumed, missed) in [(1, 0..10, 300..360), (0, 10..20, 360..420)] {
+    for (node, consumed, first) in [(1, 0..10, backlog), (0, 10..20, backlog + 60)] {
+        let missed = first..first + 60;
         cluster.kill(node);
         await_alone(&cluster, 1 - node);
         consume(&cluster, 1 - node, consumed);
@@ -107,26 +110,38 @@ fn returning_node_receives_only_what_it_missed() {
         assert!((missed_bytes..missed_bytes * 3 / 2).contains(&sent));
     }
     stop(&mut cluster, 1);
-    cluster.await_depth(0, "q", 400);
-    consume(&cluster, 0, 20..420);
+    cluster.await_depth(0, "q", backlog as u32 + 100);
+    consume(&cluster, 0, 20..backlog + 120);
 }
 
 #[test]
-fn damaged_message_is_fetched_from_the_backup_and_rewritten() {
+fn damaged_messages_are_repaired_or_discarded_by_force() {
     let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, 0..3);
+    damaged_message_is_fetched_from_the_backup_and_rewritten(&mut cluster);
+    damage_message(&cluster, 0, 1);
+    assert_backup_is_removed_only_by_force(&cluster);
+    consume(&cluster, 0, [0, 2]);
+}
+
+fn damaged_message_is_fetched_from_the_backup_and_rewritten(cluster: &mut Cluster) {
     // After a switchover, the bodies are only on disk.
-    stop(&mut cluster, 0);
-    rejoin(&mut cluster, 0);
-    damage_message(&cluster, 1, 0);
+    stop(cluster, 0);
+    rejoin(cluster, 0);
+    damage_message(cluster, 1, 0);
     assert_eq!(cluster.channel(1).await_get_unacked(1, "q").text(), body(0));
-    await_log(&cluster, 1, "repaired an unreadable message");
+    await_log(cluster, 1, "repaired an unreadable message");
     // The rewritten record is now the only source for a new copy.
-    stop(&mut cluster, 0);
-    fs::remove_dir_all(journal_dir(&cluster, 0)).unwrap();
-    rejoin(&mut cluster, 0);
-    stop(&mut cluster, 1);
-    consume(&cluster, 0, 0..3);
+    stop(cluster, 0);
+    fs::remove_dir_all(journal_dir(cluster, 0)).unwrap();
+    rejoin(cluster, 0);
+    stop(cluster, 1);
+}
+
+fn assert_backup_is_removed_only_by_force(cluster: &Cluster) {
+    let remove = ["journal", "remove_backup", "j", "--force"];
+    let codes = [&remove[..3], &remove].map(|args| leveretctl(&cluster.api(0), args).code);
+    assert_eq!(codes, [65, 0]);
 }
 
 #[test]
@@ -182,18 +197,6 @@ fn backup_is_not_given_up_while_a_segment_is_deleted_or_replaced() {
         assert_eq!(refused.status, 412);
         assert!(refused.json()["reason"].to_string().contains("was deleted or replaced"));
     }
-}
-
-#[test]
-fn forced_removal_of_the_backup_discards_an_unreadable_message() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    publish(&cluster, 0, 0..2);
-    stop(&mut cluster, 0);
-    damage_message(&cluster, 1, 0);
-    let remove = ["journal", "remove_backup", "j", "--force"];
-    let codes = [&remove[..3], &remove].map(|args| leveretctl(&cluster.api(1), args).code);
-    assert_eq!(codes, [65, 0]);
-    consume(&cluster, 1, [1]);
 }
 
 #[test]
