@@ -230,25 +230,28 @@ fn a_node_without_its_journal_directory_gets_new_members() {
 
 #[test]
 fn a_single_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged() {
-    for arguments in [table! {}, quorum_arguments()] {
-        let mut node = node::NodeBuilder::new().start();
-        for body in ["kept", MARKER] {
+    const QUEUES: [&str; 2] = ["classic", "quorum"];
+    let mut node = node::NodeBuilder::new().start();
+    for body in ["kept", MARKER] {
+        for queue in QUEUES {
             let mut client = channel(node.amqp).unwrap();
-            client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+            client.declare_queue(1, queue, DURABLE, &table! { "x-queue-type" => queue }).unwrap();
             client.confirm_select(1).unwrap();
-            client.publish_to_queue(1, "q", body).unwrap();
+            client.publish_to_queue(1, queue, body).unwrap();
             client.collect_confirms(1, 1).unwrap();
         }
-        node.kill();
-        truncate(&node.directory.join("journal"));
-        node.start();
-        node.await_log("segment 00000001.seg is truncated");
-        node.restart();
-        assert_eq!(channel(node.amqp).unwrap().await_get(1, "q").text(), "kept");
-        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
-        fs::remove_file(node.directory.join("journal-losses")).unwrap();
-        until("the check passes", || Api::new(node.http).get(INTEGRITY_CHECK).status == 200);
     }
+    node.kill();
+    truncate(&node.directory.join("journal"));
+    node.start();
+    node.await_log("segment 00000001.seg is truncated");
+    node.restart();
+    for queue in QUEUES {
+        assert_eq!(channel(node.amqp).unwrap().await_get(1, queue).text(), "kept", "{queue}");
+    }
+    assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
+    fs::remove_file(node.directory.join("journal-losses")).unwrap();
+    until("the check passes", || Api::new(node.http).get(INTEGRITY_CHECK).status == 200);
 }
 
 #[test]
@@ -279,35 +282,30 @@ fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
 }
 
+/// Each step starts with node 0 active and its backup in sync, and adds messages to the same queue.
 #[test]
-fn an_incomplete_active_copy_is_replaced_from_the_backup() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    fill(&cluster, 0, "q", 10);
-    for node in [2, 0, 1] {
-        cluster.kill(node);
-    }
-    fs::remove_dir_all(named_journal_dir(&cluster, 0)).unwrap();
-    cluster.spawn(2);
-    for _ in 0..2 {
-        cluster.start(0);
-        await_state(&cluster, 0, &["discovering"]);
-        let served = cluster.api(0).get("health/checks/journals-are-served");
-        assert!(served.text().contains("its copy has lost data"), "{}", served.text());
-        cluster.kill(0);
-    }
-    cluster.spawn(0);
-    cluster.start(1);
-    await_state(&cluster, 0, &["in_sync", "active_replicated"]);
-    cluster.await_depth(0, "q", 10);
+fn a_pair_replaces_a_copy_that_has_lost_data() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    a_backup_that_lost_a_segment_while_running_does_not_take_over(&mut cluster);
+    an_earlier_copy_of_the_backup_does_not_take_over(&mut cluster);
+    an_incomplete_active_copy_is_replaced_from_the_backup(&mut cluster);
 }
 
-#[test]
-fn an_earlier_copy_of_the_backup_does_not_take_over() {
-    let mut cluster = start_pair(ClusterBuilder::new());
-    let (copy, old) = (named_journal_dir(&cluster, 1), cluster.node(1).temp_dir().join("old"));
-    fill(&cluster, 0, "q", 10);
+fn a_backup_that_lost_a_segment_while_running_does_not_take_over(cluster: &mut Cluster) {
+    fill(cluster, 0, "q", 10);
+    fs::remove_file(named_journal_dir(cluster, 1).join("00000001.seg")).unwrap();
+    cluster.kill(0);
+    await_state(cluster, 1, &["discovering"]);
+    cluster.start(0);
+    await_in_sync(cluster, 0);
+    cluster.await_depth(1, "q", 10);
+}
+
+fn an_earlier_copy_of_the_backup_does_not_take_over(cluster: &mut Cluster) {
+    let (copy, old) = (named_journal_dir(cluster, 1), cluster.node(1).temp_dir().join("old"));
+    fill(cluster, 0, "q", 10);
     copy_dir(&copy, &old);
-    fill(&cluster, 0, "q", 1);
+    fill(cluster, 0, "q", 1);
     for node in [2, 0, 1] {
         cluster.kill(node);
     }
@@ -315,10 +313,30 @@ fn an_earlier_copy_of_the_backup_does_not_take_over() {
     copy_dir(&old, &copy);
     cluster.spawn(2);
     cluster.start(1);
-    await_state(&cluster, 1, &["discovering"]);
+    await_state(cluster, 1, &["discovering"]);
     cluster.start(0);
-    await_in_sync(&cluster, 0);
-    cluster.await_depth(1, "q", 11);
+    await_in_sync(cluster, 0);
+    cluster.await_depth(1, "q", 21);
+}
+
+fn an_incomplete_active_copy_is_replaced_from_the_backup(cluster: &mut Cluster) {
+    fill(cluster, 0, "q", 10);
+    for node in [2, 0, 1] {
+        cluster.kill(node);
+    }
+    fs::remove_dir_all(named_journal_dir(cluster, 0)).unwrap();
+    cluster.spawn(2);
+    for _ in 0..2 {
+        cluster.start(0);
+        await_state(cluster, 0, &["discovering"]);
+        let served = cluster.api(0).get("health/checks/journals-are-served");
+        assert!(served.text().contains("its copy has lost data"), "{}", served.text());
+        cluster.kill(0);
+    }
+    cluster.spawn(0);
+    cluster.start(1);
+    await_state(cluster, 0, &["in_sync", "active_replicated"]);
+    cluster.await_depth(0, "q", 31);
 }
 
 /// Copies the whole data directory of a running node at one instant.
@@ -470,18 +488,6 @@ fn a_restarted_peer_reveals_a_snapshot_that_has_since_run_alone() {
 }
 
 #[test]
-fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
-    let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
-    fill(&cluster, 0, "q", 10);
-    fs::remove_file(named_journal_dir(&cluster, 1).join("00000001.seg")).unwrap();
-    cluster.kill(0);
-    await_state(&cluster, 1, &["discovering"]);
-    cluster.start(0);
-    await_in_sync(&cluster, 0);
-    cluster.await_depth(1, "q", 10);
-}
-
-#[test]
 fn an_operator_can_adopt_an_incomplete_copy() {
     let mut cluster = start_pair(ClusterBuilder::new());
     fill(&cluster, 0, "q", 10);
@@ -504,7 +510,7 @@ fn an_operator_can_adopt_an_incomplete_copy() {
 
 #[test]
 fn a_named_journal_without_a_backup_reports_its_loss() {
-    let mut cluster = ClusterBuilder::new().start();
+    let mut cluster = ClusterBuilder::new().size(1).start();
     assert_eq!(cluster.api(0).put("journals/j", &json!({"node": "n0"})).status, 201);
     declare_pair_queue(&mut cluster, 0);
     fill(&cluster, 0, "q", 1);
