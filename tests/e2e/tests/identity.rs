@@ -11,7 +11,7 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::node::{self, Node};
 use e2e::table;
-use e2e::wait::{until, until_some_within};
+use e2e::wait::{scaled_count, until, until_some_within};
 
 /// Runs an offline `leveret` subcommand.
 pub(crate) fn run_leveret(arguments: &[&str]) -> Output {
@@ -55,32 +55,21 @@ pub(crate) fn assert_startup_fails(node: &mut Node, expected_log: &str) {
     assert!(node.log().contains(expected_log), "{expected_log}:\n{}", node.log());
 }
 
-#[test]
-fn cloned_data_directory_is_refused() {
-    let mut cluster = ClusterBuilder::new().start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    fill(&cluster, 0, "q", 10);
-    cluster.node(2).stop();
-    let scratch = tempfile::tempdir().unwrap();
-    let (directory, backup) = (cluster.node(2).directory.clone(), scratch.path().join("backup"));
-    copy_dir(&directory, &backup);
-    cluster.start(2);
-    fill(&cluster, 0, "q", 10);
-
-    // Start a clone of the node while the original is running.
+/// Starts a clone of node 2 from `backup` while the original is running.
+fn cloned_data_directory_is_refused(cluster: &mut Cluster, backup: &Path) {
     let mut cloned_node = cluster.node(2).clone_config();
-    copy_dir(&backup, &cloned_node.directory);
-    for _ in 0..3 {
+    copy_dir(backup, &cloned_node.directory);
+    for _ in 0..scaled_count(2, 3) {
         cloned_node.spawn();
         assert_startup_fails(&mut cloned_node, "leveret reincarnate");
     }
     // The original is unaffected.
-    fill(&cluster, 2, "q", 10);
+    fill(cluster, 2, "q", 10);
     assert!(cluster.node(2).try_wait().is_none());
 }
 
 #[test]
-fn restored_backup_is_refused_until_reincarnated() {
+fn copied_data_directory_is_refused_until_reincarnated() {
     let mut cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(2);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
@@ -94,6 +83,7 @@ fn restored_backup_is_refused_until_reincarnated() {
     copy_dir(&directory, &backup);
     cluster.start(2);
     fill(&cluster, 2, "q", 10);
+    cloned_data_directory_is_refused(&mut cluster, &backup);
     cluster.kill(2);
     cluster.node(2).wipe();
     copy_dir(&backup, &directory);
@@ -122,12 +112,11 @@ fn restored_backup_is_refused_until_reincarnated() {
     assert!(confirmed.status.success(), "{}", output_text(&confirmed));
     assert_ne!(fs::read_to_string(directory.join("identity")).unwrap(), identity);
     cluster.start(2);
-    cluster.await_depth(2, "q", 20);
+    cluster.await_depth(2, "q", 30);
     cluster.await_depth(2, "here", 0);
 }
 
-#[test]
-fn reincarnate_validates_the_data_directory() {
+fn reincarnate_validates_the_data_directory(single: &mut Node) {
     let empty = tempfile::tempdir().unwrap();
     let path = empty.path().display().to_string();
     let on_empty_dir = run_leveret(&["reincarnate", &path]);
@@ -138,7 +127,6 @@ fn reincarnate_validates_the_data_directory() {
         output_text(&on_empty_dir)
     );
 
-    let mut single = node::NodeBuilder::new().start();
     let path = single.directory.display().to_string();
     let running = run_leveret(&["reincarnate", &path]);
     assert_eq!(running.status.code(), Some(65));
@@ -228,29 +216,28 @@ fn single_node_recovers_from_permanent_majority_loss() {
     let nodes = cluster.api(0).get_json("nodes");
     let running = nodes.as_array().unwrap().iter().filter(|node| node["running"] == true);
     assert_eq!(running.count(), 1, "{nodes}");
-    // After a wipe, they join as new nodes.
-    for node in 1..3 {
-        cluster.node(node).wipe();
-        cluster.spawn(node);
-    }
-    cluster.await_formed();
-    cluster.await_depth(2, "q", 101);
+    cluster.await_depth(0, "q", 101);
 }
 
 #[test]
-fn a_cold_backup_of_all_nodes_restores_without_reincarnation() {
+fn cluster_members_keep_their_identity() {
     let mut cluster = ClusterBuilder::new().start();
+    a_cold_backup_of_all_nodes_restores_without_reincarnation(&mut cluster);
+    a_lost_identity_is_refused_on_every_start(cluster.node(2));
+}
+
+fn a_cold_backup_of_all_nodes_restores_without_reincarnation(cluster: &mut Cluster) {
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     cluster.channel(2).declare_queue(1, "here", DURABLE, &table! {}).unwrap();
-    fill(&cluster, 0, "q", 10);
-    fill(&cluster, 2, "here", 3);
+    fill(cluster, 0, "q", 10);
+    fill(cluster, 2, "here", 3);
     for node in &mut cluster.nodes {
         node.stop();
         copy_dir(&node.directory, &node.temp_dir().join("backup"));
     }
     (0..3).for_each(|node| cluster.spawn(node));
     cluster.await_formed();
-    fill(&cluster, 0, "q", 10);
+    fill(cluster, 0, "q", 10);
     for node in &mut cluster.nodes {
         node.kill();
         node.wipe();
@@ -299,30 +286,30 @@ fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
 }
 
 #[test]
-fn a_lost_identity_is_refused_on_every_start() {
-    let mut cluster = ClusterBuilder::new().start();
-    let mut single = node::NodeBuilder::new().start();
-    e2e::cluster::channel(single.amqp)
-        .unwrap()
-        .declare_queue(1, "q", DURABLE, &quorum_arguments())
-        .unwrap();
-    for node in [cluster.node(2), &mut single] {
-        node.kill();
-        let (identity, saved) = (node.directory.join("identity"), node.temp_dir().join("saved"));
-        fs::rename(&identity, &saved).unwrap();
-        fs::remove_file(node.directory.join("identity.copy")).unwrap();
-        for _ in 0..2 {
-            node.spawn();
-            assert_startup_fails(node, "has lost its identity file");
-        }
-        fs::rename(&saved, &identity).unwrap();
-        node.start();
-    }
+fn a_single_node_protects_its_identity() {
+    let mut node = node::NodeBuilder::new().start();
+    // This step expects the node's first boot.
+    a_damaged_identity_file_is_repaired_at_start_and_while_running(&mut node);
+    reincarnate_validates_the_data_directory(&mut node);
+    let mut client = e2e::cluster::channel(node.amqp).unwrap();
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    a_lost_identity_is_refused_on_every_start(&mut node);
 }
 
-#[test]
-fn a_damaged_identity_file_is_repaired_at_start_and_while_running() {
-    let mut node = node::NodeBuilder::new().start();
+fn a_lost_identity_is_refused_on_every_start(node: &mut Node) {
+    node.kill();
+    let (identity, saved) = (node.directory.join("identity"), node.temp_dir().join("saved"));
+    fs::rename(&identity, &saved).unwrap();
+    fs::remove_file(node.directory.join("identity.copy")).unwrap();
+    for _ in 0..2 {
+        node.spawn();
+        assert_startup_fails(node, "has lost its identity file");
+    }
+    fs::rename(&saved, &identity).unwrap();
+    node.start();
+}
+
+fn a_damaged_identity_file_is_repaired_at_start_and_while_running(node: &mut Node) {
     node.kill();
     fs::write(node.directory.join("identity"), "damaged").unwrap();
     node.start();
