@@ -4,6 +4,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::path::Path;
 
+use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, SECRET, quorum_arguments};
 use e2e::ctl::leveretctl;
@@ -264,46 +265,43 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
     }
 }
 
-#[test]
-fn an_ack_from_before_a_move_settles_no_other_message() {
-    let mut cluster = start_single();
-    grow(&mut cluster);
-    let api = cluster.api(0);
-    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
-    let policy = json!({ "pattern": "^classic$", "definition": { "x-journal": "j" } });
-    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
-    let mut early = cluster.channel(1);
-    assert_eq!(early.await_get(1, "classic").text(), "0");
-    let held = early.get(1, "classic", false).unwrap().unwrap();
-    cluster.node(0).stop();
-    cluster.start(0);
-    cluster.await_depth(1, "classic", 9);
-
+/// `early` fetched the message with `tag` before the queue moved.
+fn an_ack_from_before_a_move_settles_no_other_message(
+    cluster: &Cluster,
+    early: &mut Client,
+    tag: u64,
+) {
+    cluster.await_depth(1, "held", 9);
     let mut late = cluster.channel(1);
     for _ in 0..9 {
-        until("a message is fetched", || late.get(1, "classic", false).unwrap().is_some());
+        until("a message is fetched", || late.get(1, "held", false).unwrap().is_some());
     }
-    early.ack(1, held.tag, false).unwrap();
+    early.ack(1, tag, false).unwrap();
     // The reply shows that the queue has processed the acknowledgement.
-    assert!(early.get(1, "classic", false).unwrap().is_none());
+    assert!(early.get(1, "held", false).unwrap().is_none());
     drop(late);
-    cluster.await_depth(1, "classic", 9);
+    cluster.await_depth(1, "held", 9);
 }
 
 #[test]
-fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
+fn queues_with_damaged_and_unacked_messages_move_after_the_cluster_has_grown() {
     const DAMAGED: &str = "this body is damaged";
     let mut cluster = start_single();
     grow(&mut cluster);
     let mut client = cluster.channel(0);
+    client.declare_queue(1, "held", DURABLE, &table! {}).unwrap();
+    fill(&cluster, 0, "held", 10);
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "classic", DAMAGED).unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
     drop(client);
     let api = cluster.api(0);
     assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
-    let policy = json!({ "pattern": "^classic$", "definition": { "x-journal": "j" } });
+    let policy = json!({ "pattern": "^(classic|held)$", "definition": { "x-journal": "j" } });
     assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
+    let mut early = cluster.channel(1);
+    assert_eq!(early.await_get(1, "held").text(), "0");
+    let tag = early.await_get_unacked(1, "held").tag;
     cluster.node(0).stop();
     flip(&cluster.node(0).directory.join("journal"), "seg", |bytes| {
         memmem::find(bytes, DAMAGED.as_bytes())
@@ -314,6 +312,7 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     assert_eq!(api.get("health/checks/journal-integrity").status, 503);
     let losses = fs::read_to_string(cluster.node(0).directory.join("journal-losses")).unwrap();
     assert!(losses.contains("unreadable messages discarded: 1;"), "{losses}");
+    an_ack_from_before_a_move_settles_no_other_message(&cluster, &mut early, tag);
 
     assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
     await_in_sync(&cluster, 0);
