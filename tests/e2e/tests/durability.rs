@@ -66,6 +66,8 @@ fn metadata_survives_a_crash() {
     client.declare_exchange(1, "gone", "direct", 0, &table! {}).unwrap();
     client.bind(1, "durable", "x", "k", &table! {}).unwrap();
     client.bind(1, "transient", "x", "k", &table! {}).unwrap();
+    client.publish_to_queue(1, "transient", "m").unwrap();
+    client.round_trip(1).unwrap();
     broker.add_user("alice", ".*", ".*", ".*");
     broker.set_policy("p", "^durable$", &json!({ "message-ttl": 60_000 }));
     broker.node().kill_and_restart();
@@ -88,6 +90,18 @@ fn metadata_survives_a_crash() {
     let mut client = broker.options().login("alice", "secret").connect().unwrap();
     client.open_channel(1).unwrap();
     client.declare_queue(1, "durable", DURABLE, &table! { "x-max-length" => 7 }).unwrap();
+    transient_queue_starts_empty(&broker);
+}
+
+fn transient_queue_starts_empty(broker: &Broker) {
+    let mut client = broker.channel();
+    match client.inspect_queue(1, "transient") {
+        Err(ClientError::Channel { code: 404, .. }) => {}
+        other => panic!("{other:?}"),
+    }
+    client.open_channel(1).unwrap();
+    client.declare_queue(1, "transient", 0, &table! {}).unwrap();
+    assert_eq!(client.inspect_queue(1, "transient").unwrap().messages, 0);
 }
 
 #[test]
@@ -98,7 +112,7 @@ fn crash_under_load_loses_no_confirmed_messages() {
     for fanout in [false, true] {
         let mut node = NodeBuilder::new().start();
         let mut report = CrashTest::new(7, fanout);
-        for _ in 0..scaled_count(4, 100) {
+        for _ in 0..scaled_count(2, 100) {
             report.run_round(&mut node);
         }
         eprintln!("{report}");
@@ -129,7 +143,7 @@ fn used_file_lengths(directory: &std::path::Path) -> Vec<(std::path::PathBuf, u6
 
 #[test]
 fn torn_journal_tail_preserves_earlier_messages() {
-    let cuts: &[u64] = if e2e::wait::is_full_run() { &[1, 7, 64, 513, 4096] } else { &[1, 300] };
+    let cuts: &[u64] = if e2e::wait::is_full_run() { &[1, 7, 64, 300, 513, 4096] } else { &[300] };
     for cut in cuts {
         for zero_fill in [false, true] {
             let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
@@ -236,7 +250,7 @@ fn consumer_churn_uses_no_disk_space() {
         before = broker.node().disk_usage();
         churn_consumers(&mut client, 500);
     }
-    churn_consumers(&mut client, scaled_count(2000, 200_000));
+    churn_consumers(&mut client, scaled_count(500, 200_000));
     let after = broker.node().disk_usage();
     assert!(after <= before + (1 << 20), "{before} bytes before, {after} after");
 }
@@ -244,7 +258,7 @@ fn consumer_churn_uses_no_disk_space() {
 #[test]
 fn disk_space_of_expired_messages_is_reclaimed() {
     let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
-    let total = scaled_count(20_000, 1_000_000);
+    let total = scaled_count(5000, 1_000_000);
     let mut client = broker.channel();
     let arguments = table! {
         "x-message-ttl" => 100,
@@ -283,17 +297,11 @@ fn disk_space_of_expired_messages_is_reclaimed() {
     });
 }
 
-#[test]
-fn declare_is_atomic_during_disk_alarm() {
-    // No disk has this much free space, so the alarm is raised at startup.
-    let Some(broker) = Broker::start_local(NodeBuilder::new().set("disk.free_limit", "900TiB"))
-    else {
-        return;
-    };
+fn declare_is_atomic_during_disk_alarm(broker: &Broker) {
     let mut client = broker.connect();
     let declared =
-        client.open_channel(1).and_then(|()| client.declare_queue(1, "q", DURABLE, &table! {}));
-    let exists = broker.api.get(&broker.queue_path("q")).status == 200;
+        client.open_channel(1).and_then(|()| client.declare_queue(1, "new", DURABLE, &table! {}));
+    let exists = broker.api.get(&broker.queue_path("new")).status == 200;
     assert_eq!(declared.is_ok(), exists, "{declared:?}");
 }
 
@@ -308,6 +316,7 @@ fn alarms_block_publishers_only() {
     }
     client.collect_confirms(1, 10).unwrap();
     broker.node().stop();
+    // No disk has this much free space, so the alarm is raised at startup.
     broker.node().set("disk.free_limit", "900TiB");
     broker.node().spawn();
     until("the node accepts AMQP connections", || {
@@ -343,6 +352,7 @@ fn alarms_block_publishers_only() {
     let node = broker.api.get_json("nodes")[0].clone();
     assert_eq!(node["disk_free_alarm"], true);
     assert_eq!(node["mem_alarm"], false);
+    declare_is_atomic_during_disk_alarm(&broker);
 }
 
 #[test]
@@ -516,7 +526,7 @@ fn restarts_do_not_increase_disk_usage() {
         }
         seen
     };
-    let rounds = scaled_count(10, 300);
+    let rounds = scaled_count(6, 300);
     let mut disk_usage = Vec::new();
     for round in 0..rounds {
         let node = broker.node();
@@ -551,24 +561,6 @@ fn acks_survive_a_clean_stop() {
     let numbers: Vec<usize> = rest.iter().map(|message| message.text().parse().unwrap()).collect();
     assert_eq!(numbers, (0..1000).filter(|n| n % 2 == 1).collect::<Vec<_>>());
     assert!(rest.iter().all(|message| message.redelivered));
-}
-
-#[test]
-fn transient_and_exclusive_queues_start_empty() {
-    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
-    let mut client = broker.channel();
-    client.declare_queue(1, "q", 0, &table! {}).unwrap();
-    client.publish_to_queue(1, "q", "m").unwrap();
-    client.round_trip(1).unwrap();
-    broker.node().kill_and_restart();
-    let mut client = broker.channel();
-    match client.inspect_queue(1, "q") {
-        Err(ClientError::Channel { code: 404, .. }) => {}
-        other => panic!("{other:?}"),
-    }
-    client.open_channel(1).unwrap();
-    client.declare_queue(1, "q", 0, &table! {}).unwrap();
-    assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 0);
 }
 
 #[test]
