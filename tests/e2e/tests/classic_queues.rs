@@ -7,7 +7,7 @@ use e2e::client::{ClientError, assert_channel_error};
 use e2e::cluster::{Cluster, ClusterBuilder, channel};
 use e2e::content::Properties;
 use e2e::table;
-use e2e::wait::{until, until_equal};
+use e2e::wait::{scaled_count, until, until_equal};
 use serde_json::json;
 
 const HOME_NODE_DOWN_ERROR: &str =
@@ -24,12 +24,21 @@ fn fill(cluster: &Cluster, node: usize, queue: &str, bodies: std::ops::Range<usi
 }
 
 #[test]
-fn every_operation_works_through_another_node() {
-    let cluster = ClusterBuilder::new().start();
+fn queues_are_usable_through_every_node() {
+    let mut cluster = ClusterBuilder::new().start();
+    // This runs first, because placement depends on the queues that exist.
+    the_balanced_locator_spreads_all_but_exclusive_queues(&cluster);
+    every_operation_works_through_another_node(&cluster);
+    order_is_preserved_through_another_node(&cluster);
+    an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok(&cluster);
+    node_deletes_its_transient_queues_when_it_stops(&mut cluster);
+}
+
+fn every_operation_works_through_another_node(cluster: &Cluster) {
     for (home, via) in [(0, 1), (1, 2), (2, 0), (0, 0)] {
         let queue = format!("q-{home}-{via}");
         cluster.channel(home).declare_queue(1, &queue, DURABLE, &table! {}).unwrap();
-        fill(&cluster, via, &queue, 0..20);
+        fill(cluster, via, &queue, 0..20);
         let mut client = cluster.channel(via);
         assert_eq!(client.inspect_queue(1, &queue).unwrap().messages, 20);
         let first = client.get(1, &queue, false).unwrap().unwrap();
@@ -59,36 +68,42 @@ fn every_operation_works_through_another_node() {
     }
 }
 
-#[test]
-fn order_is_preserved_through_another_node() {
-    let cluster = ClusterBuilder::new().start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+fn order_is_preserved_through_another_node(cluster: &Cluster) {
+    cluster.channel(0).declare_queue(1, "ordered", DURABLE, &table! {}).unwrap();
+    let total = scaled_count(2000, 5000);
     let mut consumer = cluster.channel(2);
     consumer.qos(1, 100, false).unwrap();
-    consumer.consume(1, "q", "c").unwrap();
+    consumer.consume(1, "ordered", "c").unwrap();
     let mut publisher = cluster.channel(1);
     publisher.confirm_select(1).unwrap();
-    for n in 0..5000 {
-        publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
+    for n in 0..total {
+        publisher.publish_to_queue(1, "ordered", n.to_string()).unwrap();
     }
     publisher.flush().unwrap();
-    for n in 0..5000 {
+    for n in 0..total {
         let message = consumer.await_delivery(1).unwrap();
         assert_eq!(message.text(), n.to_string());
         consumer.ack(1, message.tag, false).unwrap();
     }
-    assert_eq!(publisher.collect_confirms(1, 5000).unwrap().acked().len(), 5000);
+    assert_eq!(publisher.collect_confirms(1, total).unwrap().acked().len(), total);
     let body = vec![7; 2_000_000];
-    publisher.publish(1, "", "q", &Properties::persistent(), &body).unwrap();
+    publisher.publish(1, "", "ordered", &Properties::persistent(), &body).unwrap();
     publisher.flush().unwrap();
     assert!(consumer.await_delivery(1).unwrap().body == body);
 }
 
 #[test]
-fn declare_and_consume_fail_while_home_node_is_down() {
+fn queues_recover_from_crashes_of_their_home_node() {
     let mut cluster = ClusterBuilder::new().start();
+    declare_and_consume_fail_while_home_node_is_down(&mut cluster);
+    remote_publisher_gets_each_confirm_once_when_home_node_crashes(&mut cluster);
+    a_late_acknowledgement_settles_no_message_of_a_later_boot(&mut cluster);
+    messages_that_expire_while_the_node_is_down_follow_the_current_policy(&mut cluster);
+}
+
+fn declare_and_consume_fail_while_home_node_is_down(cluster: &mut Cluster) {
     cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
-    fill(&cluster, 0, "q", 0..5);
+    fill(cluster, 0, "q", 0..5);
     let mut consumer = cluster.channel(1);
     consumer.consume(1, "q", "c").unwrap();
     consumer.await_deliveries(1, 5).unwrap();
@@ -169,23 +184,19 @@ fn exclusive_queue_is_deleted_on_connection_or_node_loss() {
     cluster.channel(1).declare_queue(1, "mine", EXCLUSIVE, &table! {}).unwrap();
 }
 
-#[test]
-fn node_deletes_its_transient_queues_when_it_stops() {
-    let mut cluster = ClusterBuilder::new().start();
+fn node_deletes_its_transient_queues_when_it_stops(cluster: &mut Cluster) {
     cluster.channel(1).declare_queue(1, "cache", 0, &table! {}).unwrap();
     cluster.node(1).stop();
     cluster.channel(2).declare_queue(1, "cache", 0, &table! {}).unwrap();
 }
 
-#[test]
-fn remote_publisher_gets_each_confirm_once_when_home_node_crashes() {
-    let mut cluster = ClusterBuilder::new().start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+fn remote_publisher_gets_each_confirm_once_when_home_node_crashes(cluster: &mut Cluster) {
+    cluster.channel(0).declare_queue(1, "confirmed", DURABLE, &table! {}).unwrap();
     let mut publisher = cluster.channel(1);
     publisher.confirm_select(1).unwrap();
     let mut confirms = e2e::client::confirms::Confirms::default();
     for n in 0..1000 {
-        publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
+        publisher.publish_to_queue(1, "confirmed", n.to_string()).unwrap();
     }
     publisher.await_confirms(1, &mut confirms, 100).unwrap();
     cluster.kill(0);
@@ -196,7 +207,7 @@ fn remote_publisher_gets_each_confirm_once_when_home_node_crashes() {
     cluster.start(0);
     let mut client = cluster.channel(1);
     let stored: std::collections::BTreeSet<usize> = client
-        .consume_ready(1, "q")
+        .consume_ready(1, "confirmed")
         .unwrap()
         .iter()
         .map(|message| message.text().parse().unwrap())
@@ -209,16 +220,14 @@ fn remote_publisher_gets_each_confirm_once_when_home_node_crashes() {
     }
 }
 
-#[test]
-fn the_balanced_locator_spreads_all_but_exclusive_queues() {
-    let cluster = ClusterBuilder::new().start();
+fn the_balanced_locator_spreads_all_but_exclusive_queues(cluster: &Cluster) {
     let balanced = table! { "x-queue-leader-locator" => "balanced" };
     let mut client = cluster.channel(0);
     let mut homes = |prefix: &str, flags| {
         let mut homes = [0, 1, 2].map(|number| {
             let queue = format!("{prefix}{number}");
             client.declare_queue(1, &queue, flags, &balanced).unwrap();
-            fill(&cluster, 0, &queue, 0..1);
+            fill(cluster, 0, &queue, 0..1);
             assert_eq!(client.await_get(1, &queue).text(), "0");
             cluster.queue_info(0, &queue)["node"].as_str().unwrap().to_owned()
         });
@@ -229,49 +238,45 @@ fn the_balanced_locator_spreads_all_but_exclusive_queues() {
     assert_eq!(homes("exclusive", EXCLUSIVE), ["leveret@n0"; 3]);
 }
 
-#[test]
-fn an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok() {
-    let cluster = ClusterBuilder::new().start();
+fn an_auto_delete_queue_can_be_redeclared_on_any_node_right_after_close_ok(cluster: &Cluster) {
     let mut clients = [0, 1, 2].map(|node| cluster.channel(node));
-    for round in 0..36 {
-        clients[round % 3].declare_queue(1, "q", DURABLE | AUTO_DELETE, &table! {}).unwrap();
+    for round in 0..scaled_count(18, 36) {
+        clients[round % 3]
+            .declare_queue(1, "auto-delete", DURABLE | AUTO_DELETE, &table! {})
+            .unwrap();
         let consumer = &mut clients[round / 3 % 3];
         consumer.open_channel(2).unwrap();
-        consumer.consume(2, "q", "c").unwrap();
+        consumer.consume(2, "auto-delete", "c").unwrap();
         consumer.close_channel(2).unwrap();
     }
 }
 
-#[test]
-fn a_late_acknowledgement_settles_no_message_of_a_later_boot() {
-    let mut cluster = ClusterBuilder::new().start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+fn a_late_acknowledgement_settles_no_message_of_a_later_boot(cluster: &mut Cluster) {
+    cluster.channel(0).declare_queue(1, "late", DURABLE, &table! {}).unwrap();
     let mut client = cluster.channel(1);
-    client.publish_with(1, "", "q", 0, &Properties::default(), b"transient").unwrap();
-    let lost = client.await_get_unacked(1, "q");
+    client.publish_with(1, "", "late", 0, &Properties::default(), b"transient").unwrap();
+    let lost = client.await_get_unacked(1, "late");
     cluster.kill(0);
     cluster.start(0);
-    cluster.await_depth(1, "q", 0);
-    client.publish_to_queue(1, "q", "kept").unwrap();
-    client.await_get_unacked(1, "q");
+    cluster.await_depth(1, "late", 0);
+    client.publish_to_queue(1, "late", "kept").unwrap();
+    client.await_get_unacked(1, "late");
 
     client.ack(1, lost.tag, false).unwrap();
 
     client.close_channel(1).unwrap();
-    cluster.await_depth(1, "q", 1);
+    cluster.await_depth(1, "late", 1);
 }
 
-#[test]
-fn messages_that_expire_while_the_node_is_down_follow_the_current_policy() {
-    let mut cluster = ClusterBuilder::new().start();
+fn messages_that_expire_while_the_node_is_down_follow_the_current_policy(cluster: &mut Cluster) {
     cluster.channel(1).declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
     let ttl = table! { "x-message-ttl" => 3000 };
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &ttl).unwrap();
-    fill(&cluster, 0, "q", 0..3);
+    cluster.channel(0).declare_queue(1, "expiring", DURABLE, &ttl).unwrap();
+    fill(cluster, 0, "expiring", 0..3);
     let expired_at = Instant::now() + Duration::from_secs(3);
     cluster.kill(0);
     let definition = json!({ "dead-letter-exchange": "", "dead-letter-routing-key": "dead" });
-    let policy = json!({ "pattern": "^q$", "definition": definition });
+    let policy = json!({ "pattern": "^expiring$", "definition": definition });
     until("the policy is set", || cluster.api(1).put("policies/%2F/p", &policy).status < 300);
     until("the messages have expired", || Instant::now() >= expired_at);
 
