@@ -33,10 +33,21 @@ fn fill(client: &mut Client, queue: &str, bodies: impl Iterator<Item = String>) 
 }
 
 #[test]
-fn every_operation_works_through_every_node() {
+fn queues_are_usable_through_every_node() {
     let cluster = ClusterBuilder::new().start();
-    let mut clients = connect_to_all(&cluster);
-    for declaring_node in 0..3 {
+    every_operation_works_through_every_node(&cluster);
+    properties_and_large_bodies_cross_nodes_unchanged(&cluster);
+    publish_order_is_preserved_between_any_two_nodes(&cluster);
+    consumers_on_three_nodes_share_a_queue(&cluster);
+    queue_deletion_cancels_consumers_on_all_nodes(&cluster);
+    single_active_consumer_fails_over_between_nodes(&cluster);
+    deletion_resolves_pending_confirms_and_redeclare_starts_empty(&cluster);
+    publishes_to_queues_with_different_leaders_are_confirmed_once(&cluster);
+}
+
+fn every_operation_works_through_every_node(cluster: &Cluster) {
+    let mut clients = connect_to_all(cluster);
+    for declaring_node in 0..scaled_count(1, 3) {
         for via in 0..3 {
             let queue = format!("q-{declaring_node}-{via}");
             clients[declaring_node].declare_queue(1, &queue, DURABLE, &quorum_arguments()).unwrap();
@@ -84,11 +95,9 @@ fn every_operation_works_through_every_node() {
     }
 }
 
-#[test]
-fn properties_and_large_bodies_cross_nodes_unchanged() {
-    let cluster = ClusterBuilder::new().start();
-    let mut clients = connect_to_all(&cluster);
-    clients[0].declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+fn properties_and_large_bodies_cross_nodes_unchanged(cluster: &Cluster) {
+    let mut clients = connect_to_all(cluster);
+    clients[0].declare_queue(1, "large", DURABLE, &quorum_arguments()).unwrap();
     let properties = Properties {
         content_type: Some("text/plain".into()),
         headers: Some(table! { "k" => "v", "n" => 7 }),
@@ -101,50 +110,47 @@ fn properties_and_large_bodies_cross_nodes_unchanged() {
         (0..3_000_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0), (1, 1)] {
         clients[from].publish(1, "amq.fanout", "", &properties, "nowhere").unwrap();
-        clients[from].publish(1, "", "q", &properties, &body).unwrap();
+        clients[from].publish(1, "", "large", &properties, &body).unwrap();
         clients[from].flush().unwrap();
-        let message = clients[to].await_get(1, "q");
+        let message = clients[to].await_get(1, "large");
         assert!(message.body == body, "{} bytes", message.body.len());
         assert_eq!(message.properties, properties);
     }
 }
 
-#[test]
-fn publish_order_is_preserved_between_any_two_nodes() {
-    let cluster = ClusterBuilder::new().start();
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+fn publish_order_is_preserved_between_any_two_nodes(cluster: &Cluster) {
+    cluster.channel(0).declare_queue(1, "ordered", DURABLE, &quorum_arguments()).unwrap();
+    let total = scaled_count(500, 2000);
     for (from, to) in [(0, 1), (1, 0), (1, 2), (2, 2)] {
         let mut consumer = cluster.channel(to);
         consumer.qos(1, 100, false).unwrap();
-        consumer.consume(1, "q", "c").unwrap();
+        consumer.consume(1, "ordered", "c").unwrap();
         let mut publisher = cluster.channel(from);
         publisher.confirm_select(1).unwrap();
-        for n in 0..2000 {
-            publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
+        for n in 0..total {
+            publisher.publish_to_queue(1, "ordered", n.to_string()).unwrap();
         }
         publisher.flush().unwrap();
-        for n in 0..2000 {
+        for n in 0..total {
             let message = consumer.await_delivery(1).unwrap();
             assert_eq!((message.text(), message.redelivered), (n.to_string(), false));
             consumer.ack(1, message.tag, false).unwrap();
         }
         // Until its node notices the closed socket, the consumer would take part in the next round.
         consumer.cancel(1, "c").unwrap();
-        assert_eq!(publisher.collect_confirms(1, 2000).unwrap().acked().len(), 2000);
+        assert_eq!(publisher.collect_confirms(1, total).unwrap().acked().len(), total);
     }
 }
 
-#[test]
-fn consumers_on_three_nodes_share_a_queue() {
-    let cluster = ClusterBuilder::new().start();
-    let mut clients = connect_to_all(&cluster);
-    clients[1].declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+fn consumers_on_three_nodes_share_a_queue(cluster: &Cluster) {
+    let mut clients = connect_to_all(cluster);
+    clients[1].declare_queue(1, "shared", DURABLE, &quorum_arguments()).unwrap();
     for client in &mut clients {
         client.qos(1, 10, false).unwrap();
-        client.consume(1, "q", "c").unwrap();
+        client.consume(1, "shared", "c").unwrap();
     }
     let mut publisher = cluster.channel(0);
-    fill(&mut publisher, "q", (0..30).map(|n| n.to_string()));
+    fill(&mut publisher, "shared", (0..30).map(|n| n.to_string()));
     let mut all = Vec::new();
     for client in &mut clients {
         all.extend(client.await_deliveries(1, 10).unwrap());
@@ -172,32 +178,28 @@ fn consumers_on_three_nodes_share_a_queue() {
     assert!(redeliveries.iter().all(|message| message.redelivered));
 }
 
-#[test]
-fn queue_deletion_cancels_consumers_on_all_nodes() {
-    let cluster = ClusterBuilder::new().start();
-    let mut clients = connect_to_all(&cluster);
-    clients[0].declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+fn queue_deletion_cancels_consumers_on_all_nodes(cluster: &Cluster) {
+    let mut clients = connect_to_all(cluster);
+    clients[0].declare_queue(1, "deleted", DURABLE, &quorum_arguments()).unwrap();
     for client in &mut clients {
-        client.consume(1, "q", "c").unwrap();
+        client.consume(1, "deleted", "c").unwrap();
     }
-    cluster.channel(1).delete_queue(1, "q").unwrap();
+    cluster.channel(1).delete_queue(1, "deleted").unwrap();
     for client in &mut clients {
         assert_eq!(client.await_cancel(1).unwrap(), "c");
         client.round_trip(1).unwrap();
     }
 }
 
-#[test]
-fn single_active_consumer_fails_over_between_nodes() {
-    let cluster = ClusterBuilder::new().start();
-    let mut clients = connect_to_all(&cluster);
+fn single_active_consumer_fails_over_between_nodes(cluster: &Cluster) {
+    let mut clients = connect_to_all(cluster);
     let arguments = table! { "x-queue-type" => "quorum", "x-single-active-consumer" => true };
-    clients[0].declare_queue(1, "q", DURABLE, &arguments).unwrap();
+    clients[0].declare_queue(1, "single", DURABLE, &arguments).unwrap();
     for client in &mut clients {
-        client.consume(1, "q", "c").unwrap();
+        client.consume(1, "single", "c").unwrap();
     }
     let mut publisher = cluster.channel(2);
-    fill(&mut publisher, "q", (0..5).map(|n| n.to_string()));
+    fill(&mut publisher, "single", (0..5).map(|n| n.to_string()));
     assert_eq!(texts(&clients[0].await_deliveries(1, 5).unwrap()), ["0", "1", "2", "3", "4"]);
     drop(clients.remove(0));
     let redeliveries = clients[0].await_deliveries(1, 5).unwrap();
@@ -207,31 +209,35 @@ fn single_active_consumer_fails_over_between_nodes() {
 }
 
 #[test]
-fn poison_message_is_dead_lettered_at_delivery_limit() {
-    let cluster = ClusterBuilder::new().start();
+fn rejected_messages_are_retried_or_dead_lettered() {
+    let mut cluster = ClusterBuilder::new().start();
+    poison_message_is_dead_lettered_at_delivery_limit(&cluster);
+    delayed_retry_backs_off_requeued_messages(&cluster);
+    at_least_once_dead_letters_survive_leader_crash(&mut cluster);
+}
+
+fn poison_message_is_dead_lettered_at_delivery_limit(cluster: &Cluster) {
     let mut client = cluster.channel(1);
     let arguments = table! {
         "x-queue-type" => "quorum", "x-delivery-limit" => 3,
-        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
+        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "poisoned",
     };
-    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
-    cluster.channel(2).declare_queue(1, "dead", DURABLE, &quorum_arguments()).unwrap();
-    fill(&mut client, "q", std::iter::once("poison".to_owned()));
+    client.declare_queue(1, "limited", DURABLE, &arguments).unwrap();
+    cluster.channel(2).declare_queue(1, "poisoned", DURABLE, &quorum_arguments()).unwrap();
+    fill(&mut client, "limited", std::iter::once("poison".to_owned()));
     for delivery in 0..=3 {
-        let message = client.await_get_unacked(1, "q");
+        let message = client.await_get_unacked(1, "limited");
         let count = message.properties.header("x-delivery-count").cloned();
         assert_eq!(count.is_some(), delivery > 0, "{delivery}: {message:?}");
         client.reject(1, message.tag, true).unwrap();
     }
     client.round_trip(1).unwrap();
-    let dead_letter = cluster.channel(0).await_get(1, "dead");
+    let dead_letter = cluster.channel(0).await_get(1, "poisoned");
     assert_eq!(dead_letter.text(), "poison");
-    assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 0);
+    assert_eq!(client.inspect_queue(1, "limited").unwrap().messages, 0);
 }
 
-#[test]
-fn at_least_once_dead_letters_survive_leader_crash() {
-    let mut cluster = ClusterBuilder::new().start();
+fn at_least_once_dead_letters_survive_leader_crash(cluster: &mut Cluster) {
     let arguments = table! {
         "x-queue-type" => "quorum", "x-overflow" => "reject-publish",
         "x-dead-letter-strategy" => "at-least-once",
@@ -261,30 +267,28 @@ fn at_least_once_dead_letters_survive_leader_crash() {
     assert!(received.into_iter().eq((0..5).map(|n| n.to_string())));
 }
 
-#[test]
-fn delayed_retry_backs_off_requeued_messages() {
-    let cluster = ClusterBuilder::new().start();
+fn delayed_retry_backs_off_requeued_messages(cluster: &Cluster) {
     let mut client = cluster.channel(1);
     let arguments = table! {
         "x-queue-type" => "quorum", "x-delayed-retry-type" => "all",
         "x-delayed-retry-min" => 1000, "x-delayed-retry-max" => 1500
     };
-    client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
-    fill(&mut client, "q", ["first", "second"].into_iter().map(str::to_owned));
+    client.declare_queue(1, "retried", DURABLE, &arguments).unwrap();
+    fill(&mut client, "retried", ["first", "second"].into_iter().map(str::to_owned));
     let counts = |cluster: &Cluster| {
-        let queue = cluster.queue_info(2, "q");
+        let queue = cluster.queue_info(2, "retried");
         [&queue["messages_delayed"], &queue["messages_ready"], &queue["messages"]]
             .map(Value::as_u64)
     };
     // The delay grows with each attempt, up to `x-delayed-retry-max`.
     for (attempt, delay_ms) in [(1, 1000), (2, 1500), (3, 1500)] {
-        let message = client.await_get_unacked(1, "q");
+        let message = client.await_get_unacked(1, "retried");
         assert_eq!(message.text(), "first");
         let started_at = Instant::now();
         client.reject(1, message.tag, true).unwrap();
         if attempt == 1 {
             // The next message overtakes the delayed message.
-            let second = client.await_get_unacked(1, "q");
+            let second = client.await_get_unacked(1, "retried");
             assert_eq!(second.text(), "second");
             client.ack(1, second.tag, false).unwrap();
         }
@@ -292,11 +296,9 @@ fn delayed_retry_backs_off_requeued_messages() {
         until_equal(
             &format!("the message is delayed after attempt {attempt}"),
             &[Some(1), Some(0), Some(1)],
-            || counts(&cluster),
+            || counts(cluster),
         );
-        until_equal("the message is ready again", &[Some(0), Some(1), Some(1)], || {
-            counts(&cluster)
-        });
+        until_equal("the message is ready again", &[Some(0), Some(1), Some(1)], || counts(cluster));
         assert!(
             started_at.elapsed() >= Duration::from_millis(delay_ms),
             "{:?}",
@@ -305,9 +307,7 @@ fn delayed_retry_backs_off_requeued_messages() {
     }
 }
 
-#[test]
-fn publishes_to_queues_with_different_leaders_are_confirmed_once() {
-    let cluster = ClusterBuilder::new().start();
+fn publishes_to_queues_with_different_leaders_are_confirmed_once(cluster: &Cluster) {
     for (node, queue) in ["a", "b", "c"].iter().enumerate() {
         let mut client = cluster.channel(node);
         client.declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
@@ -355,34 +355,32 @@ fn message_larger_than_the_send_queue_of_a_link_is_delivered_across_nodes() {
     }
 }
 
-#[test]
-fn deletion_resolves_pending_confirms_and_redeclare_starts_empty() {
-    let cluster = ClusterBuilder::new().start();
+fn deletion_resolves_pending_confirms_and_redeclare_starts_empty(cluster: &Cluster) {
     let mut publisher = cluster.channel(1);
-    publisher.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    publisher.declare_queue(1, "redeclared", DURABLE, &quorum_arguments()).unwrap();
     publisher.confirm_select(1).unwrap();
     let mut confirms = Confirms::default();
     let total = scaled_count(2000, 20_000);
     for number in 0..total {
-        publisher.publish_to_queue(1, "q", number.to_string()).unwrap();
+        publisher.publish_to_queue(1, "redeclared", number.to_string()).unwrap();
         if number == total / 2 {
             publisher.await_confirms(1, &mut confirms, 100).unwrap();
             // Delete through another node while many publishes are in flight.
-            cluster.channel(2).delete_queue(1, "q").unwrap();
+            cluster.channel(2).delete_queue(1, "redeclared").unwrap();
         }
     }
     // Publishes before the deletion are acked or nacked. Later ones are unroutable and are acked.
     publisher.await_confirms(1, &mut confirms, total).unwrap();
     assert_eq!((confirms.count(), &confirms.duplicates[..]), (total, &[][..]));
     until("the queue is deleted on all nodes", || {
-        (0..3).all(|node| cluster.api(node).get("queues/%2F/q").status == 404)
+        (0..3).all(|node| cluster.api(node).get("queues/%2F/redeclared").status == 404)
     });
-    publisher.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    publisher.publish_to_queue(1, "q", "new").unwrap();
+    publisher.declare_queue(1, "redeclared", DURABLE, &quorum_arguments()).unwrap();
+    publisher.publish_to_queue(1, "redeclared", "new").unwrap();
     publisher.await_confirms(1, &mut confirms, total + 1).unwrap();
     assert_eq!(confirms.results.last_key_value(), Some((&(total as u64 + 1), &true)));
     for node in 0..3 {
-        cluster.await_depth(node, "q", 1);
+        cluster.await_depth(node, "redeclared", 1);
     }
-    assert_eq!(cluster.channel(0).await_get(1, "q").text(), "new");
+    assert_eq!(cluster.channel(0).await_get(1, "redeclared").text(), "new");
 }
