@@ -68,15 +68,20 @@ fn the_next_active_consumer_gets_requeued_messages_first() {
 }
 
 #[test]
-fn draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit() {
+fn messages_return_when_their_holder_times_out_or_leaves() {
     let mut cluster = ClusterBuilder::new().start();
+    the_consumer_timeout_applies_to_basic_get(&cluster);
+    draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit(&mut cluster);
+}
+
+fn draining_or_killing_a_node_keeps_the_order_and_the_delivery_limit(cluster: &mut Cluster) {
     for (node, cause) in [(1, "drain"), (2, "kill")] {
         let queues = QUEUE_TYPES.map(|kind| {
             let queue = format!("{kind}-{cause}");
-            declare(&cluster, &queue, kind, 0);
-            let mut leaving = [3, 1, 2].map(|prefetch| subscribe(&cluster, node, &queue, prefetch));
+            declare(cluster, &queue, kind, 0);
+            let mut leaving = [3, 1, 2].map(|prefetch| subscribe(cluster, node, &queue, prefetch));
             assert_eq!(receive_bodies(&mut leaving[0], 3), "012");
-            (subscribe(&cluster, 0, &queue, 0), leaving, queue)
+            (subscribe(cluster, 0, &queue, 0), leaving, queue)
         });
         if cause == "drain" {
             let response = cluster.api(node).post("nodes/leveret%40n1/drain", &json!({}));
@@ -107,9 +112,7 @@ fn messages_held_on_a_node_that_stays_down_return_after_a_cluster_restart() {
     cluster.await_depth(2, "q", 6);
 }
 
-#[test]
-fn the_consumer_timeout_applies_to_basic_get() {
-    let cluster = ClusterBuilder::new().start();
+fn the_consumer_timeout_applies_to_basic_get(cluster: &Cluster) {
     for kind in QUEUE_TYPES {
         let mut owner = cluster.channel(0);
         let arguments = table! { "x-queue-type" => kind, "x-consumer-timeout" => 200 };
