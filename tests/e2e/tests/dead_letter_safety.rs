@@ -62,11 +62,16 @@ fn sum_metric(cluster: &mut Cluster, parts: &[&str]) -> u64 {
 }
 
 #[test]
-fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
+fn dead_letters_outlast_a_full_or_unavailable_target() {
     let mut cluster = ClusterBuilder::new().start();
     let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
     assert_eq!(response.status, 201, "{}", response.text());
     pair::await_in_sync(&cluster, 0);
+    target_that_dead_letters_its_refusals_takes_over_each_message_once(&cluster);
+    pending_dead_letters_survive_a_source_restart_and_can_be_purged(&mut cluster);
+}
+
+fn pending_dead_letters_survive_a_source_restart_and_can_be_purged(cluster: &mut Cluster) {
     declare(&mut cluster.channel(2), "dead", &[]);
     let sources = [
         ("classic", table! {}),
@@ -82,11 +87,11 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
     cluster.kill(2);
     for purge in [true, false] {
         for (name, _) in &sources {
-            publish(&cluster, 0, name);
+            publish(cluster, 0, name);
             if *name != "refusing" {
                 reject(&mut client, name, false);
             }
-            await_pending(&cluster, 0, name, 1);
+            await_pending(cluster, 0, name, 1);
         }
         if purge {
             // Each purge first waits for the target.
@@ -97,7 +102,7 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
                 }
             });
             for (name, _) in &sources {
-                await_pending(&cluster, 0, name, 0);
+                await_pending(cluster, 0, name, 0);
             }
         }
     }
@@ -117,28 +122,23 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
     assert_eq!(arrived, sources.map(|(name, _)| name.to_owned()).into());
 }
 
-#[test]
-fn target_that_dead_letters_its_refusals_takes_over_each_message_once() {
-    let cluster = ClusterBuilder::new().start();
-    let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
-    assert_eq!(response.status, 201, "{}", response.text());
-    pair::await_in_sync(&cluster, 0);
+fn target_that_dead_letters_its_refusals_takes_over_each_message_once(cluster: &Cluster) {
     let mut client = cluster.channel(0);
     let full = table! { "x-max-length" => 0, "x-overflow" => "reject-publish-dlx" };
     for (source, node, placement) in [
         ("local", 0, table! {}),
         ("remote", 2, table! {}),
-        ("pair", 0, table! { "x-journal" => "j" }),
+        ("paired", 0, table! { "x-journal" => "j" }),
     ] {
         let (target, last) = (format!("{source}-target"), format!("{source}-last"));
         declare(&mut client, &last, &[]);
         declare(&mut cluster.channel(node), &target, &[&full, &placement, &dead_letter_to(&last)]);
         declare(&mut client, source, &[&at_least_once(), &dead_letter_to(&target)]);
-        publish(&cluster, 0, source);
+        publish(cluster, 0, source);
         reject(&mut client, source, false);
         assert_eq!(client.await_get(1, &last).text(), source);
-        await_pending(&cluster, 0, source, 0);
-        await_pending(&cluster, 0, &target, 0);
+        await_pending(cluster, 0, source, 0);
+        await_pending(cluster, 0, &target, 0);
         cluster.await_depth(0, &last, 0);
     }
 }
