@@ -1,12 +1,13 @@
 //! Quorum queue failover and catch-up when nodes crash, restart or lag.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::client::{Client, ClientResult};
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
 use e2e::wait::{scaled_count, until, until_equal, until_some};
-use e2e::workload::WorkloadSpec;
+use e2e::workload::{Workload, WorkloadSpec};
 use serde_json::json;
 
 /// Time allowed for consuming the remaining messages once publishing stops.
@@ -15,6 +16,17 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Declares a quorum queue with its leader on `node`.
 fn declare(cluster: &Cluster, node: usize, queue: &str) {
     cluster.channel(node).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
+}
+
+/// Starts a workload for faults that take seconds, during which the default rate would dominate
+/// the CPU time. Only a full run uses that rate.
+pub(crate) fn start_light_load(
+    queue: &str,
+    publisher: &[SocketAddr],
+    consumer: &[SocketAddr],
+) -> Workload {
+    let rate = scaled_count(500, 5000) as u32;
+    WorkloadSpec { rate, ..WorkloadSpec::new(queue, publisher, consumer) }.start()
 }
 
 #[test]
@@ -42,9 +54,8 @@ fn rolling_crashes_lose_no_messages() {
     let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let addresses = cluster.addresses();
-    let load =
-        WorkloadSpec::new("q", &addresses, &[addresses[1], addresses[2], addresses[0]]).start();
-    for round in 0..scaled_count(3, 30) {
+    let load = start_light_load("q", &addresses, &[addresses[1], addresses[2], addresses[0]]);
+    for round in 0..scaled_count(2, 30) {
         let victim = round % 3;
         load.await_more_confirms(200);
         cluster.kill(victim);
@@ -87,7 +98,7 @@ fn restarted_follower_catches_up() {
 }
 
 #[test]
-fn publishes_are_nacked_until_majority_is_restored() {
+fn clients_stay_connected_and_get_nacks_until_majority_is_restored() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "3s").start();
     declare(&cluster, 0, "q");
     let mut consumer = cluster.channel(0);
@@ -97,6 +108,10 @@ fn publishes_are_nacked_until_majority_is_restored() {
     publisher.publish_to_queue(1, "q", "before").unwrap();
     assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
     assert_eq!(consumer.await_delivery(1).unwrap().text(), "before");
+    // This queue also loses its leader.
+    declare(&cluster, 1, "load");
+    let load = start_light_load("load", &[cluster.amqp(0)], &[cluster.amqp(0)]);
+    load.await_more_confirms(300);
     cluster.kill(1);
     cluster.kill(2);
     let started_at = Instant::now();
@@ -128,15 +143,24 @@ fn publishes_are_nacked_until_majority_is_restored() {
     });
     consumer.ack(1, after.tag, true).unwrap();
     consumer.round_trip(1).unwrap();
+    load.await_more_confirms(300);
+    let report = load.finish(DRAIN_TIMEOUT);
+    report.assert_valid();
+    assert_eq!(report.sessions, (1, 1), "{:?}", report.disconnects);
 }
 
 type Request = fn(&mut Client) -> ClientResult<()>;
 
-/// Requests fail with an error that names the queue instead of waiting indefinitely for a leader.
 #[test]
-fn requests_time_out_without_majority() {
+fn requests_to_unavailable_queues_do_not_hang() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
-    declare(&cluster, 0, "q");
+    deletion_of_an_unavailable_queue_succeeds_or_has_no_effect(&mut cluster);
+    requests_time_out_without_majority(&mut cluster);
+}
+
+/// Requests fail with an error that names the queue instead of waiting indefinitely for a leader.
+fn requests_time_out_without_majority(cluster: &mut Cluster) {
+    declare(cluster, 0, "q");
     let clients = [(); 4].map(|()| cluster.channel(0));
     cluster.kill(1);
     cluster.kill(2);
@@ -174,9 +198,7 @@ fn requests_time_out_without_majority() {
 
 /// A deletion with a condition times out, and has no effect when the only member restarts. One
 /// without succeeds.
-#[test]
-fn deletion_of_an_unavailable_queue_succeeds_or_has_no_effect() {
-    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
+fn deletion_of_an_unavailable_queue_succeeds_or_has_no_effect(cluster: &mut Cluster) {
     let mut single_member = quorum_arguments();
     single_member.insert("x-quorum-initial-group-size", 1_i32);
     for queue in ["alone", "unwanted"] {
@@ -196,23 +218,6 @@ fn timeout_error(queue: &str) -> String {
         "INTERNAL_ERROR - queue '{queue}' in vhost '/': no majority of its members responded in \
          time"
     )
-}
-
-#[test]
-fn clients_stay_connected_through_majority_loss() {
-    let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "2s").start();
-    declare(&cluster, 1, "q");
-    let load = WorkloadSpec::new("q", &[cluster.amqp(0)], &[cluster.amqp(0)]).start();
-    load.await_more_confirms(300);
-    cluster.kill(1);
-    cluster.kill(2);
-    std::thread::sleep(Duration::from_secs(3));
-    cluster.spawn(2);
-    cluster.start(1);
-    load.await_more_confirms(300);
-    let report = load.finish(DRAIN_TIMEOUT);
-    report.assert_valid();
-    assert_eq!(report.sessions, (1, 1), "{:?}", report.disconnects);
 }
 
 #[test]
@@ -241,8 +246,7 @@ fn rolling_restart_under_load() {
     let mut cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "q");
     let addresses = cluster.addresses();
-    let load =
-        WorkloadSpec::new("q", &addresses, &[addresses[2], addresses[0], addresses[1]]).start();
+    let load = start_light_load("q", &addresses, &[addresses[2], addresses[0], addresses[1]]);
     for node in 0..3 {
         load.await_more_confirms(300);
         assert!(cluster.node(node).stop().success());
@@ -317,35 +321,29 @@ fn surviving_consumer_keeps_unacked_deliveries() {
 }
 
 #[test]
-fn metadata_stays_writable_after_leader_crash() {
+fn queues_can_be_declared_right_before_and_after_a_crash() {
     let mut cluster = ClusterBuilder::new().start();
-    for victim in 0..3 {
+    for round in 0..scaled_count(2, 3) {
+        // The first victim leads the metadata group, and the others follow.
+        let leader = until_some("the metadata group has a leader", || cluster.metadata_leader());
+        let victim = (leader + round) % 3;
+        let (before, after) = (format!("before{round}"), format!("after{round}"));
+        declare(&cluster, victim, &before);
         cluster.kill(victim);
         let survivor = (victim + 1) % 3;
         let started_at = Instant::now();
+        let took = cluster.await_available(survivor, &before);
+        assert!(took < Duration::from_secs(5), "served after {took:?}");
         until("a surviving node accepts metadata changes", || {
             e2e::cluster::channel(cluster.amqp(survivor)).is_ok_and(|mut client| {
-                client.declare_queue(1, format!("q{victim}"), DURABLE, &quorum_arguments()).is_ok()
+                client.declare_queue(1, &after, DURABLE, &quorum_arguments()).is_ok()
             })
         });
         // After the election, the change waits up to three seconds for the victim's read lease.
         assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
-        cluster.await_available(survivor, &format!("q{victim}"));
+        cluster.await_available(survivor, &after);
         cluster.start(victim);
-        cluster.await_available(victim, &format!("q{victim}"));
-    }
-}
-
-#[test]
-fn queue_survives_leader_crash_right_after_declare() {
-    let mut cluster = ClusterBuilder::new().start();
-    for round in 0..3 {
-        let queue = format!("q{round}");
-        declare(&cluster, round, &queue);
-        cluster.kill(round);
-        let took = cluster.await_available((round + 1) % 3, &queue);
-        assert!(took < Duration::from_secs(5), "served after {took:?}");
-        cluster.start(round);
+        cluster.await_available(victim, &after);
     }
 }
 
