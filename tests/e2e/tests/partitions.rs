@@ -11,9 +11,11 @@ use e2e::codec::Writer;
 use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::table;
-use e2e::wait::{until, until_some};
+use e2e::wait::{scaled_count, until, until_some};
 use e2e::workload::WorkloadSpec;
 use serde_json::json;
+
+use crate::failover::start_light_load;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -48,25 +50,7 @@ fn isolated_leader_is_replaced_under_load() {
 }
 
 #[test]
-fn clients_of_isolated_leader_lose_no_messages() {
-    let mut cluster =
-        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
-    declare(&cluster, 0, "q");
-    let load = WorkloadSpec::new("q", &[cluster.amqp(0)], &[cluster.amqp(0)]).start();
-    load.await_more_confirms(300);
-    cluster.isolate(0);
-    // The majority keeps serving the queue.
-    cluster.await_depth(1, "q", 0);
-    std::thread::sleep(Duration::from_secs(5));
-    cluster.rejoin(0);
-    load.await_more_confirms(300);
-    let report = load.finish(DRAIN_TIMEOUT);
-    report.assert_valid();
-    assert_eq!(report.sessions, (1, 1), "{:?}", report.disconnects);
-}
-
-#[test]
-fn leader_in_minority_does_not_confirm() {
+fn isolated_leader_confirms_nothing_and_its_clients_lose_no_messages() {
     let mut cluster =
         ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "3s").start();
     declare(&cluster, 0, "q");
@@ -75,7 +59,11 @@ fn leader_in_minority_does_not_confirm() {
     publisher.publish_to_queue(1, "q", "before").unwrap();
     let mut confirms = publisher.collect_confirms(1, 1).unwrap();
     assert_eq!(confirms.acked(), [1]);
+    declare(&cluster, 0, "load");
+    let load = start_light_load("load", &[cluster.amqp(0)], &[cluster.amqp(0)]);
+    load.await_more_confirms(300);
     cluster.isolate(0);
+    let heals_at = Instant::now() + Duration::from_secs(6);
     publisher.publish_to_queue(1, "q", "alone").unwrap();
     publisher.await_confirms(1, &mut confirms, 2).unwrap();
     assert_eq!(confirms.nacked(), [2], "an isolated leader must not confirm");
@@ -85,19 +73,25 @@ fn leader_in_minority_does_not_confirm() {
     other.confirm_select(1).unwrap();
     other.publish_to_queue(1, "q", "majority").unwrap();
     assert_eq!(other.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.await_depth(1, "load", 0);
+    until("the partition has outlasted the publish timeout", || Instant::now() >= heals_at);
     cluster.rejoin(0);
     cluster.await_formed();
     let mut client = cluster.channel(0);
     cluster.await_depth(0, "q", 2);
     assert_eq!(client.await_get(1, "q").text(), "before");
     assert_eq!(client.await_get(1, "q").text(), "majority");
+    load.await_more_confirms(300);
+    let report = load.finish(DRAIN_TIMEOUT);
+    report.assert_valid();
+    assert_eq!(report.sessions, (1, 1), "{:?}", report.disconnects);
 }
 
 #[test]
 fn cluster_recovers_from_one_way_and_partial_partitions() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     declare(&cluster, 0, "q");
-    let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
+    let load = start_light_load("q", &[cluster.amqp(1)], &[cluster.amqp(2)]);
     load.await_more_confirms(200);
     for (from, to, bidirectional) in
         [(0, 1, false), (1, 0, false), (0, 2, true), (1, 2, true), (0, 1, true)]
@@ -120,7 +114,7 @@ fn reset_peer_connections_are_reestablished() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     declare(&cluster, 0, "q");
     let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
-    for round in 0..30 {
+    for round in 0..scaled_count(9, 30) {
         load.await_more_confirms(50);
         cluster.reset_connections(round % 3, (round + 1) % 3);
     }
@@ -139,7 +133,7 @@ fn frozen_leader_sends_no_stale_confirms_after_resuming() {
     declare(&cluster, 0, "q");
     let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
     load.await_more_confirms(300);
-    for _ in 0..2 {
+    for _ in 0..scaled_count(1, 2) {
         cluster.pause(0);
         load.await_more_confirms(300);
         cluster.resume(0);
@@ -322,39 +316,29 @@ fn held_publishes_wait_for_all_links_after_a_partition() {
         until("the link is up", || {
             cluster.node(near).log().matches("peer connected").count() > links
         });
-        // Long enough for a renewal of the lease.
-        std::thread::sleep(Duration::from_millis(300));
+        if peer == leader {
+            // A correct node does nothing here, so there is no condition to wait for. A faulty one
+            // would renew its lease and nack the publish.
+            std::thread::sleep(Duration::from_millis(300));
+        }
     }
 
     assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
 }
 
 #[test]
-fn a_policy_change_names_the_nodes_that_have_not_applied_it() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
-    let policy = json!({ "pattern": "^q$", "definition": { "max-length": 1 } });
-    let response = cluster.api(0).put("policies/%2F/p", &policy);
-    assert_eq!((response.status, response.header("leveret-nodes-behind")), (201, None));
-    cluster.isolate(2);
-    until("the majority accepts changes", || {
-        cluster.api(0).put("vhosts/v", &json!({})).status < 300
-    });
-
-    let output = leveretctl(&cluster.api(0), &["clear_policy", "p"]);
-
-    assert_eq!(output.code, 0, "{output:?}");
-    assert!(output.error.contains("has not been applied on leveret@n2."), "{output:?}");
-}
-
-#[test]
-fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
+fn minority_refuses_logins_and_metadata_changes_and_catches_up() {
     let mut cluster =
         ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
     let api = cluster.api(0);
     assert_eq!(api.put("users/u", &json!({"password": "u", "tags": "management"})).status, 201);
     let grant = json!({"configure": ".*", "write": ".*", "read": ".*"});
     assert_eq!(api.put("permissions/%2F/u", &grant).status, 201);
-    cluster.channel(2).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let policy = json!({ "pattern": "^q$", "definition": { "max-length": 1 } });
+    let response = api.put("policies/%2F/p", &policy);
+    assert_eq!((response.status, response.header("leveret-nodes-behind")), (201, None));
+    let mut client = cluster.channel(2);
+    client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     let address = cluster.amqp(2);
     let log_in = || ConnectOptions::new(address).login("u", "u").connect().map(drop);
     log_in().unwrap();
@@ -374,18 +358,16 @@ fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
     let socket = cluster.node(2).directory.join("control.sock");
     let users = leveretctl(&cluster.api(2), &["--socket", socket.to_str().unwrap(), "list_users"]);
     assert_eq!(users.code, 0, "{users:?}");
-}
 
-#[test]
-fn minority_refuses_metadata_changes_and_catches_up() {
-    let mut cluster =
-        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
-    let mut client = cluster.channel(2);
-    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    cluster.isolate(2);
     until("the node is not ready", || !cluster.node(2).is_ready());
     assert!(client.declare_queue(1, "new", DURABLE, &table! {}).is_err());
     cluster.channel(0).declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
+
+    // A policy change names the nodes that have not applied it.
+    let output = leveretctl(&api, &["clear_policy", "p"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    assert!(output.error.contains("has not been applied on leveret@n2."), "{output:?}");
+
     cluster.rejoin(2);
     until("the minority has caught up", || {
         channel(cluster.amqp(2)).is_ok_and(|mut client| client.inspect_queue(1, "theirs").is_ok())
@@ -431,38 +413,28 @@ fn a_consumer_is_cancelled_when_its_expiring_queue_moves_behind_a_broken_link() 
 }
 
 #[test]
-fn publish_to_a_queue_that_was_replaced_during_a_partition_reaches_the_new_queue() {
-    let mut cluster = ClusterBuilder::new().proxied().start();
-    declare(&cluster, 1, "q");
-    let mut publisher = cluster.channel(0);
-    publisher.confirm_select(1).unwrap();
-    cluster.isolate(0);
-    until("the queue is deleted", || {
-        channel(cluster.amqp(1)).is_ok_and(|mut client| client.delete_queue(1, "q").is_ok())
-    });
-    declare(&cluster, 1, "q");
-    publisher.publish_to_queue(1, "q", "late").unwrap();
-    publisher.flush().unwrap();
-    cluster.rejoin(0);
-    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
-    cluster.await_depth(1, "q", 1);
-}
-
-#[test]
 fn failed_deletion_does_not_run_after_the_partition() {
-    for if_unused in [true, false] {
-        let mut cluster =
-            ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
-        declare(&cluster, 1, "q");
-        let mut client = cluster.channel(0);
-        cluster.isolate(0);
-        client.delete_queue_if(1, "q", if_unused, false).unwrap_err();
-        cluster.rejoin(0);
-        cluster.await_formed();
+    let mut cluster =
+        ClusterBuilder::new().proxied().set("quorum_queue.publish_timeout", "2s").start();
+    let queues = [("conditional", true), ("unconditional", false)];
+    let deletions = queues.map(|(queue, if_unused)| {
+        declare(&cluster, 1, queue);
+        (cluster.channel(0), queue, if_unused)
+    });
+    cluster.isolate(0);
+    // Both deletions must start before the node notices the partition.
+    std::thread::scope(|scope| {
+        for (mut client, queue, if_unused) in deletions {
+            scope.spawn(move || client.delete_queue_if(1, queue, if_unused, false).unwrap_err());
+        }
+    });
+    cluster.rejoin(0);
+    cluster.await_formed();
+    for (queue, _) in queues {
         // These requests follow any deletion that the node still has to send.
-        cluster.await_available(0, "q");
-        declare(&cluster, 0, "other");
-        cluster.channel(0).inspect_queue(1, "q").unwrap();
+        cluster.await_available(0, queue);
+        declare(&cluster, 0, &format!("after-{queue}"));
+        cluster.channel(0).inspect_queue(1, queue).unwrap();
     }
 }
 
@@ -494,21 +466,31 @@ fn queues_of_a_silent_node_are_not_deleted() {
 }
 
 #[test]
-fn a_cut_off_node_expires_no_queue() {
+fn a_cut_off_node_expires_no_queue_and_its_publishes_reach_a_replaced_queue() {
     let mut cluster = ClusterBuilder::new().proxied().start();
+    declare(&cluster, 1, "replaced");
     let mut publisher = cluster.channel(0);
     publisher.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     publisher.publish_to_queue(1, "q", "kept").unwrap();
     assert_eq!(publisher.inspect_queue(1, "q").unwrap().messages, 1);
+    publisher.confirm_select(1).unwrap();
     let policy = json!({ "pattern": "^q$", "definition": { "expires": 4000 } });
     assert_eq!(cluster.api(1).put("policies/%2F/p", &policy).status, 201);
     cluster.isolate(0);
     let expired_at = Instant::now() + Duration::from_millis(4500);
     until("the majority accepts changes", || cluster.api(1).delete("policies/%2F/p").status < 500);
+    until("the queue is deleted", || {
+        channel(cluster.amqp(1)).is_ok_and(|mut client| client.delete_queue(1, "replaced").is_ok())
+    });
+    declare(&cluster, 1, "replaced");
     until("the queue has expired on n0", || Instant::now() >= expired_at);
+    publisher.publish_to_queue(1, "replaced", "late").unwrap();
+    publisher.flush().unwrap();
 
     cluster.rejoin(0);
 
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster.await_depth(1, "replaced", 1);
     cluster.await_formed();
     declare(&cluster, 0, "barrier");
     cluster.await_depth(1, "q", 1);
