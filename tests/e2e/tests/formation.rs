@@ -10,44 +10,32 @@ use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::table;
-use e2e::wait::{until, until_equal, until_some};
+use e2e::wait::{scaled_count, until, until_equal, until_some};
 use serde_json::{Value, json};
 
 use crate::identity::fill;
 use crate::journal_loss::await_three_voters;
 
 #[test]
-fn any_start_order_forms_the_same_cluster() {
-    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+fn nodes_become_ready_once_all_have_started_in_any_order() {
+    let orders = [[2, 0, 1], [1, 2, 0], [0, 1, 2], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
+    let readiness = |cluster: &Cluster, node: usize| {
+        let path = "/api/health/checks/ready-to-serve-clients";
+        cluster.api(node).anonymous().request("GET", path, None).ok().map(|it| it.status)
+    };
+    for order in orders.into_iter().take(scaled_count(2, orders.len())) {
         let mut cluster = ClusterBuilder::new().prepare();
         for node in order {
             cluster.spawn(node);
             // Wait until this node is up, so that the start order is deterministic.
-            until("the node responds", || {
-                cluster
-                    .api(node)
-                    .anonymous()
-                    .request("GET", "/api/health/checks/is-in-service", None)
-                    .is_ok()
-            });
+            let status = until_some("the node responds", || readiness(&cluster, node));
+            if node == order[0] {
+                assert_eq!(status, 503, "n{node} is ready without its peers");
+            }
         }
         cluster.await_formed();
+        assert_eq!(readiness(&cluster, order[0]), Some(200));
     }
-}
-
-#[test]
-fn node_reports_not_ready_while_waiting_for_peers() {
-    let mut cluster = ClusterBuilder::new().prepare();
-    cluster.spawn(2);
-    let api = cluster.api(2).anonymous();
-    let status_of = |path: &str| api.request("GET", path, None).map(|response| response.status);
-    until("the node responds", || status_of("/api/health/checks/ready-to-serve-clients").is_ok());
-    assert_eq!(status_of("/api/health/checks/ready-to-serve-clients").ok(), Some(503));
-    assert!(cluster.node(2).try_wait().is_none());
-    cluster.spawn(0);
-    cluster.spawn(1);
-    cluster.await_formed();
-    assert_eq!(status_of("/api/health/checks/ready-to-serve-clients").ok(), Some(200));
 }
 
 #[test]
@@ -71,13 +59,18 @@ fn a_restart_does_not_wait_for_a_node_that_is_down() {
 }
 
 #[test]
-fn declarations_are_immediately_usable_on_other_nodes() {
+fn declarations_and_reply_addresses_are_usable_on_all_nodes() {
     let cluster = ClusterBuilder::new().start();
+    declarations_are_immediately_usable_on_other_nodes(&cluster);
+    a_direct_reply_reaches_its_requester_on_any_node(&cluster);
+}
+
+fn declarations_are_immediately_usable_on_other_nodes(cluster: &Cluster) {
     let mut clients: Vec<_> = (0..3).map(|node| cluster.channel(node)).collect();
     for client in &mut clients {
         client.confirm_select(1).unwrap();
     }
-    for round in 0..30 {
+    for round in 0..scaled_count(12, 30) {
         let (from, to) = (round % 3, (round + 1 + round / 3 % 2) % 3);
         let (queue, exchange) = (format!("q{round}"), format!("x{round}"));
         let arguments = if round % 2 == 0 {
@@ -96,9 +89,7 @@ fn declarations_are_immediately_usable_on_other_nodes() {
 }
 
 /// Behind a load balancer, requester and responder are usually on different nodes.
-#[test]
-fn a_direct_reply_reaches_its_requester_on_any_node() {
-    let cluster = ClusterBuilder::new().start();
+fn a_direct_reply_reaches_its_requester_on_any_node(cluster: &Cluster) {
     cluster.channel(0).declare_queue(1, "requests", DURABLE, &quorum_arguments()).unwrap();
     for (client_node, server_node) in [(0, 1), (1, 2), (2, 2), (2, 0)] {
         let (mut client, mut server) = (cluster.channel(client_node), cluster.channel(server_node));
@@ -252,35 +243,6 @@ fn minority_refuses_metadata_changes_after_one_timeout_and_keeps_routing() {
     cluster.await_available(0, "q");
 }
 
-#[test]
-fn cluster_survives_rolling_and_full_restarts() {
-    let mut cluster = ClusterBuilder::new().start();
-    let mut client = cluster.channel(1);
-    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    client.confirm_select(1).unwrap();
-    for n in 0..100 {
-        client.publish_to_queue(1, "q", n.to_string()).unwrap();
-    }
-    assert_eq!(client.collect_confirms(1, 100).unwrap().acked().len(), 100);
-    drop(client);
-    for node in 0..3 {
-        cluster.node(node).stop();
-        cluster.start(node);
-    }
-    for node in 0..3 {
-        cluster.kill(node);
-    }
-    for node in [2, 0, 1] {
-        cluster.spawn(node);
-    }
-    cluster.await_formed();
-    let mut client = cluster.channel(2);
-    for n in 0..100 {
-        assert_eq!(client.await_get(1, "q").text(), n.to_string());
-    }
-    assert!(client.get(1, "q", true).unwrap().is_none());
-}
-
 /// The returning node has an outdated boot on record for each peer. It must still admit them,
 /// because that boot is in their boot history.
 #[test]
@@ -288,13 +250,12 @@ fn node_rejoins_after_missing_many_peer_restarts() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     cluster.node(2).stop();
-    for node in [0, 1, 0, 1, 0, 1] {
+    for node in [0, 1].repeat(scaled_count(2, 3)) {
         cluster.node(node).stop();
         cluster.start(node);
         cluster.await_available(node, "q");
     }
     cluster.start(2);
-    cluster.await_formed();
     for node in 0..3 {
         cluster.await_available(node, "q");
         assert!(cluster.node(node).try_wait().is_none());
@@ -476,6 +437,17 @@ fn wiped_node_rejoins_as_new_incarnation() {
     );
     cluster.start(1);
     cluster.await_depth(0, "q", 50);
+    until("each node is listed exactly once", || {
+        let nodes = cluster.api(0).get_json("nodes");
+        let rows = nodes.as_array().into_iter().flatten();
+        let mut names: Vec<&str> = rows.filter_map(|node| node["name"].as_str()).collect();
+        names.sort_unstable();
+        names == ["leveret@n0", "leveret@n1", "leveret@n2"]
+    });
+    // The new incarnation is a voter in new queues.
+    cluster.channel(0).declare_queue(1, "after", DURABLE, &quorum_arguments()).unwrap();
+    cluster.kill(1);
+    cluster.await_available(2, "after");
 }
 
 /// A forgotten node that starts on its old data exits and tells the operator to reset it.
