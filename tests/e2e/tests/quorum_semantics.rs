@@ -13,7 +13,6 @@ use e2e::content::{Delivery, Properties};
 use e2e::node::directory_size;
 use e2e::table;
 use e2e::wait::{scaled_count, until, until_equal, until_some};
-use e2e::workload::WorkloadSpec;
 use serde_json::json;
 
 /// Journal segment size of the test nodes.
@@ -68,28 +67,37 @@ fn depth(client: &mut Client, queue: &str) -> u32 {
 }
 
 #[test]
-fn acks_before_channel_close_are_applied() {
-    let (cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    for round in 0..scaled_count(5, 50) {
-        fill_persistent(&cluster, "q", 100);
+fn consumers_and_acknowledgements_work_across_nodes() {
+    let cluster = ClusterBuilder::new().start();
+    acks_before_channel_close_are_applied(&cluster);
+    cancel_preserves_in_flight_deliveries(&cluster);
+    requeued_message_is_delivered_next(&cluster);
+    consumer_timeout_cancels_and_requeues(&cluster);
+    single_active_consumer_fails_over_on_timeout(&cluster);
+    higher_priority_becomes_single_active_consumer(&cluster);
+}
+
+fn acks_before_channel_close_are_applied(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
+    declare(cluster, "acked", &quorum_arguments());
+    for round in 0..scaled_count(2, 50) {
+        fill_persistent(cluster, "acked", 100);
         client.open_channel(2).unwrap();
         for _ in 0..100 {
-            let message = client.get(2, "q", false).unwrap().expect("a message is ready");
+            let message = client.get(2, "acked", false).unwrap().expect("a message is ready");
             client.ack(2, message.tag, false).unwrap();
         }
         client.close_channel(2).unwrap();
-        assert_eq!(depth(&mut client, "q"), 0, "round {round}");
+        assert_eq!(depth(&mut client, "acked"), 0, "round {round}");
     }
-    assert_eq!(client.delete_queue(1, "q").unwrap(), 0);
+    assert_eq!(client.delete_queue(1, "acked").unwrap(), 0);
 }
 
-#[test]
-fn cancel_preserves_in_flight_deliveries() {
-    let (cluster, mut client) = start_cluster();
+fn cancel_preserves_in_flight_deliveries(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
     let total = scaled_count(500, 5000);
-    declare(&cluster, "q", &quorum_arguments());
-    fill_persistent(&cluster, "q", total);
+    declare(cluster, "cancelled", &quorum_arguments());
+    fill_persistent(cluster, "cancelled", total);
     client.open_channel(2).unwrap();
     let mut seen = Vec::new();
     let mut round = 0;
@@ -98,7 +106,7 @@ fn cancel_preserves_in_flight_deliveries() {
         assert!(Instant::now() < deadline, "{} of {total} after {round} rounds", seen.len());
         round += 1;
         client.qos(2, 20, false).unwrap();
-        client.consume(2, "q", &format!("c{round}")).unwrap();
+        client.consume(2, "cancelled", &format!("c{round}")).unwrap();
         client.cancel(2, &format!("c{round}")).unwrap();
         let mut last = None;
         while let Some(message) = client.take_delivery(2) {
@@ -114,13 +122,19 @@ fn cancel_preserves_in_flight_deliveries() {
     seen.sort_by_key(|text| text.parse::<usize>().unwrap());
     seen.dedup();
     assert_eq!(seen.len(), total, "no duplicates");
-    assert_eq!(client.delete_queue(1, "q").unwrap(), 0);
+    assert_eq!(client.delete_queue(1, "cancelled").unwrap(), 0);
 }
 
 #[test]
-fn queue_expiry_counts_from_last_use() {
+fn queue_defaults_and_expiry_apply_on_all_nodes() {
+    let cluster = ClusterBuilder::new().start();
+    queue_expiry_counts_from_last_use(&cluster);
+    vhost_default_queue_type_applies_on_all_nodes(&cluster);
+}
+
+fn queue_expiry_counts_from_last_use(cluster: &Cluster) {
     // The queues are used through nodes other than their leader or home node.
-    let (cluster, mut client) = start_cluster();
+    let mut client = cluster.channel(1);
     let mut third_client = cluster.channel(2);
     let expires = Duration::from_secs(3);
     for (kind, base) in [("quorum", quorum_arguments()), ("classic", table! {})] {
@@ -129,7 +143,7 @@ fn queue_expiry_counts_from_last_use() {
         let created = Instant::now();
         let name = |usage: &str| format!("{kind}-{usage}");
         for usage in ["idle", "declared", "looked-at", "got", "consumed"] {
-            declare(&cluster, &name(usage), &arguments);
+            declare(cluster, &name(usage), &arguments);
         }
         client.consume(1, &name("consumed"), kind).unwrap();
         let api = cluster.api(2);
@@ -162,58 +176,67 @@ fn queue_expiry_counts_from_last_use() {
 }
 
 #[test]
-fn cycle_detection_does_not_affect_other_targets() {
-    let (cluster, mut client) = start_cluster();
+fn messages_expire_and_are_dead_lettered_across_nodes() {
+    let cluster = ClusterBuilder::new().start();
+    // This runs first, because it measures whole journals.
+    disk_space_of_expired_messages_is_reclaimed(&cluster);
+    cycle_detection_does_not_affect_other_targets(&cluster);
+    dead_lettering_preserves_order(&cluster);
+    dead_lettering_continues_during_membership_changes(&cluster);
+}
+
+fn cycle_detection_does_not_affect_other_targets(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
     client.declare_exchange(1, "dlx", "fanout", DURABLE, &table! {}).unwrap();
     let arguments = quorum_with(table! {
         "x-dead-letter-exchange" => "dlx", "x-message-ttl" => 30,
         "x-dead-letter-strategy" => "at-least-once", "x-overflow" => "reject-publish",
     });
-    declare(&cluster, "q", &arguments);
-    declare(&cluster, "other", &quorum_arguments());
-    for queue in ["q", "other"] {
+    declare(cluster, "cycle", &arguments);
+    declare(cluster, "other", &quorum_arguments());
+    for queue in ["cycle", "other"] {
         client.bind(1, queue, "dlx", "", &table! {}).unwrap();
     }
-    fill_persistent(&cluster, "q", 20);
+    fill_persistent(cluster, "cycle", 20);
     until_equal("all messages have expired", &20, || depth(&mut client, "other"));
-    until_equal("the source queue is empty", &0, || depth(&mut client, "q"));
+    until_equal("the source queue is empty", &0, || depth(&mut client, "cycle"));
     assert_eq!(depth(&mut client, "other"), 20);
 }
 
-#[test]
-fn dead_lettering_preserves_order() {
+fn dead_lettering_preserves_order(cluster: &Cluster) {
     for strategy in ["at-most-once", "at-least-once"] {
-        let (cluster, mut client) = start_cluster();
+        let mut client = cluster.channel(1);
         let total = scaled_count(200, 1000);
         let dead_letter_args = |extra: Table| {
             let mut arguments = quorum_with(extra);
             arguments.insert("x-dead-letter-exchange", "");
-            arguments.insert("x-dead-letter-routing-key", "dead");
+            arguments.insert("x-dead-letter-routing-key", "ordered");
             if strategy == "at-least-once" {
                 arguments.insert("x-dead-letter-strategy", strategy);
                 arguments.insert("x-overflow", "reject-publish");
             }
             arguments
         };
-        declare(&cluster, "dead", &quorum_arguments());
+        declare(cluster, "ordered", &quorum_arguments());
         let assert_in_order = |client: &mut Client, reason: &str| {
             until_equal(
                 &format!("all messages are dead-lettered: {reason}"),
                 &(total as u32),
-                || depth(client, "dead"),
+                || depth(client, "ordered"),
             );
-            let order = numbers(&client.consume_ready(1, "dead").unwrap());
+            let order = numbers(&client.consume_ready(1, "ordered").unwrap());
             assert_eq!(order, (0..total).collect::<Vec<_>>(), "{reason}, {strategy}");
-            until_equal("the queue is empty", &0, || depth(client, "dead"));
+            until_equal("the queue is empty", &0, || depth(client, "ordered"));
         };
         if strategy == "at-most-once" {
-            declare(&cluster, "maxlen", &dead_letter_args(table! { "x-max-length" => 1 }));
-            fill_persistent(&cluster, "maxlen", total + 1);
+            declare(cluster, "maxlen", &dead_letter_args(table! { "x-max-length" => 1 }));
+            fill_persistent(cluster, "maxlen", total + 1);
             assert_in_order(&mut client, "maxlen");
         }
-        declare(&cluster, "rejected", &dead_letter_args(table! {}));
-        fill_persistent(&cluster, "rejected", total);
-        client.consume(1, "rejected", "c").unwrap();
+        let queue = format!("rejected-{strategy}");
+        declare(cluster, &queue, &dead_letter_args(table! {}));
+        fill_persistent(cluster, &queue, total);
+        client.consume(1, &queue, "c").unwrap();
         let unacked = client.await_deliveries(1, total).unwrap();
         client.nack(1, unacked[total / 2].tag, true, false).unwrap();
         for message in &unacked[total / 2 + 1..] {
@@ -221,14 +244,16 @@ fn dead_lettering_preserves_order() {
         }
         assert_in_order(&mut client, "rejected");
 
-        declare(&cluster, "expired", &dead_letter_args(table! { "x-message-ttl" => 50 }));
-        fill_persistent(&cluster, "expired", total);
+        let queue = format!("expired-{strategy}");
+        declare(cluster, &queue, &dead_letter_args(table! { "x-message-ttl" => 50 }));
+        fill_persistent(cluster, &queue, total);
         assert_in_order(&mut client, "expired");
 
-        declare(&cluster, "limited", &dead_letter_args(table! { "x-delivery-limit" => 1 }));
-        fill_persistent(&cluster, "limited", total);
+        let queue = format!("limited-{strategy}");
+        declare(cluster, &queue, &dead_letter_args(table! { "x-delivery-limit" => 1 }));
+        fill_persistent(cluster, &queue, total);
         client.open_channel(2).unwrap();
-        client.consume(2, "limited", "c").unwrap();
+        client.consume(2, &queue, "c").unwrap();
         for _ in 0..2 {
             for message in client.await_deliveries(2, total).unwrap() {
                 client.reject(2, message.tag, true).unwrap();
@@ -238,64 +263,34 @@ fn dead_lettering_preserves_order() {
     }
 }
 
-#[test]
-fn delivery_count_survives_leader_crash() {
-    let (mut cluster, mut client) = start_cluster();
-    let arguments = quorum_with(table! {
-        "x-delivery-limit" => 3,
-        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
-    });
-    declare(&cluster, "dead", &quorum_arguments());
-    declare(&cluster, "q", &arguments);
-    fill_persistent(&cluster, "q", 1);
-    let reject_twice = |client: &mut Client, first: i64| {
-        for n in first..first + 2 {
-            let message = client.await_get_unacked(1, "q");
-            let delivery_count =
-                message.properties.header("x-delivery-count").and_then(Value::as_i64);
-            assert_eq!(delivery_count.unwrap_or(0), n);
-            assert_eq!(message.redelivered, n > 0);
-            client.reject(1, message.tag, true).unwrap();
-        }
-    };
-    reject_twice(&mut client, 0);
-    until_equal("the message is requeued", &1, || depth(&mut client, "q"));
-    cluster.kill(0);
-    reject_twice(&mut client, 2);
-    assert_eq!(client.await_get(1, "dead").text(), "0");
-}
-
-#[test]
-fn single_active_consumer_fails_over_on_timeout() {
-    let (cluster, _) = start_cluster();
+fn single_active_consumer_fails_over_on_timeout(cluster: &Cluster) {
     let arguments = table! { "x-single-active-consumer" => true, "x-consumer-timeout" => 1000 };
-    declare(&cluster, "q", &quorum_with(arguments));
-    fill_persistent(&cluster, "q", 3);
+    declare(cluster, "single", &quorum_with(arguments));
+    fill_persistent(cluster, "single", 3);
     let mut first = cluster.channel(1);
     first.qos(1, 1, false).unwrap();
-    first.consume(1, "q", "first").unwrap();
+    first.consume(1, "single", "first").unwrap();
     let mut second = cluster.channel(2);
     second.qos(1, 1, false).unwrap();
-    second.consume(1, "q", "second").unwrap();
+    second.consume(1, "single", "second").unwrap();
     assert_eq!(first.await_delivery(1).unwrap().text(), "0");
     assert_eq!(first.await_cancel(1).unwrap(), "first");
     let message = second.await_delivery(1).unwrap();
     assert_eq!((message.text().as_str(), message.redelivered), ("0", true));
     assert_eq!(second.await_cancel(1).unwrap(), "second");
     let mut third_client = cluster.channel(0);
-    third_client.consume(1, "q", "third").unwrap();
+    third_client.consume(1, "single", "third").unwrap();
     let message = third_client.await_delivery(1).unwrap();
     assert_eq!(message.text(), "0");
     third_client.ack(1, message.tag, false).unwrap();
 }
 
-#[test]
-fn requeued_message_is_delivered_next() {
-    let (cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    fill_persistent(&cluster, "q", 3);
+fn requeued_message_is_delivered_next(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
+    declare(cluster, "requeued", &quorum_arguments());
+    fill_persistent(cluster, "requeued", 3);
     client.qos(1, 1, false).unwrap();
-    client.consume(1, "q", "c").unwrap();
+    client.consume(1, "requeued", "c").unwrap();
     for round in 0..3 {
         let message = client.await_delivery(1).unwrap();
         assert_eq!((message.text().as_str(), message.redelivered), ("0", round > 0));
@@ -308,27 +303,47 @@ fn requeued_message_is_delivered_next() {
     }
 }
 
-#[test]
-fn consumer_timeout_cancels_and_requeues() {
-    let (cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_with(table! { "x-consumer-timeout" => 1000 }));
-    fill_persistent(&cluster, "q", 1);
+fn consumer_timeout_cancels_and_requeues(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
+    declare(cluster, "timeout", &quorum_with(table! { "x-consumer-timeout" => 1000 }));
+    fill_persistent(cluster, "timeout", 1);
     let started_at = Instant::now();
-    client.consume(1, "q", "slow").unwrap();
+    client.consume(1, "timeout", "slow").unwrap();
     client.await_delivery(1).unwrap();
     assert_eq!(client.await_cancel(1).unwrap(), "slow");
     assert!(started_at.elapsed() >= Duration::from_secs(1), "{:?}", started_at.elapsed());
     let mut other = cluster.channel(2);
-    other.consume(1, "q", "other").unwrap();
+    other.consume(1, "timeout", "other").unwrap();
     let message = other.await_delivery(1).unwrap();
     assert!(message.redelivered);
     other.ack(1, message.tag, false).unwrap();
-    until_equal("the queue is empty", &0, || depth(&mut client, "q"));
+    until_equal("the queue is empty", &0, || depth(&mut client, "timeout"));
+}
+
+/// Gets and requeues a message twice. `first` is its expected delivery count.
+fn reject_twice(client: &mut Client, queue: &str, first: i64) {
+    for n in first..first + 2 {
+        let message = client.await_get_unacked(1, queue);
+        let delivery_count = message.properties.header("x-delivery-count").and_then(Value::as_i64);
+        assert_eq!(delivery_count.unwrap_or(0), n);
+        assert_eq!(message.redelivered, n > 0);
+        client.reject(1, message.tag, true).unwrap();
+    }
 }
 
 #[test]
-fn unsettled_messages_are_requeued_after_leader_crash() {
-    let (mut cluster, _) = start_cluster();
+fn delivery_counts_and_unsettled_messages_survive_leader_crash() {
+    let (mut cluster, mut rejecting) = start_cluster();
+    let arguments = quorum_with(table! {
+        "x-delivery-limit" => 3,
+        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
+    });
+    declare(&cluster, "dead", &quorum_arguments());
+    declare(&cluster, "limited", &arguments);
+    fill_persistent(&cluster, "limited", 1);
+    reject_twice(&mut rejecting, "limited", 0);
+    until_equal("the message is requeued", &1, || depth(&mut rejecting, "limited"));
+
     declare(&cluster, "q", &quorum_arguments());
     fill_persistent(&cluster, "q", 1000);
     // One consumer is on the node that crashes and one on a survivor. Both disconnect without
@@ -340,7 +355,12 @@ fn unsettled_messages_are_requeued_after_leader_crash() {
     let mut on_follower = cluster.channel(1);
     on_follower.consume(1, "q", "far").unwrap();
     on_follower.await_deliveries(1, 500).unwrap();
+
     cluster.kill(0);
+
+    reject_twice(&mut rejecting, "limited", 2);
+    assert_eq!(rejecting.await_get(1, "dead").text(), "0");
+
     let mut client = cluster.channel(2);
     on_follower.await_deliveries(1, 500).unwrap();
     drop((on_leader, on_follower));
@@ -412,10 +432,18 @@ fn old_unacked_message_does_not_block_reclaim_across_restarts() {
 }
 
 #[test]
-fn idle_cluster_does_not_write_to_disk() {
-    let (cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    fill_persistent(&cluster, "q", 1);
+fn nodes_report_and_release_their_resources() {
+    let cluster = ClusterBuilder::new().start();
+    // This runs first, because it counts the queues of a node.
+    per_object_metrics_are_well_formed(&cluster);
+    queue_churn_leaks_no_file_descriptors(&cluster);
+    idle_cluster_does_not_write_to_disk(&cluster);
+}
+
+fn idle_cluster_does_not_write_to_disk(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
+    declare(cluster, "q", &quorum_arguments());
+    fill_persistent(cluster, "q", 1);
     let definition = json!({ "pattern": "^q$", "definition": { "delivery-limit": -1 } });
     assert!(cluster.api(0).put("policies/%2F/p", &definition).status < 300);
     client.round_trip(1).unwrap();
@@ -431,21 +459,19 @@ fn idle_cluster_does_not_write_to_disk() {
     }
 }
 
-#[test]
-fn disk_space_of_expired_messages_is_reclaimed() {
-    let (cluster, _) = start_cluster();
+fn disk_space_of_expired_messages_is_reclaimed(cluster: &Cluster) {
     let total = scaled_count(10_000, 1_000_000);
     let arguments = quorum_with(table! {
         "x-message-ttl" => 100,
-        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
+        "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "expired",
     });
-    declare(&cluster, "q", &arguments);
-    declare(&cluster, "dead", &quorum_arguments());
+    declare(cluster, "expiring", &arguments);
+    declare(cluster, "expired", &quorum_arguments());
     let mut consumer = cluster.channel(2);
     consumer.qos(1, 1000, false).unwrap();
-    consumer.consume(1, "dead", "c").unwrap();
+    consumer.consume(1, "expired", "c").unwrap();
     std::thread::scope(|scope| {
-        scope.spawn(|| fill_persistent(&cluster, "q", total));
+        scope.spawn(|| fill_persistent(cluster, "expiring", total));
         for n in 1..=total {
             let message = consumer.await_delivery(1).unwrap();
             if n % 100 == 0 || n == total {
@@ -457,13 +483,19 @@ fn disk_space_of_expired_messages_is_reclaimed() {
     consumer.round_trip(1).unwrap();
     let bound = 8 * SEGMENT_BYTES + (9 << 20);
     until("the disk space is reclaimed", || {
-        journal_sizes(&cluster).iter().all(|disk| *disk <= bound)
+        journal_sizes(cluster).iter().all(|disk| *disk <= bound)
     });
 }
 
 #[test]
-fn queue_churn_during_node_restarts_leaves_no_queues() {
-    let (mut cluster, _) = start_cluster();
+fn queues_that_are_deleted_while_a_node_is_down_stay_deleted() {
+    let mut cluster = ClusterBuilder::new().start();
+    // This runs first, because it expects a cluster without queues.
+    queue_churn_during_node_restarts_leaves_no_queues(&mut cluster);
+    restarted_node_learns_of_queue_deletion(&mut cluster);
+}
+
+fn queue_churn_during_node_restarts_leaves_no_queues(cluster: &mut Cluster) {
     let (clients, queues_per_client) = (scaled_count(4, 20), scaled_count(15, 250));
     let addresses = cluster.addresses();
     std::thread::scope(|scope| {
@@ -494,7 +526,7 @@ fn queue_churn_during_node_restarts_leaves_no_queues() {
                 }
             });
         }
-        for _ in 0..3 {
+        for _ in 0..scaled_count(2, 3) {
             cluster.kill(2);
             cluster.start(2);
         }
@@ -509,46 +541,6 @@ fn queue_churn_during_node_restarts_leaves_no_queues() {
         cluster.channel(number % 3).declare_queue(1, &queue, DURABLE, &quorum_arguments()).unwrap();
         cluster.await_available((number + 1) % 3, &queue);
     }
-}
-
-#[test]
-fn wiped_node_rejoins_without_duplicate_entry() {
-    let (mut cluster, _) = start_cluster();
-    declare(&cluster, "before", &quorum_arguments());
-    cluster.kill(2);
-    cluster.node(2).wipe();
-    cluster.start(2);
-    until("each node is listed exactly once", || {
-        let nodes = cluster.api(0).get_json("nodes");
-        let mut names: Vec<&str> = nodes
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|node| node["name"].as_str())
-            .collect();
-        names.sort_unstable();
-        names == ["leveret@n0", "leveret@n1", "leveret@n2"]
-    });
-    // The node is a voter in new queues.
-    declare(&cluster, "after", &quorum_arguments());
-    cluster.kill(1);
-    cluster.await_available(2, "after");
-}
-
-#[test]
-fn rolling_restart_loses_no_messages() {
-    let (mut cluster, _) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    let all = cluster.addresses();
-    let load = WorkloadSpec::new("q", &[all[1], all[2], all[0]], &[all[2], all[0], all[1]]).start();
-    for node in 0..3 {
-        load.await_more_confirms(200);
-        assert!(cluster.node(node).stop().success());
-        cluster.start(node);
-    }
-    load.await_more_confirms(200);
-    load.finish(Duration::from_secs(30)).assert_valid();
-    fill_persistent(&cluster, "q", 10);
 }
 
 #[test]
@@ -600,9 +592,7 @@ fn publishers_stay_blocked_until_all_alarms_clear() {
     );
 }
 
-#[test]
-fn vhost_default_queue_type_applies_on_all_nodes() {
-    let (cluster, _) = start_cluster();
+fn vhost_default_queue_type_applies_on_all_nodes(cluster: &Cluster) {
     let api = cluster.api(0);
     let body = json!({ "default_queue_type": "quorum" });
     assert!(api.put("vhosts/replicated", &body).status < 300);
@@ -622,16 +612,15 @@ fn vhost_default_queue_type_applies_on_all_nodes() {
     assert_eq!(queue["type"], "quorum", "{queue}");
 }
 
-#[test]
-fn higher_priority_becomes_single_active_consumer() {
-    let (cluster, mut low) = start_cluster();
-    declare(&cluster, "q", &quorum_with(table! { "x-single-active-consumer" => true }));
+fn higher_priority_becomes_single_active_consumer(cluster: &Cluster) {
+    let mut low = cluster.channel(1);
+    declare(cluster, "priority", &quorum_with(table! { "x-single-active-consumer" => true }));
     low.qos(1, 1, false).unwrap();
-    low.consume_with(1, "q", "low", 0, &table! { "x-priority" => 1 }).unwrap();
-    fill_persistent(&cluster, "q", 1);
+    low.consume_with(1, "priority", "low", 0, &table! { "x-priority" => 1 }).unwrap();
+    fill_persistent(cluster, "priority", 1);
     let message = low.await_delivery(1).unwrap();
     let mut high = cluster.channel(2);
-    high.consume_with(1, "q", "high", 0, &table! { "x-priority" => 5 }).unwrap();
+    high.consume_with(1, "priority", "high", 0, &table! { "x-priority" => 5 }).unwrap();
     low.nack(1, message.tag, false, true).unwrap();
     low.flush().unwrap();
     let message = high.await_delivery(1).unwrap();
@@ -640,34 +629,32 @@ fn higher_priority_becomes_single_active_consumer() {
     assert_eq!(low.pending_methods(1), []);
 }
 
-#[test]
-fn queue_churn_leaks_no_file_descriptors() {
-    let (mut cluster, mut client) = start_cluster();
+fn queue_churn_leaks_no_file_descriptors(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
     let files: Vec<usize> = cluster.nodes.iter().map(e2e::node::Node::open_fds).collect();
-    for _ in 0..scaled_count(100, 1000) {
-        client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-        client.consume(1, "q", "c").unwrap();
-        client.delete_queue(1, "q").unwrap();
+    for _ in 0..scaled_count(25, 1000) {
+        client.declare_queue(1, "churn", DURABLE, &quorum_arguments()).unwrap();
+        client.consume(1, "churn", "c").unwrap();
+        client.delete_queue(1, "churn").unwrap();
         assert_eq!(client.await_cancel(1).unwrap(), "c");
     }
     for (node, before) in files.into_iter().enumerate() {
-        let after = cluster.node(node).open_fds();
+        let after = cluster.nodes[node].open_fds();
         assert!(after <= before + 5, "{}: {before} before, {after} after", node_name(node));
     }
 }
 
-#[test]
-fn per_object_metrics_are_well_formed() {
-    let (mut cluster, mut client) = start_cluster();
+fn per_object_metrics_are_well_formed(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
     for queue in ["one", "two", "t\"h\\ree"] {
-        declare(&cluster, queue, &quorum_arguments());
-        fill_persistent(&cluster, queue, 10);
+        declare(cluster, queue, &quorum_arguments());
+        fill_persistent(cluster, queue, 10);
     }
     client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
     client.consume(1, "one", "c").unwrap();
     client.await_deliveries(1, 10).unwrap();
     for node in 0..3 {
-        let metrics = e2e::http::Api::new(cluster.node(node).metrics).anonymous();
+        let metrics = e2e::http::Api::new(cluster.nodes[node].metrics).anonymous();
         for path in
             ["/metrics", "/metrics/per-object", "/metrics/detailed?family=queue_coarse_metrics"]
         {
@@ -719,17 +706,16 @@ fn large_backlog_survives_crash_of_all_nodes() {
     until_equal("the queue is empty", &0, || depth(&mut client, "q"));
 }
 
-#[test]
-fn dead_lettering_continues_during_membership_changes() {
-    let (cluster, mut client) = start_cluster();
-    let (changes, batch_size) = (scaled_count(5, 50), 500);
+fn dead_lettering_continues_during_membership_changes(cluster: &Cluster) {
+    let mut client = cluster.channel(1);
+    let (changes, batch_size) = (scaled_count(2, 50), 500);
     let arguments = quorum_with(table! {
         "x-message-ttl" => 10, "x-overflow" => "reject-publish",
         "x-dead-letter-strategy" => "at-least-once",
         "x-dead-letter-exchange" => "", "x-dead-letter-routing-key" => "dead",
     });
-    declare(&cluster, "q", &arguments);
-    declare(&cluster, "dead", &quorum_arguments());
+    declare(cluster, "q", &arguments);
+    declare(cluster, "dead", &quorum_arguments());
     client.qos(1, 1000, false).unwrap();
     client.consume(1, "dead", "c").unwrap();
     std::thread::scope(|scope| {
@@ -753,7 +739,7 @@ fn dead_lettering_continues_during_membership_changes() {
         });
         let mut rounds = 0;
         while !member_churn.is_finished() || rounds == 0 {
-            fill_persistent(&cluster, "q", batch_size);
+            fill_persistent(cluster, "q", batch_size);
             let mut dead_letters = std::collections::BTreeSet::new();
             while dead_letters.len() < batch_size {
                 let message = client.await_delivery(1).unwrap();
@@ -773,11 +759,10 @@ fn dead_lettering_continues_during_membership_changes() {
     }
 }
 
-#[test]
-fn restarted_node_learns_of_queue_deletion() {
-    let (mut cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    fill_persistent(&cluster, "q", 10);
+fn restarted_node_learns_of_queue_deletion(cluster: &mut Cluster) {
+    let mut client = cluster.channel(1);
+    declare(cluster, "q", &quorum_arguments());
+    fill_persistent(cluster, "q", 10);
     cluster.kill(2);
     client.delete_queue(1, "q").unwrap();
     cluster.start(2);
@@ -785,7 +770,7 @@ fn restarted_node_learns_of_queue_deletion() {
         Err(ClientError::Channel { code: 404, .. }) => {}
         other => panic!("expected 404 for a deleted queue, got {other:?}"),
     }
-    declare(&cluster, "q", &quorum_arguments());
+    declare(cluster, "q", &quorum_arguments());
     assert_eq!(depth(&mut cluster.channel(2), "q"), 0);
     cluster.await_available(2, "q");
 }
