@@ -84,7 +84,5 @@ elif STEP == "resume":
             secure.recv(100)
             assert not secure.session_reused, "the certificate was not verified again"
             session = secure.session
-elif STEP == "serial":
-    print(ssl.get_server_certificate(("127.0.0.1", PORT)))
 else:
     sys.exit("unknown step")

@@ -10,6 +10,9 @@ use e2e::cluster::{self, Cluster, quorum_arguments};
 use e2e::node::{NodeBuilder, free_port};
 use e2e::wait::until;
 
+/// The default key type, because generating an RSA key takes longer than starting a node.
+const ECDSA: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
+
 pub(crate) fn openssl(directory: &Path, arguments: &str) {
     let output = Command::new("openssl")
         .args(arguments.split(' '))
@@ -19,8 +22,21 @@ pub(crate) fn openssl(directory: &Path, arguments: &str) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
+/// Creates `{name}.key` and the self-signed `{name}.pem`. The one named `ca` is the CA.
+pub(crate) fn self_sign(directory: &Path, name: &str, common_name: &str) {
+    let files = format!("-keyout {name}.key -out {name}.pem");
+    openssl(
+        directory,
+        &format!("req -x509 -newkey {ECDSA} -nodes {files} -days 2 -subj /CN={common_name}"),
+    );
+}
+
 /// Creates `{name}.key` and `{name}.pem`, signed by the CA in `directory`.
 pub(crate) fn issue_certificate(directory: &Path, name: &str, common_name: &str) {
+    issue_with_key_type(directory, name, common_name, ECDSA);
+}
+
+fn issue_with_key_type(directory: &Path, name: &str, common_name: &str, key_type: &str) {
     std::fs::write(
         directory.join("extensions"),
         "subjectAltName=DNS:localhost,IP:127.0.0.1,DNS:alice\nbasicConstraints=CA:FALSE\n",
@@ -29,7 +45,7 @@ pub(crate) fn issue_certificate(directory: &Path, name: &str, common_name: &str)
     openssl(
         directory,
         &format!(
-            "req -newkey rsa:2048 -nodes -keyout {name}.key -out {name}.request -subj \
+            "req -newkey {key_type} -nodes -keyout {name}.key -out {name}.request -subj \
              /CN={common_name}"
         ),
     );
@@ -40,6 +56,16 @@ pub(crate) fn issue_certificate(directory: &Path, name: &str, common_name: &str)
              {name}.pem -extfile extensions"
         ),
     );
+}
+
+/// Returns the output of a TLS handshake, which includes the server's certificate.
+fn handshake(directory: &Path, port: u16) -> String {
+    let output = Command::new("openssl")
+        .args(["s_client", "-CAfile", "ca.pem", "-connect", &format!("127.0.0.1:{port}")])
+        .current_dir(directory)
+        .output()
+        .expect("openssl must be installed; run `make deps`");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
 fn run_script(python: &std::ffi::OsStr, directory: &Path, port: u16, step: &str) -> Output {
@@ -73,10 +99,7 @@ fn tls_with_client_certificates_and_reload() {
     let python = e2e::node::python();
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    openssl(
-        directory,
-        "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-    );
+    self_sign(directory, "ca", "authority");
     issue_certificate(directory, "server", "localhost");
     issue_certificate(directory, "client", "alice");
     let port = free_port();
@@ -101,7 +124,6 @@ fn tls_with_client_certificates_and_reload() {
         );
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
-    run_step("plain");
     assert_expires_within_a_week(&broker.api, "amqp/ssl", &path("server.pem"));
     assert_eq!(run_step("external"), "alice");
     let listed = run_step(&format!("list-connections={}", broker.api.address));
@@ -118,11 +140,11 @@ fn tls_with_client_certificates_and_reload() {
     run_step("plaintext-on-the-tls-port");
     run_step("resume");
     // A new certificate is used for new connections without a restart.
-    let before = run_step("serial");
     issue_certificate(directory, "next", "localhost");
+    let next = std::fs::read_to_string(directory.join("next.pem")).unwrap();
     std::fs::rename(directory.join("next.key"), directory.join("server.key")).unwrap();
     std::fs::rename(directory.join("next.pem"), directory.join("server.pem")).unwrap();
-    until("the new certificate is served", || run_step("serial") != before);
+    until("the new certificate is served", || handshake(directory, port).contains(next.trim()));
     run_step("plain");
 }
 
@@ -130,11 +152,8 @@ fn tls_with_client_certificates_and_reload() {
 fn login_by_alternative_name_with_a_restricted_cipher_suite() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    openssl(
-        directory,
-        "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-    );
-    issue_certificate(directory, "server", "localhost");
+    self_sign(directory, "ca", "authority");
+    issue_with_key_type(directory, "server", "localhost", "rsa:2048");
     issue_certificate(directory, "client", "unknown");
     let port = free_port();
     let path = |name: &str| directory.join(name).display().to_string();
@@ -165,10 +184,7 @@ fn login_by_alternative_name_with_a_restricted_cipher_suite() {
 fn peer_tls_requires_a_trusted_certificate() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    openssl(
-        directory,
-        "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=authority",
-    );
+    self_sign(directory, "ca", "authority");
     issue_certificate(directory, "node", "node");
     let path = |name: &str| directory.join(name).display().to_string();
     let install_certificate = |from: &str| {
@@ -195,10 +211,7 @@ fn peer_tls_requires_a_trusted_certificate() {
     assert_expires_within_a_week(&cluster.api(0), "clustering", &path("node.pem"));
     // Restart n2 with the correct cluster secret but a self-signed certificate.
     cluster.kill(2);
-    openssl(
-        directory,
-        "req -x509 -newkey rsa:2048 -nodes -keyout own.key -out own.pem -days 2 -subj /CN=own",
-    );
+    self_sign(directory, "own", "own");
     install_certificate("own");
     cluster.spawn(2);
     until("the certificate is refused", || cluster.nodes[0].log().contains("TLS: "));
