@@ -42,6 +42,8 @@ trait Store {
     const OVERFLOW_REASON: &str = "maxlen";
     /// The discard reason of messages that [`Self::empty`] removes.
     const EMPTY_REASON: &str = "purged";
+    /// Whether clients consume from the store itself, so that the rules about consumers apply.
+    const HAS_CONSUMERS: bool = true;
 
     /// Creates the objects that the store depends on.
     fn prepare(_: &Cluster) {}
@@ -70,6 +72,12 @@ trait Store {
 
     fn delete(cluster: &Cluster) {
         cluster.channel(0).delete_queue(1, NAME).unwrap();
+    }
+
+    /// Replaces the store with an empty one, and undoes [`Self::subscribe`].
+    fn recreate(cluster: &Cluster) {
+        Self::delete(cluster);
+        Self::create(&mut cluster.channel(0)).unwrap();
     }
 }
 
@@ -132,6 +140,7 @@ impl Store for Delayed {
     const QUEUE: &str = "amq.delayed.orders";
     const EXCHANGE: &str = NAME;
     const OVERFLOW_REASON: &str = "publish_refused";
+    const HAS_CONSUMERS: bool = false;
 
     fn prepare(cluster: &Cluster) {
         let full = json!({ "max-length": 0, "overflow": "reject-publish" });
@@ -167,6 +176,13 @@ impl Store for Delayed {
 
     fn delete(cluster: &Cluster) {
         cluster.channel(0).delete_exchange(1, NAME, false).unwrap();
+    }
+
+    fn recreate(cluster: &Cluster) {
+        Self::delete(cluster);
+        cluster.channel(0).delete_queue(1, "target").unwrap();
+        Self::prepare(cluster);
+        Self::create(&mut cluster.channel(0)).unwrap();
     }
 }
 
@@ -272,49 +288,59 @@ fn await_logged(cluster: &Cluster, parts: &[&str]) {
     });
 }
 
-fn queue_limit_refuses_creation<S: Store>() {
-    let cluster = start_cluster::<S>();
+fn limits_and_alarms_apply<S: Store>() {
+    let mut cluster = start_cluster::<S>();
     S::prepare(&cluster);
+    queue_limit_refuses_creation::<S>(&cluster);
+    // This rule counts all discarded messages, so it precedes the others that publish.
+    operator_policy_limits_the_size_and_the_excess_is_reported::<S>(&cluster);
+    alarms_block_only_publishers::<S>(&mut cluster);
+    storage_limit_blocks_publishers_on_every_node::<S>(&cluster);
+}
+
+fn queue_limit_refuses_creation<S: Store>(cluster: &Cluster) {
     let queues = cluster.api(0).get_json("queues").as_array().unwrap().len();
-    put(&cluster, "vhost-limits/%2F/max-queues", &json!({ "value": queues }));
+    put(cluster, "vhost-limits/%2F/max-queues", &json!({ "value": queues }));
     let error = S::create(&mut cluster.channel(0)).unwrap_err();
     let (code, text) = error.reply().unwrap();
     assert!(code == 406 && text.contains("queue limit"), "{error:?}");
-    put(&cluster, "vhost-limits/%2F/max-queues", &json!({ "value": queues + 1 }));
+    put(cluster, "vhost-limits/%2F/max-queues", &json!({ "value": queues + 1 }));
     S::create(&mut cluster.channel(0)).unwrap();
+    assert_eq!(cluster.api(0).delete("vhost-limits/%2F/max-queues").status, 204);
 }
 
-fn operator_policy_limits_the_size_and_the_excess_is_reported<S: Store>() {
-    let cluster = start_cluster::<S>();
-    S::prepare(&cluster);
-    set_policy(&cluster, "operator-policies", S::QUEUE, &json!({ "max-length-bytes": 20 * KIB }));
-    set_policy(&cluster, "policies", S::QUEUE, &json!({ "max-length-bytes": MIB }));
-    S::create(&mut cluster.channel(0)).unwrap();
-    publish::<S>(&cluster, Purpose::Keep, 0..100, KIB).collect_confirms(1, 100).unwrap();
+fn operator_policy_limits_the_size_and_the_excess_is_reported<S: Store>(cluster: &Cluster) {
+    set_policy(cluster, "operator-policies", S::QUEUE, &json!({ "max-length-bytes": 20 * KIB }));
+    set_policy(cluster, "policies", S::QUEUE, &json!({ "max-length-bytes": MIB }));
+    S::recreate(cluster);
+    publish::<S>(cluster, Purpose::Keep, 0..100, KIB).collect_confirms(1, 100).unwrap();
     // A stream removes up to an eighth of its limit at a time.
     let kept = until_some("the store is at its limit", || {
-        Some(statistic::<S>(&cluster, "messages")).filter(|count| (16..=20).contains(count))
+        Some(statistic::<S>(cluster, "messages")).filter(|count| (16..=20).contains(count))
     });
     // A message of a stream is lost only when a consumer misses it.
-    let _consumer = subscribe::<S>(&cluster);
-    await_discarded(&cluster, S::OVERFLOW_REASON, 100 - kept);
+    let _consumer = subscribe::<S>(cluster);
+    await_discarded(cluster, S::OVERFLOW_REASON, 100 - kept);
+    for kind in ["operator-policies", "policies"] {
+        assert_eq!(cluster.api(0).delete(&format!("{kind}/%2F/{}", S::QUEUE)).status, 204);
+    }
 }
 
-fn alarms_block_only_publishers<S: Store>() {
+fn alarms_block_only_publishers<S: Store>(cluster: &mut Cluster) {
     for (config, reason, field, limit) in [
         ("memory.limit = 1", "low on memory", "mem_limit", 1_u64),
         ("disk.free_limit = \"900TiB\"", "low on disk", "disk_free_limit", 900 << 40),
     ] {
-        let mut cluster = start::<S>();
+        S::recreate(cluster);
         let api = cluster.api(0);
-        fill::<S>(&cluster, Purpose::Read, 10, KIB);
+        fill::<S>(cluster, Purpose::Read, 10, KIB);
         cluster.node(0).write_config(config);
         cluster.node(0).reload();
         until_equal("the alarm is raised", &503, || api.get("health/checks/local-alarms").status);
         assert_eq!(api.get_json("nodes/leveret@n0")[field], limit);
-        let mut publisher = publish::<S>(&cluster, Purpose::Read, 10..11, KIB);
+        let mut publisher = publish::<S>(cluster, Purpose::Read, 10..11, KIB);
         assert_eq!(publisher.await_blocked().unwrap(), reason);
-        let mut consumer = subscribe::<S>(&cluster);
+        let mut consumer = subscribe::<S>(cluster);
         assert_reads::<S>(&mut consumer, 0..10, KIB);
         for client in [&mut publisher, &mut consumer] {
             client.read_available();
@@ -325,77 +351,88 @@ fn alarms_block_only_publishers<S: Store>() {
         publisher.await_unblocked().unwrap();
         assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
         assert_reads::<S>(&mut consumer, 10..11, KIB);
+        until_equal("the alarm is cleared", &200, || api.get("health/checks/local-alarms").status);
     }
 }
 
-fn storage_limit_blocks_publishers_on_every_node<S: Store>() {
-    let cluster = start::<S>();
-    put(&cluster, "vhost-limits/%2F/max-storage-bytes", &json!({"value": 8 * MIB}));
-    fill::<S>(&cluster, Purpose::Keep, 1, 8 * MIB);
+fn storage_limit_blocks_publishers_on_every_node<S: Store>(cluster: &Cluster) {
+    S::recreate(cluster);
+    put(cluster, "vhost-limits/%2F/max-storage-bytes", &json!({"value": 8 * MIB}));
+    fill::<S>(cluster, Purpose::Keep, 1, 8 * MIB);
     for node in 0..S::NODES {
         let api = cluster.api(node);
         until("the alarm is reported", || api.get("problems").text().contains("storage_alarm"));
     }
-    let mut publisher = publish::<S>(&cluster, Purpose::Keep, 1..2, KIB);
+    let mut publisher = publish::<S>(cluster, Purpose::Keep, 1..2, KIB);
     assert_eq!(publisher.await_blocked().unwrap(), "vhost storage limit reached");
-    S::empty(&cluster);
+    S::empty(cluster);
     publisher.await_unblocked().unwrap();
     assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
 }
 
-fn memory_is_reported_and_does_not_hold_the_backlog<S: Store>() {
+fn backlog_stays_on_disk_until_the_store_is_emptied<S: Store>() {
     let cluster = start::<S>();
     let (idle, resident) = (statistic::<S>(&cluster, "memory"), cluster.resident_bytes());
-    fill::<S>(&cluster, Purpose::Keep, 192, 256 * KIB);
-    assert!(statistic::<S>(&cluster, "memory") > idle, "the messages are not accounted for");
-    until("the bodies fit the cache", || statistic::<S>(&cluster, "message_bytes_ram") <= MIB);
-    let bound = resident + 24 * MIB * u64::try_from(S::NODES).unwrap();
-    until("memory has grown by less than half of the backlog", || cluster.resident_bytes() < bound);
-    S::empty(&cluster);
+    assert_reclaims_disk_space::<S>(&cluster, 192, || {
+        assert!(statistic::<S>(&cluster, "memory") > idle, "the messages are not accounted for");
+        until("the bodies fit the cache", || statistic::<S>(&cluster, "message_bytes_ram") <= MIB);
+        let bound = resident + 24 * MIB * u64::try_from(S::NODES).unwrap();
+        until("memory has grown by less than half of the backlog", || {
+            cluster.resident_bytes() < bound
+        });
+        S::empty(&cluster);
+    });
     until_equal("the memory is released", &(idle, 0), || {
         (statistic::<S>(&cluster, "memory"), statistic::<S>(&cluster, "message_bytes_ram"))
     });
-}
-
-fn emptying_reclaims_disk_space_and_is_reported<S: Store>() {
-    let cluster = assert_reclaims_disk_space::<S>(S::empty);
     await_messages::<S>(&cluster, 0);
     // A message of a stream is lost only when a consumer misses it.
     let _consumer = subscribe::<S>(&cluster);
-    await_discarded(&cluster, S::EMPTY_REASON, 96);
+    await_discarded(&cluster, S::EMPTY_REASON, 192);
 }
 
-fn deletion_reclaims_disk_space_and_is_reported<S: Store>() {
-    let cluster = assert_reclaims_disk_space::<S>(S::delete);
-    await_discarded(&cluster, "queue_deleted", 96);
-}
-
-/// Stores 96 messages, removes them with `remove` and checks the disk usage of every node.
-fn assert_reclaims_disk_space<S: Store>(remove: fn(&Cluster)) -> Cluster {
-    let cluster = start::<S>();
+/// Stores `count` messages, removes them with `remove` and checks the disk usage of every node.
+fn assert_reclaims_disk_space<S: Store>(cluster: &Cluster, count: u8, remove: impl FnOnce()) {
     // An empty journal may keep eight segments.
     let bounds: Vec<u64> = cluster.nodes.iter().map(|node| node.disk_usage() + 8 * MIB).collect();
     let excess = || {
         let usages = cluster.nodes.iter().map(Node::disk_usage);
         usages.zip(&bounds).map(|(usage, bound)| usage.saturating_sub(*bound)).collect::<Vec<_>>()
     };
-    fill::<S>(&cluster, Purpose::Keep, 96, 256 * KIB);
+    fill::<S>(cluster, Purpose::Keep, count, 256 * KIB);
     assert!(!excess().contains(&0), "a node does not store the messages: {:?}", excess());
-    remove(&cluster);
+    remove();
     until_equal("every node has reclaimed the space", &vec![0; S::NODES], excess);
-    cluster
 }
 
-fn backup_restores_the_store_and_its_messages<S: Store>() {
-    let source = start::<S>();
-    fill::<S>(&source, Purpose::Read, 40, 64 * KIB);
+fn store_is_deleted_backed_up_and_consumed<S: Store>() {
+    let cluster = start::<S>();
+    // This rule counts all discarded messages, so it comes first.
+    deletion_reclaims_disk_space_and_is_reported::<S>(&cluster);
+    S::create(&mut cluster.channel(0)).unwrap();
+    if S::HAS_CONSUMERS {
+        cancelled_consumers_are_notified_counted_and_logged::<S>(&cluster);
+        S::create(&mut cluster.channel(0)).unwrap();
+        unread_deliveries_are_charged_to_the_memory_budget::<S>(&cluster);
+        S::recreate(&cluster);
+    }
+    backup_restores_the_store_and_its_messages::<S>(&cluster);
+}
+
+fn deletion_reclaims_disk_space_and_is_reported<S: Store>(cluster: &Cluster) {
+    assert_reclaims_disk_space::<S>(cluster, 96, || S::delete(cluster));
+    await_discarded(cluster, "queue_deleted", 96);
+}
+
+fn backup_restores_the_store_and_its_messages<S: Store>(source: &Cluster) {
+    fill::<S>(source, Purpose::Read, 40, 64 * KIB);
     let path = source.nodes[0].temp_dir().join("backup");
     let target = start_cluster::<S>();
-    for (cluster, command) in [(&source, "backup"), (&target, "restore")] {
+    for (cluster, command) in [(source, "backup"), (&target, "restore")] {
         let output = leveretctl(&cluster.api(0), &[command, path.to_str().unwrap()]);
         assert_eq!(output.code, 0, "{output:?}");
     }
-    let [original, restored] = [&source, &target].map(|cluster| {
+    let [original, restored] = [source, &target].map(|cluster| {
         await_messages::<S>(cluster, 40);
         let definition = cluster.queue_info(0, S::QUEUE);
         assert_reads::<S>(&mut subscribe::<S>(cluster), 0..40, 64 * KIB);
@@ -404,61 +441,50 @@ fn backup_restores_the_store_and_its_messages<S: Store>() {
     assert_eq!(restored, original);
 }
 
-fn unread_deliveries_are_charged_to_the_memory_budget<S: Store>() {
-    let cluster = start::<S>();
-    fill::<S>(&cluster, Purpose::Read, 16, 2 * MIB);
-    let reserved = || metric(&cluster, "leveret_memory_budget_used_bytes").remove("deliveries");
-    let mut consumer = subscribe::<S>(&cluster);
+fn unread_deliveries_are_charged_to_the_memory_budget<S: Store>(cluster: &Cluster) {
+    fill::<S>(cluster, Purpose::Read, 16, 2 * MIB);
+    let reserved = || metric(cluster, "leveret_memory_budget_used_bytes").remove("deliveries");
+    let mut consumer = subscribe::<S>(cluster);
     let bytes = until_some("a delivery is charged", || reserved().filter(|used| *used >= 2 * MIB));
     assert!(bytes <= 16 * MIB, "a consumer that does not read holds {bytes} bytes");
     assert_reads::<S>(&mut consumer, 0..16, 2 * MIB);
     until_equal("the memory is released", &None, reserved);
 }
 
-fn cancelled_consumers_are_notified_counted_and_logged<S: Store>() {
-    let revoke: fn(&Cluster) = |cluster| {
-        let write_only = json!({ "configure": ".*", "write": ".*", "read": "^$" });
-        put(cluster, "permissions/%2F/guest", &write_only);
-    };
+fn cancelled_consumers_are_notified_counted_and_logged<S: Store>(cluster: &Cluster) {
+    fn allow_reading(cluster: &Cluster, pattern: &str) {
+        let permissions = json!({ "configure": ".*", "write": ".*", "read": pattern });
+        put(cluster, "permissions/%2F/guest", &permissions);
+    }
+    let revoke: fn(&Cluster) = |cluster| allow_reading(cluster, "^$");
+    let mut counts = BTreeMap::new();
     for (cancel, reason) in [(revoke, "access_revoked"), (S::delete, "queue_deleted")] {
-        let cluster = start::<S>();
-        let mut consumer = subscribe::<S>(&cluster);
-        cancel(&cluster);
+        let mut consumer = subscribe::<S>(cluster);
+        cancel(cluster);
         assert_eq!(consumer.await_cancel(1).unwrap(), CONSUMER);
-        until_equal("the consumer is counted", &[(reason.to_owned(), 1)].into(), || {
-            metric(&cluster, "leveret_consumers_cancelled_total")
+        counts.insert(reason.to_owned(), 1);
+        until_equal("the consumer is counted", &counts, || {
+            metric(cluster, "leveret_consumers_cancelled_total")
         });
-        await_logged(&cluster, &["consumer cancelled by the broker", NAME, CONSUMER, reason]);
+        await_logged(cluster, &["consumer cancelled by the broker", NAME, CONSUMER, reason]);
+        allow_reading(cluster, ".*");
     }
 }
 
-/// Defines a module with one test for each rule. A store that clients cannot consume from is
-/// marked `without_consumers`, and has no tests for the rules about consumers.
+/// Defines a module with one test for each group of rules that share a cluster.
 macro_rules! conformance {
     ($module:ident: $store:ident) => {
-        conformance!($module: $store, without_consumers
-            unread_deliveries_are_charged_to_the_memory_budget
-            cancelled_consumers_are_notified_counted_and_logged
-        );
-    };
-    ($module:ident: $store:ident, without_consumers $($extra:ident)*) => {
         conformance!(@tests $module $store
-            queue_limit_refuses_creation
-            operator_policy_limits_the_size_and_the_excess_is_reported
-            alarms_block_only_publishers
-            storage_limit_blocks_publishers_on_every_node
-            memory_is_reported_and_does_not_hold_the_backlog
-            emptying_reclaims_disk_space_and_is_reported
-            deletion_reclaims_disk_space_and_is_reported
-            backup_restores_the_store_and_its_messages
-            $($extra)*
+            limits_and_alarms_apply
+            backlog_stays_on_disk_until_the_store_is_emptied
+            store_is_deleted_backed_up_and_consumed
         );
     };
-    (@tests $module:ident $store:ident $($rule:ident)*) => {
+    (@tests $module:ident $store:ident $($group:ident)*) => {
         mod $module {
             $(#[test]
-            fn $rule() {
-                super::$rule::<super::$store>();
+            fn $group() {
+                super::$group::<super::$store>();
             })*
         }
     };
@@ -468,4 +494,4 @@ conformance!(classic: Classic);
 conformance!(paired: Paired);
 conformance!(quorum: Quorum);
 conformance!(stream: Stream);
-conformance!(delayed: Delayed, without_consumers);
+conformance!(delayed: Delayed);
