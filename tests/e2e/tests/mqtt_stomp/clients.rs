@@ -8,7 +8,7 @@ use e2e::node::{self, NodeBuilder};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::tls::{issue_certificate, openssl};
+use crate::tls::{issue_certificate, self_sign};
 
 const LISTENERS: [&str; 8] =
     ["mqtt", "mqtts", "web_mqtt", "web_mqtts", "stomp", "stomps", "web_stomp", "web_stomps"];
@@ -25,10 +25,7 @@ impl Fixture {
     fn start(setup: NodeBuilder) -> Option<Self> {
         let certificates = tempfile::tempdir().unwrap();
         let directory = certificates.path();
-        openssl(
-            directory,
-            "req -x509 -newkey rsa:2048 -nodes -keyout ca.key -out ca.pem -days 2 -subj /CN=ca",
-        );
+        self_sign(directory, "ca", "ca");
         issue_certificate(directory, "server", "localhost");
         issue_certificate(directory, "client", "alice");
         let path = |name: &str| directory.join(name).display().to_string();

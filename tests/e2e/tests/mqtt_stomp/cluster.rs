@@ -55,11 +55,16 @@ fn await_leader_n0(cluster: &Cluster, queue: &str) {
 }
 
 #[tokio::test]
-async fn a_takeover_from_another_node_continues_qos_2_exchanges() {
-    let cluster = start();
+async fn sessions_move_between_nodes() {
+    let mut cluster = start();
+    a_takeover_from_another_node_continues_qos_2_exchanges(&cluster).await;
+    clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds(&mut cluster).await;
+}
+
+async fn a_takeover_from_another_node_continues_qos_2_exchanges(cluster: &Cluster) {
     let exactly_once = |topic, payload| message(topic, payload, QoS::ExactlyOnce);
-    let mut peer = subscriber(&on(&cluster, 2, "peer"), "up").await;
-    let mut old = connect(&on(&cluster, 0, "device").session(HOUR)).await;
+    let mut peer = subscriber(&on(cluster, 2, "peer"), "up").await;
+    let mut old = connect(&on(cluster, 0, "device").session(HOUR)).await;
     old.subscribe("down", QoS::ExactlyOnce).await.unwrap();
 
     // The client's message is not released.
@@ -74,7 +79,7 @@ async fn a_takeover_from_another_node_continues_qos_2_exchanges() {
     old.send(Packet::PublishReceived(ack(released))).await.unwrap();
     assert_eq!(old.receive().await.unwrap(), Packet::PublishRelease(ack2(released)));
 
-    let mut new = connect(&on(&cluster, 1, "device").session(HOUR)).await;
+    let mut new = connect(&on(cluster, 1, "device").session(HOUR)).await;
     assert!(new.session_present);
     assert_eq!(old.closed().await.unwrap(), Some(Reason::SessionTakenOver));
 
@@ -92,13 +97,11 @@ async fn a_takeover_from_another_node_continues_qos_2_exchanges() {
     assert_eq!(consume(&mut peer, 2).await, ["once", "end"]);
 }
 
-#[tokio::test]
-async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
-    let mut cluster = start();
-    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
-    let old = |id| on(&cluster, 0, id).will(will("wills/late", id));
+async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds(cluster: &mut Cluster) {
+    let mut watcher = subscriber(&on(cluster, 2, "watcher"), "wills/#").await;
+    let old = |id| on(cluster, 0, id).will(will("wills/late", id));
     let old_clean = subscriber(&old("clean"), "news").await;
-    let _abandoned = subscriber(&on(&cluster, 0, "abandoned"), "wills/#").await;
+    let _abandoned = subscriber(&on(cluster, 0, "abandoned"), "wills/#").await;
     let mut old_stored = subscriber(&old("stored").session(HOUR), "jobs").await;
     // More than the broker sends without an acknowledgement.
     let jobs: Vec<String> = (0..15).map(|number| number.to_string()).collect();
@@ -106,11 +109,11 @@ async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
         publish(&mut watcher, "jobs", job).await;
     }
     let unacknowledged = old_stored.next_message().await.unwrap();
-    await_leader_n0(&cluster, "mqtt-subscription-storedqos1");
+    await_leader_n0(cluster, "mqtt-subscription-storedqos1");
 
     cluster.pause(0);
     let paused_at = Instant::now();
-    let (clean, stored) = (on(&cluster, 1, "clean"), on(&cluster, 2, "stored").session(HOUR));
+    let (clean, stored) = (on(cluster, 1, "clean"), on(cluster, 2, "stored").session(HOUR));
     let (mut clean, mut stored) = tokio::join!(reconnect(&clean), reconnect(&stored));
     let elapsed = paused_at.elapsed();
     assert!(elapsed < Duration::from_secs(10), "reconnecting took {elapsed:?}");
@@ -124,7 +127,7 @@ async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
     let probe = message("wills/probe", "", QoS::AtLeastOnce);
     watcher.disconnect().await.unwrap();
     publish_until_accepted(&mut clean, probe).await;
-    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
+    let mut watcher = subscriber(&on(cluster, 2, "watcher"), "wills/#").await;
     // The frozen node reads this after the session has moved.
     let unsubscribe = v5::Unsubscribe {
         packet_id: NonZeroU16::MAX,
@@ -140,7 +143,7 @@ async fn clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds() {
         cluster.nodes[0].log().matches("failed to publish an MQTT will").count()
     });
     // The old connections have taken nothing from the new ones.
-    let mut publisher = reconnect(&on(&cluster, 0, "publisher")).await;
+    let mut publisher = reconnect(&on(cluster, 0, "publisher")).await;
     for (client, topic) in
         [(&mut watcher, "wills/end"), (&mut clean, "news"), (&mut stored, "jobs")]
     {

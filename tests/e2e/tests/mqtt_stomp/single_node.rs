@@ -10,7 +10,7 @@ use e2e::mqtt::{
 };
 use e2e::node::NodeBuilder;
 use e2e::stomp;
-use e2e::wait::{until, until_equal};
+use e2e::wait::{scaled_count, until, until_equal};
 use serde_json::json;
 
 use super::{
@@ -73,8 +73,15 @@ async fn acknowledged_messages_survive_a_kill() {
 }
 
 #[tokio::test]
-async fn wills_are_published_unless_the_client_disconnects_normally() {
-    let Some((_broker, address)) = start() else { return };
+async fn wills_and_session_expiry() {
+    let Some((broker, address)) = start() else { return };
+    a_delayed_will_waits_for_its_delay_or_the_end_of_the_session(address).await;
+    wills_are_published_unless_the_client_disconnects_normally(address).await;
+    an_ended_session_is_not_resumed_by_an_immediate_reconnect(address).await;
+    a_session_expires_after_the_interval_that_was_set_last(&broker, address).await;
+}
+
+async fn wills_are_published_unless_the_client_disconnects_normally(address: SocketAddr) {
     let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
     let device = |payload: &str| Options::new(address, "device").will(will("wills/d", payload));
 
@@ -98,9 +105,7 @@ async fn wills_are_published_unless_the_client_disconnects_normally() {
     assert_eq!(retained_under(&Options::new(address, "device"), "wills").await, ["wills/d=stored"]);
 }
 
-#[tokio::test]
-async fn a_delayed_will_waits_for_its_delay_or_the_end_of_the_session() {
-    let Some((_broker, address)) = start() else { return };
+async fn a_delayed_will_waits_for_its_delay_or_the_end_of_the_session(address: SocketAddr) {
     let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
     let clean = Options::new(address, "device");
     let device = |payload: &str, delay, expiry| {
@@ -125,7 +130,7 @@ async fn a_delayed_will_waits_for_its_delay_or_the_end_of_the_session() {
 async fn a_client_is_accepted_while_its_session_expires() {
     let Some((_broker, address)) = start() else { return };
     // The pauses are the input: they spread the reconnections around the moment of expiry.
-    let clients = (0..200).map(|index| async move {
+    let clients = (0..scaled_count(75, 200) as u64).map(|index| async move {
         let options = Options::new(address, &format!("c{index}")).session(HOUR);
         tokio::time::sleep(Duration::from_millis(index * 5)).await;
         // On a busy machine, so short an expiry could pass before the first `CONNACK`.
@@ -139,15 +144,16 @@ async fn a_client_is_accepted_while_its_session_expires() {
     clients.collect::<tokio::task::JoinSet<_>>().join_all().await;
 }
 
-#[tokio::test]
-async fn a_session_expires_after_the_interval_that_was_set_last() {
+async fn a_session_expires_after_the_interval_that_was_set_last(
+    broker: &Broker,
+    address: SocketAddr,
+) {
     async fn disconnect(mut client: Client, expiry: u32) -> Option<Reason> {
         let packet =
             v5::Disconnect { session_expiry_interval_secs: Some(expiry), ..Default::default() };
         client.send(Packet::Disconnect(packet)).await.unwrap();
         client.closed().await.unwrap()
     }
-    let Some((broker, address)) = start() else { return };
     let session = |id: &str, expiry| Options::new(address, id).session(expiry);
     // These two are created first, so they would have expired before the others.
     disconnect(subscriber(&session("extended", 2), "t").await, HOUR).await;
@@ -173,12 +179,24 @@ async fn a_session_expires_after_the_interval_that_was_set_last() {
 }
 
 #[tokio::test]
-async fn subscriptions_are_authorised_again_on_resumption_and_revocation() {
-    let Some((broker, address)) = start() else { return };
+async fn topic_permissions() {
+    let Some((mut broker, address)) = start() else { return };
+    subscriptions_are_authorised_again_on_resumption_and_revocation(&broker, address).await;
+    topic_permissions_expand_the_client_id(&broker, address).await;
+    // These come last because they restrict `guest`.
+    a_stomp_subscription_ends_with_its_topic_permission(&mut broker);
+    topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot(&mut broker, address)
+        .await;
+}
+
+async fn subscriptions_are_authorised_again_on_resumption_and_revocation(
+    broker: &Broker,
+    address: SocketAddr,
+) {
     for user in ["alice", "bob"] {
         broker.add_user(user, ".*", ".*", ".*");
     }
-    set_topic_permission(&broker, "bob", ".*", "^public");
+    set_topic_permission(broker, "bob", ".*", "^public");
     let session = |user| Options::new(address, "device").login(user, "secret").session(HOUR);
     let mut publisher = connect(&Options::new(address, "publisher")).await;
     let mut client = subscriber(&session("alice"), "private/#").await;
@@ -186,21 +204,19 @@ async fn subscriptions_are_authorised_again_on_resumption_and_revocation() {
     assert_not_authorized(session("bob").connect().await);
     client.ping().await.expect("a refused client does not disconnect the owner");
 
-    set_topic_permission(&broker, "alice", ".*", "^public");
+    set_topic_permission(broker, "alice", ".*", "^public");
     assert_eq!(client.closed().await.unwrap(), Some(Reason::NotAuthorized));
     publish(&mut publisher, "private/a", "kept").await;
     assert_not_authorized(session("alice").connect().await);
 
-    set_topic_permission(&broker, "alice", ".*", ".*");
+    set_topic_permission(broker, "alice", ".*", ".*");
     assert_eq!(consume(&mut connect(&session("alice")).await, 1).await, ["kept"]);
 }
 
-#[tokio::test]
-async fn topic_permissions_expand_the_client_id() {
-    let Some((broker, address)) = start() else { return };
+async fn topic_permissions_expand_the_client_id(broker: &Broker, address: SocketAddr) {
     broker.add_user("fleet", ".*", ".*", ".*");
     let pattern = r"^devices\.{client_id}\.";
-    set_topic_permission(&broker, "fleet", pattern, pattern);
+    set_topic_permission(broker, "fleet", pattern, pattern);
     let device = |id| Options::new(address, id).login("fleet", "secret");
 
     let mut client = subscriber(&device("one"), "devices/one/#").await;
@@ -217,13 +233,14 @@ async fn topic_permissions_expand_the_client_id() {
     }
 }
 
-#[tokio::test]
-async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot() {
-    let Some((mut broker, address)) = start() else { return };
+async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot(
+    broker: &mut Broker,
+    address: SocketAddr,
+) {
     for (user, foreign) in [("john.doe", "devices/john/doe"), ("john", "devices/john.doe")] {
         broker.add_user(user, ".*", ".*", ".*");
         let pattern = r"^devices\.{username}\.";
-        set_topic_permission(&broker, user, pattern, pattern);
+        set_topic_permission(broker, user, pattern, pattern);
         let device = || Options::new(address, user).login(user, "secret");
 
         let own = format!("devices/{user}/v1.2");
@@ -245,7 +262,7 @@ async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot()
         assert_not_authorized(device().will(will(&topic, "off")).connect().await);
     }
     // Other protocols can select the topic with a header.
-    set_topic_permission(&broker, "guest", r"^devices\.john\.", "");
+    set_topic_permission(broker, "guest", r"^devices\.john\.", "");
     let mut sender = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
     let destination = ("destination", "/topic/devices.john.doe.state");
     sender.call("SEND", &[destination], "off").unwrap();
@@ -255,8 +272,14 @@ async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot()
 }
 
 #[tokio::test]
-async fn dots_in_a_topic_do_not_separate_levels() {
-    let Some((_broker, address)) = start() else { return };
+async fn wildcards_and_retained_messages() {
+    let Some((broker, address)) = start() else { return };
+    dots_in_a_topic_do_not_separate_levels(address).await;
+    a_wildcard_receives_thousands_of_retained_messages(address).await;
+    only_a_policymaker_deletes_all_retained_messages(&broker, address).await;
+}
+
+async fn dots_in_a_topic_do_not_separate_levels(address: SocketAddr) {
     let mut client = subscriber(&Options::new(address, "one level"), "a/+/c").await;
     let mut other = subscriber(&Options::new(address, "two levels"), "a/+/+/c").await;
     for topic in ["a/1.5/c", "a/1/5/c", "a/2.5/c"] {
@@ -267,9 +290,7 @@ async fn dots_in_a_topic_do_not_separate_levels() {
     assert_eq!(other.consume().await.unwrap().topic, "a/1/5/c");
 }
 
-#[tokio::test]
-async fn a_wildcard_receives_thousands_of_retained_messages() {
-    let Some((_broker, address)) = start() else { return };
+async fn a_wildcard_receives_thousands_of_retained_messages(address: SocketAddr) {
     // Together they fill several pages, and one alone exceeds a page.
     let stored: Vec<_> = (0..3000)
         .map(|number| {
@@ -338,13 +359,11 @@ async fn connections_are_listed_and_closed_for_maintenance() {
     stomp::Client::connect(addresses[1]).unwrap();
 }
 
-#[test]
-fn a_stomp_subscription_ends_with_its_topic_permission() {
-    let Some((mut broker, _)) = start() else { return };
+fn a_stomp_subscription_ends_with_its_topic_permission(broker: &mut Broker) {
     let mut client = stomp::Client::connect(broker.node().listener("stomp")).unwrap();
     client.call("SUBSCRIBE", &[("destination", "/topic/private.#"), ("id", "1")], "").unwrap();
 
-    set_topic_permission(&broker, "guest", ".*", "^public");
+    set_topic_permission(broker, "guest", ".*", "^public");
 
     client.receive("ERROR").unwrap();
 }
@@ -380,9 +399,7 @@ fn one_connection_cannot_use_up_the_consumers_of_a_node() {
     subscribe(&mut stomp::Client::connect(address).unwrap(), 0).unwrap();
 }
 
-#[tokio::test]
-async fn only_a_policymaker_deletes_all_retained_messages() {
-    let Some((broker, address)) = start() else { return };
+async fn only_a_policymaker_deletes_all_retained_messages(broker: &Broker, address: SocketAddr) {
     let options = Options::new(address, "client");
     retain(&mut connect(&options).await, "s/a", "kept").await;
     let path = broker.queue_path("amq.mqtt.retained");
@@ -397,9 +414,7 @@ async fn only_a_policymaker_deletes_all_retained_messages() {
     assert_eq!(retained_under(&options, "s").await, [""; 0]);
 }
 
-#[tokio::test]
-async fn an_ended_session_is_not_resumed_by_an_immediate_reconnect() {
-    let Some((_broker, address)) = start() else { return };
+async fn an_ended_session_is_not_resumed_by_an_immediate_reconnect(address: SocketAddr) {
     let options = Options::new(address, "device").session(HOUR);
     for round in 0..20 {
         let mut client = connect(&options).await;
