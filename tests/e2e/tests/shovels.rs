@@ -21,7 +21,7 @@ use e2e::table;
 use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_ok_within};
 use serde_json::{Value, json};
 
-use crate::tls::{issue_certificate, openssl};
+use crate::tls::{issue_certificate, self_sign};
 
 /// The URI of the virtual host `/` in the shovel's own cluster.
 const LOCAL: &str = "amqp://";
@@ -41,6 +41,26 @@ fn start_node(builder: NodeBuilder) -> (Node, Api, Client) {
     declare(&mut client, "source");
     declare(&mut client, "destination");
     (node, api, client)
+}
+
+/// Removes the shovel `s`, `source` and `destination` from a node that several cases share.
+fn clear(node: &Node) -> (Api, Client) {
+    let api = Api::new(node.http);
+    api.delete(PARAMETER);
+    // A shovel that is still connected could declare its queues again.
+    until_equal("the connections close", &json!([]), || api.get_json("connections"));
+    for queue in ["source", "destination"] {
+        api.delete(&format!("queues/%2F/{queue}"));
+    }
+    (api, channel(node.amqp).unwrap())
+}
+
+/// Leaves a shared node without the shovel `s`, and with empty queues `source` and `destination`.
+fn reset(node: &Node) -> (Api, Client) {
+    let (api, mut client) = clear(node);
+    declare(&mut client, "source");
+    declare(&mut client, "destination");
+    (api, client)
 }
 
 fn declare(client: &mut Client, queue: &str) {
@@ -134,7 +154,8 @@ fn ready(client: &mut Client, queue: &str) -> usize {
 }
 
 fn number(message: &Delivery) -> usize {
-    message.text().trim_end().parse().unwrap()
+    // Unlike trimming, splitting does not scan the padding of a large message.
+    message.text().split(' ').next().unwrap().parse().unwrap()
 }
 
 /// Takes the numbers in `range` from a queue, and checks that they arrive once and in order.
@@ -193,8 +214,18 @@ fn assert_unchanged(messages: &[Delivery], route: (&str, &str)) {
 }
 
 #[test]
-fn local_shovel_keeps_order_and_properties() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn shovels_follow_their_definitions() {
+    let node = NodeBuilder::new().start();
+    exchange_shovel_filters_by_key_and_adds_forward_headers(&node);
+    local_shovel_keeps_order_and_properties(&node);
+    delete_after_forwards_exactly_the_requested_messages(&node);
+    deleted_destination_is_declared_again(&node);
+    exported_shovel_runs_after_an_import(&node);
+    policymaker_cannot_log_in_as_guest_over_loopback(&node);
+}
+
+fn local_shovel_keeps_order_and_properties(node: &Node) {
+    let (api, mut client) = reset(node);
     assert_success(&api.put("vhosts/other", &json!({})));
     let permissions = json!({ "configure": ".*", "write": ".*", "read": ".*" });
     assert_success(&api.put("permissions/other/guest", &permissions));
@@ -219,9 +250,8 @@ fn local_shovel_keeps_order_and_properties() {
     }
 }
 
-#[test]
-fn exchange_shovel_filters_by_key_and_adds_forward_headers() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn exchange_shovel_filters_by_key_and_adds_forward_headers(node: &Node) {
+    let (api, mut client) = reset(node);
     client.bind(1, "destination", "amq.fanout", "", &table! {}).unwrap();
     let overrides = json!({
         "src-queue": null, "src-exchange": "amq.topic", "src-exchange-key": "orders.*",
@@ -252,9 +282,14 @@ fn exchange_shovel_filters_by_key_and_adds_forward_headers() {
 }
 
 #[test]
-fn remote_shovels_push_and_pull() {
-    let (near, api, mut client) = start_node(NodeBuilder::new());
-    let far = NodeBuilder::new().start();
+fn shovels_connect_to_another_broker() {
+    let (near, far) = (NodeBuilder::new().start(), NodeBuilder::new().start());
+    remote_shovels_push_and_pull(&near, &far);
+    remote_ends_are_listed_limited_and_closed(&near, &far);
+}
+
+fn remote_shovels_push_and_pull(near: &Node, far: &Node) {
+    let (api, mut client) = reset(near);
     let uri = remote_uri(far.amqp);
     publish(near.amqp, ("", "source"), &sample_properties(), 0..200);
     put_shovel(&api, &json!({ "dest-uri": uri, "dest-queue": "relay" }));
@@ -270,10 +305,9 @@ fn remote_shovels_push_and_pull() {
     assert_eq!(ready(&mut client, "source"), 0);
 }
 
-#[test]
-fn remote_ends_are_listed_limited_and_closed() {
-    let (_near, api, _client) = start_node(NodeBuilder::new());
-    let (far, _, mut far_client) = start_node(NodeBuilder::new());
+fn remote_ends_are_listed_limited_and_closed(near: &Node, far: &Node) {
+    let (api, _client) = reset(near);
+    let (_, mut far_client) = reset(far);
     let uri = remote_uri(far.amqp);
     put_shovel(&api, &json!({ "src-uri": uri, "dest-uri": uri, "reconnect-delay": 0.1 }));
     await_status(&api, is_idle);
@@ -293,10 +327,7 @@ fn remote_ends_are_listed_limited_and_closed() {
 fn tls_shovel_verifies_the_server() {
     let scratch = tempfile::tempdir().unwrap();
     for name in ["ca", "untrusted"] {
-        let files = format!("-keyout {name}.key -out {name}.pem");
-        let arguments =
-            format!("req -x509 -newkey rsa:2048 -nodes {files} -days 2 -subj /CN={name}");
-        openssl(scratch.path(), &arguments);
+        self_sign(scratch.path(), name, name);
     }
     issue_certificate(scratch.path(), "server", "localhost");
     let path = |name: &str| scratch.path().join(name).display().to_string();
@@ -318,9 +349,8 @@ fn tls_shovel_verifies_the_server() {
     take_exactly(&mut client, "destination", 0..10);
 }
 
-#[test]
-fn deleted_destination_is_declared_again() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn deleted_destination_is_declared_again(node: &Node) {
+    let (api, mut client) = reset(node);
     for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
         put_shovel(&api, &json!({ "dest-uri": uri, "reconnect-delay": 0.1 }));
         await_status(&api, is_running);
@@ -333,8 +363,18 @@ fn deleted_destination_is_declared_again() {
 }
 
 #[test]
-fn deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn blocked_shovels_lose_nothing() {
+    let node = NodeBuilder::new().start();
+    deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing(&node);
+    alarm_blocks_the_shovel_from_its_first_message(&node);
+    shovel_stops_while_its_creator_lacks_a_permission(&node);
+    stalled_shovel_holds_a_bounded_number_of_large_messages(&node);
+    full_destination_is_retried_with_backoff(&node);
+    waiting_source_does_not_expire(&node);
+}
+
+fn deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing(node: &Node) {
+    let (api, mut client) = reset(node);
     for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
         put_shovel(&api, &json!({ "dest-uri": uri, "dest-predeclared": true }));
         await_status(&api, is_running);
@@ -351,9 +391,8 @@ fn deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing() {
     }
 }
 
-#[test]
-fn alarm_blocks_the_shovel_from_its_first_message() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn alarm_blocks_the_shovel_from_its_first_message(node: &Node) {
+    let (api, mut client) = reset(node);
     let set_limit = |limit: &str, status: u16| {
         let set = leveretctl(&api, &["set_disk_free_limit", limit]);
         assert_eq!(set.code, 0, "{set:?}");
@@ -372,10 +411,9 @@ fn alarm_blocks_the_shovel_from_its_first_message() {
     }
 }
 
-#[test]
-fn full_destination_is_retried_with_backoff() {
+fn full_destination_is_retried_with_backoff(node: &Node) {
     const COUNT: usize = 20;
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let (api, mut client) = reset(node);
     // Every attempt through the exchange leaves a copy in `attempts`.
     declare(&mut client, "attempts");
     for queue in ["destination", "attempts"] {
@@ -464,12 +502,11 @@ fn local_destination_on_a_stopped_node_loses_nothing() {
     await_status(&api, is_idle);
 }
 
-#[test]
-fn stalled_shovel_holds_a_bounded_number_of_large_messages() {
+fn stalled_shovel_holds_a_bounded_number_of_large_messages(node: &Node) {
     const COUNT: usize = 24;
     /// 16 MiB, plus one message.
     const MAX_PENDING: u64 = 17;
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let (api, mut client) = reset(node);
     let padding = " ".repeat(1 << 20);
     for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
         for number in 0..COUNT {
@@ -498,9 +535,8 @@ fn stalled_shovel_holds_a_bounded_number_of_large_messages() {
     }
 }
 
-#[test]
-fn delete_after_forwards_exactly_the_requested_messages() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn delete_after_forwards_exactly_the_requested_messages(node: &Node) {
+    let (api, mut client) = reset(node);
     fill_source(node.amqp, 0..10);
     for (uri, delete_after, range) in [
         (LOCAL.to_owned(), json!(3), 0..3),
@@ -566,9 +602,8 @@ fn shovel_survives_a_restart_with_its_pending_messages() {
     take_exactly(&mut client, "destination", 0..20);
 }
 
-#[test]
-fn shovel_stops_while_its_creator_lacks_a_permission() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn shovel_stops_while_its_creator_lacks_a_permission(node: &Node) {
+    let (api, mut client) = reset(node);
     let user = json!({ "password": "secret", "tags": "policymaker" });
     assert_success(&api.put("users/alice", &user));
     let grant = |write: &str, read: &str| {
@@ -644,9 +679,8 @@ fn passwords_appear_in_neither_status_nor_logs() {
     }
 }
 
-#[test]
-fn exported_shovel_runs_after_an_import() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn exported_shovel_runs_after_an_import(node: &Node) {
+    let (api, mut client) = reset(node);
     assert_success(&api.put("users/alice", &json!({ "password": "a", "tags": "policymaker" })));
     let permissions = json!({ "configure": ".*", "write": ".*", "read": ".*" });
     assert_success(&api.put("permissions/%2F/alice", &permissions));
@@ -667,9 +701,8 @@ fn exported_shovel_runs_after_an_import() {
     assert_eq!(api.get_json("definitions")["parameters"], exported["parameters"]);
 }
 
-#[test]
-fn waiting_source_does_not_expire() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn waiting_source_does_not_expire(node: &Node) {
+    let (api, mut client) = reset(node);
     for (queue, uri) in [("local", LOCAL.to_owned()), ("remote", remote_uri(node.amqp))] {
         client.declare_queue(1, queue, DURABLE, &table! { "x-expires" => 3000 }).unwrap();
         let source = json!({"src-uri": uri, "src-queue": queue, "dest-predeclared": true,
@@ -684,9 +717,8 @@ fn waiting_source_does_not_expire() {
     }
 }
 
-#[test]
-fn policymaker_cannot_log_in_as_guest_over_loopback() {
-    let (node, api, _client) = start_node(NodeBuilder::new());
+fn policymaker_cannot_log_in_as_guest_over_loopback(node: &Node) {
+    let (api, _client) = reset(node);
     assert_success(&api.put("users/maker", &json!({"password": "secret", "tags": "policymaker"})));
     let permissions = json!({"configure": ".*", "write": ".*", "read": ".*"});
     assert_success(&api.put("permissions/%2F/maker", &permissions));

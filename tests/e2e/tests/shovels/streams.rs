@@ -12,8 +12,8 @@ use e2e::wait::until_equal;
 use serde_json::{Value, json};
 
 use super::{
-    LOCAL, PARAMETER, assert_success, await_status, declare, fill_source, is_idle, is_running,
-    is_terminated, publish, put_shovel, ready, reason, remote_uri, start_node, take_exactly,
+    LOCAL, PARAMETER, assert_success, await_status, clear, declare, fill_source, is_idle,
+    is_running, is_terminated, publish, put_shovel, ready, reason, remote_uri, reset, take_exactly,
 };
 
 pub(super) fn declare_stream(client: &mut Client) {
@@ -23,11 +23,17 @@ pub(super) fn declare_stream(client: &mut Client) {
 /// Starts a node with the queue `destination`, and the stream `source` with `count` messages.
 pub(super) fn start_with_stream(count: usize) -> (Node, Api, Client) {
     let node = NodeBuilder::new().start();
-    let (api, mut client) = (Api::new(node.http), channel(node.amqp).unwrap());
+    let (api, client) = reset_with_stream(&node, count);
+    (node, api, client)
+}
+
+/// Like [`start_with_stream`], on a node that several cases share.
+fn reset_with_stream(node: &Node, count: usize) -> (Api, Client) {
+    let (api, mut client) = clear(node);
     declare_stream(&mut client);
     declare(&mut client, "destination");
     fill_source(node.amqp, 0..count);
-    (node, api, client)
+    (api, client)
 }
 
 fn starting_at(uri: &str, start: &Value) -> Value {
@@ -63,8 +69,26 @@ fn remote_stream_resumes_after_a_reconnect() {
 }
 
 #[test]
-fn only_another_source_or_a_deletion_forgets_the_offset() {
-    let (node, api, mut client) = start_with_stream(5);
+fn shovels_read_a_local_stream() {
+    let node = NodeBuilder::new().start();
+    only_another_source_or_a_deletion_forgets_the_offset(&node);
+    stream_shovel_needs_a_start_and_stops_after_a_count(&node);
+    messages_can_be_moved_into_a_stream_but_not_out_of_it(&node);
+    stream_that_is_declared_again_is_copied_from_its_start(&node, false);
+    messages_that_retention_removes_first_are_reported(&node, false);
+}
+
+#[test]
+fn shovels_read_a_remote_stream() {
+    let node = NodeBuilder::new().start();
+    remote_stream_without_a_defined_offset_resumes(&node);
+    offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream(&node);
+    stream_that_is_declared_again_is_copied_from_its_start(&node, true);
+    messages_that_retention_removes_first_are_reported(&node, true);
+}
+
+fn only_another_source_or_a_deletion_forgets_the_offset(node: &Node) {
+    let (api, mut client) = reset_with_stream(node, 5);
     let mut overrides = starting_at(LOCAL, &json!("first"));
     put_shovel(&api, &overrides);
     take_exactly(&mut client, "destination", 0..5);
@@ -86,24 +110,21 @@ fn only_another_source_or_a_deletion_forgets_the_offset() {
     take_exactly(&mut client, "destination", 0..6);
 }
 
-#[test]
-fn stream_that_is_declared_again_is_copied_from_its_start() {
-    for is_remote in [false, true] {
-        let (node, api, mut client) = start_with_stream(5);
-        let uri = if is_remote { remote_uri(node.amqp) } else { LOCAL.to_owned() };
-        let mut overrides = starting_at(&uri, &json!("first"));
-        overrides["src-predeclared"] = json!(true);
-        put_shovel(&api, &overrides);
-        await_offset(&api, 5);
-        take_exactly(&mut client, "destination", 0..5);
-        client.delete_queue(1, "source").unwrap();
-        declare_stream(&mut client);
-        // A remote stream is recognised only once it has reached the saved offset.
-        let numbers = if is_remote { 100..108 } else { 100..103 };
-        fill_source(node.amqp, numbers.clone());
-        take_exactly(&mut client, "destination", numbers);
-        node.await_log("the source stream was declared again");
-    }
+fn stream_that_is_declared_again_is_copied_from_its_start(node: &Node, is_remote: bool) {
+    let (api, mut client) = reset_with_stream(node, 5);
+    let uri = if is_remote { remote_uri(node.amqp) } else { LOCAL.to_owned() };
+    let mut overrides = starting_at(&uri, &json!("first"));
+    overrides["src-predeclared"] = json!(true);
+    put_shovel(&api, &overrides);
+    await_offset(&api, 5);
+    take_exactly(&mut client, "destination", 0..5);
+    client.delete_queue(1, "source").unwrap();
+    declare_stream(&mut client);
+    // A remote stream is recognised only once it has reached the saved offset.
+    let numbers = if is_remote { 100..108 } else { 100..103 };
+    fill_source(node.amqp, numbers.clone());
+    take_exactly(&mut client, "destination", numbers);
+    node.await_log("the source stream was declared again");
 }
 
 /// Stops the shovel by an edit that keeps its position, runs `action`, and restores `overrides`.
@@ -116,9 +137,8 @@ fn while_disconnected(api: &Api, overrides: &Value, action: impl FnOnce()) {
     put_shovel(api, overrides);
 }
 
-#[test]
-fn remote_stream_without_a_defined_offset_resumes() {
-    let (node, api, mut client) = start_with_stream(0);
+fn remote_stream_without_a_defined_offset_resumes(node: &Node) {
+    let (api, mut client) = reset_with_stream(node, 0);
     let overrides = json!({ "src-uri": remote_uri(node.amqp) });
     put_shovel(&api, &overrides);
     until_equal("the shovel subscribes", &1, || {
@@ -135,9 +155,8 @@ fn remote_stream_without_a_defined_offset_resumes() {
     take_exactly(&mut client, "destination", 0..10);
 }
 
-#[test]
-fn offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream() {
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream(node: &Node) {
+    let (api, mut client) = reset(node);
     let overrides = json!({ "src-uri": remote_uri(node.amqp), "reconnect-delay": 0.1 });
     let properties = Properties::with_headers(table! { "x-stream-offset" => 7_i64 });
     put_shovel(&api, &overrides);
@@ -149,25 +168,22 @@ fn offsets_from_an_earlier_hop_do_not_make_a_queue_a_stream() {
     assert_eq!(await_status(&api, is_idle)["skipped"], 0);
 }
 
-#[test]
-fn messages_that_retention_removes_first_are_reported() {
-    for is_remote in [false, true] {
-        let (node, api, mut client) = start_with_stream(5);
-        let policy = json!({ "pattern": "source", "definition": { "max-length-bytes": 200 } });
-        let uri = if is_remote { remote_uri(node.amqp) } else { LOCAL.to_owned() };
-        let overrides = starting_at(&uri, &json!("first"));
-        put_shovel(&api, &overrides);
-        await_offset(&api, 5);
-        assert_success(&api.put("policies/%2F/p", &policy));
-        while_disconnected(&api, &overrides, || fill_source(node.amqp, 5..100));
-        await_offset(&api, 100);
-        let skipped = 100 - ready(&mut client, "destination");
-        assert!(skipped > 0);
-        assert_eq!(await_status(&api, is_idle)["skipped"], skipped);
-        node.await_log("removed messages before the shovel read them");
-        let problems = api.get_json("problems?fresh=true").to_string();
-        assert!(problems.contains("shovel_skipped_messages"), "{problems}");
-    }
+fn messages_that_retention_removes_first_are_reported(node: &Node, is_remote: bool) {
+    let (api, mut client) = reset_with_stream(node, 5);
+    let policy = json!({ "pattern": "source", "definition": { "max-length-bytes": 200 } });
+    let uri = if is_remote { remote_uri(node.amqp) } else { LOCAL.to_owned() };
+    let overrides = starting_at(&uri, &json!("first"));
+    put_shovel(&api, &overrides);
+    await_offset(&api, 5);
+    assert_success(&api.put("policies/%2F/p", &policy));
+    while_disconnected(&api, &overrides, || fill_source(node.amqp, 5..100));
+    await_offset(&api, 100);
+    let skipped = 100 - ready(&mut client, "destination");
+    assert!(skipped > 0);
+    assert_eq!(await_status(&api, is_idle)["skipped"], skipped);
+    node.await_log("removed messages before the shovel read them");
+    let problems = api.get_json("problems?fresh=true").to_string();
+    assert!(problems.contains("shovel_skipped_messages"), "{problems}");
 }
 
 #[test]
@@ -199,9 +215,8 @@ fn restored_shovel_continues_at_its_position() {
     take_exactly(&mut channel(new.amqp).unwrap(), "destination", 0..25);
 }
 
-#[test]
-fn stream_shovel_needs_a_start_and_stops_after_a_count() {
-    let (_node, api, mut client) = start_with_stream(10);
+fn stream_shovel_needs_a_start_and_stops_after_a_count(node: &Node) {
+    let (api, mut client) = reset_with_stream(node, 10);
     put_shovel(&api, &json!({}));
     assert!(reason(&await_status(&api, is_terminated)).contains("set x-stream-offset"));
 
@@ -212,9 +227,8 @@ fn stream_shovel_needs_a_start_and_stops_after_a_count() {
     take_exactly(&mut client, "destination", 2..5);
 }
 
-#[test]
-fn messages_can_be_moved_into_a_stream_but_not_out_of_it() {
-    let (node, api, mut client) = start_with_stream(1);
+fn messages_can_be_moved_into_a_stream_but_not_out_of_it(node: &Node) {
+    let (api, mut client) = reset_with_stream(node, 1);
     let requests = [
         json!({ "source": "source", "destination": "destination" }),
         json!({ "source": "source", "replay": true }),

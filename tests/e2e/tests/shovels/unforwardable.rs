@@ -5,11 +5,25 @@ use e2e::proxy::Proxy;
 
 use super::*;
 
+fn reset_both(small: &Node, large: &Node) -> [(Api, Client); 2] {
+    // The shovel of either node can be connected to the other.
+    Api::new(large.http).delete(PARAMETER);
+    [small, large].map(reset)
+}
+
 #[test]
-fn unforwardable_messages_stay_in_the_source_and_the_others_pass() {
-    let (small, small_api, mut small_client) =
-        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
-    let (large, large_api, mut large_client) = start_node(NodeBuilder::new());
+fn messages_exceed_the_size_limit_of_the_destination() {
+    let small = NodeBuilder::new().set("limits.message_size", "1KiB").start();
+    let large = NodeBuilder::new().start();
+    single_active_consumer_resumes_with_a_new_tag(&small, &large);
+    unforwardable_messages_stay_in_the_source_and_the_others_pass(&small, &large);
+    shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch(
+        &small, &large,
+    );
+}
+
+fn unforwardable_messages_stay_in_the_source_and_the_others_pass(small: &Node, large: &Node) {
+    let [(small_api, mut small_client), (large_api, mut large_client)] = reset_both(small, large);
     let named = Properties { message_id: Some("odd".into()), ..Properties::persistent() };
     for (api, overrides, cause) in [
         (&small_api, json!({ "src-uri": remote_uri(large.amqp) }), "limits.message_size"),
@@ -84,17 +98,17 @@ fn pause_does_not_delete_an_auto_delete_source() {
     }
 }
 
-#[test]
-fn shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch() {
-    let (_small, api, mut receiver) =
-        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
-    let (node, _, mut client) = start_node(NodeBuilder::new());
+fn shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_prefetch(
+    small: &Node,
+    large: &Node,
+) {
+    let [(api, mut receiver), (_, mut client)] = reset_both(small, large);
     for range in [0..10, 10..20] {
         client.publish_to_queue(1, "source", vec![0; 2000]).unwrap();
         client.round_trip(1).unwrap();
-        fill_source(node.amqp, range);
+        fill_source(large.amqp, range);
     }
-    let mut overrides = json!({ "src-uri": remote_uri(node.amqp), "src-predeclared": true, "src-prefetch-count": 2 });
+    let mut overrides = json!({ "src-uri": remote_uri(large.amqp), "src-predeclared": true, "src-prefetch-count": 2 });
     put_shovel(&api, &overrides);
     await_status(&api, |status| status["is_halted"] == true && status["unforwardable_count"] == 2);
     take_exactly(&mut receiver, "destination", 0..10);
@@ -104,18 +118,15 @@ fn shovel_that_keeps_its_consumer_halts_when_unforwardable_messages_fill_its_pre
     take_exactly(&mut receiver, "destination", 10..20);
 }
 
-#[test]
-fn single_active_consumer_resumes_with_a_new_tag() {
-    let (small, _, mut receiver) =
-        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
-    let (node, api, mut client) = start_node(NodeBuilder::new());
+fn single_active_consumer_resumes_with_a_new_tag(small: &Node, large: &Node) {
+    let [(_, mut receiver), (api, mut client)] = reset_both(small, large);
     let arguments = table! { "x-queue-type" => "quorum", "x-single-active-consumer" => true };
     client.declare_queue(1, "ordered", DURABLE, &arguments).unwrap();
     client.publish_to_queue(1, "ordered", vec![0; 2000]).unwrap();
     until_equal("the large message is first", &1, || ready(&mut client, "ordered"));
-    publish(node.amqp, ("", "ordered"), &Properties::persistent(), 0..10);
+    publish(large.amqp, ("", "ordered"), &Properties::persistent(), 0..10);
     let overrides = json!({
-        "src-uri": remote_uri(node.amqp), "src-queue": "ordered", "src-prefetch-count": 1,
+        "src-uri": remote_uri(large.amqp), "src-queue": "ordered", "src-prefetch-count": 1,
         "src-predeclared": true, "dest-uri": remote_uri(small.amqp),
     });
     put_shovel(&api, &overrides);
