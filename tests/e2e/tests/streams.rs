@@ -31,11 +31,21 @@ fn stream_arguments(mut arguments: Table) -> Table {
 /// Starts the nodes, declares the stream on node 0 and waits until it is available through all.
 fn start(builder: ClusterBuilder, arguments: Table) -> Cluster {
     let cluster = builder.start();
+    declare(&cluster, arguments);
+    cluster
+}
+
+fn declare(cluster: &Cluster, arguments: Table) {
     cluster.channel(0).declare_queue(1, STREAM, DURABLE, &stream_arguments(arguments)).unwrap();
     for node in 0..cluster.nodes.len() {
         cluster.await_depth(node, STREAM, 0);
     }
-    cluster
+}
+
+/// Replaces the stream, if there is one, in a cluster that several cases share.
+fn recreate(cluster: &Cluster, arguments: Table) {
+    cluster.api(0).delete(STREAM_PATH);
+    declare(cluster, arguments);
 }
 
 fn start_single(arguments: Table) -> Cluster {
@@ -129,6 +139,14 @@ fn await_tracked(cluster: &Cluster, node: usize, offset: u64, lag: u64) {
     until_equal("the offset is stored", &expected, || {
         cluster.api(node).get(&format!("{STREAM_PATH}/offsets")).json()
     });
+}
+
+#[test]
+fn stream_is_used_through_nodes_without_a_member() {
+    let cluster = ClusterBuilder::new().start();
+    replication::node_without_a_member_replays_and_follows_the_stream(&cluster);
+    consuming::message_larger_than_the_consumer_credit_is_delivered(&cluster);
+    tracking::offsets_are_listed_set_and_deleted_through_any_node(&cluster);
 }
 
 #[test]

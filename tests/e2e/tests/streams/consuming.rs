@@ -4,15 +4,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use e2e::client::Client;
 use e2e::client::basic::EXCLUSIVE_CONSUMER;
-use e2e::cluster::ClusterBuilder;
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Value;
 use e2e::content::{Delivery, Properties};
 use e2e::table;
 use e2e::wait::until;
 
 use super::{
-    STREAM, assert_reads, body, offsets_of, publish, publish_all, retained, start, start_single,
-    starting_at, subscribe,
+    STREAM, assert_reads, body, offsets_of, publish, publish_all, recreate, retained, starting_at,
+    subscribe,
 };
 
 fn since_epoch() -> Duration {
@@ -32,11 +32,20 @@ fn assert_no_delivery(client: &mut Client) {
 }
 
 #[test]
-fn consumer_starts_at_a_named_or_numeric_offset() {
-    let cluster = start_single(table! {});
+fn consumers_select_their_messages() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    consumer_starts_at_a_named_or_numeric_offset(&cluster);
+    consumer_starts_at_a_timestamp_or_an_interval(&cluster);
+    delivery_keeps_the_properties_and_replaces_the_offset_header(&cluster);
+    filters_select_exactly_the_matching_messages(&cluster);
+    every_one_of_many_filtering_consumers_gets_its_message(&cluster);
+}
+
+fn consumer_starts_at_a_named_or_numeric_offset(cluster: &Cluster) {
+    recreate(cluster, table! {});
     let mut from_empty =
-        ["first", "last", "next"].map(|name| subscribe(&cluster, 0, 100, &starting_at(name)));
-    publish(&cluster, 0, 0..10);
+        ["first", "last", "next"].map(|name| subscribe(cluster, 0, 100, &starting_at(name)));
+    publish(cluster, 0, 0..10);
     let consumers = [
         (table! {}, 10),
         (starting_at("next"), 10),
@@ -48,50 +57,48 @@ fn consumer_starts_at_a_named_or_numeric_offset() {
         (starting_at(7_i64), 7),
         (starting_at(12), 12),
     ]
-    .map(|(arguments, first)| (subscribe(&cluster, 0, 100, &arguments), first));
-    publish(&cluster, 0, 10..15);
+    .map(|(arguments, first)| (subscribe(cluster, 0, 100, &arguments), first));
+    publish(cluster, 0, 10..15);
     for (mut client, first) in consumers {
         assert_reads(&mut client, first..15);
     }
     for client in &mut from_empty {
         assert_reads(client, 0..15);
     }
-    assert_eq!(retained(&cluster, 0), 15);
+    assert_eq!(retained(cluster, 0), 15);
 }
 
-#[test]
-fn consumer_starts_at_a_timestamp_or_an_interval() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..3);
+fn consumer_starts_at_a_timestamp_or_an_interval(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..3);
     // Arrival times have a resolution of one second.
     let boundary = since_epoch().as_secs() + 2;
     until("the boundary has passed", || {
         since_epoch() > Duration::from_millis(boundary * 1000 + 100)
     });
-    publish(&cluster, 0, 3..6);
+    publish(cluster, 0, 3..6);
     let consumers = [
         (starting_at(Value::Time(boundary - 3600)), 0),
         (starting_at(Value::Time(boundary)), 3),
         (starting_at(Value::Time(boundary + 3600)), 6),
         (starting_at("1h"), 0),
     ]
-    .map(|(arguments, first)| (subscribe(&cluster, 0, 100, &arguments), first));
-    publish(&cluster, 0, 6..7);
+    .map(|(arguments, first)| (subscribe(cluster, 0, 100, &arguments), first));
+    publish(cluster, 0, 6..7);
     for (mut client, first) in consumers {
         assert_reads(&mut client, first..7);
     }
     let mut next = 7;
     until("an interval excludes the oldest messages", || {
-        let mut client = subscribe(&cluster, 0, 1, &starting_at("1s"));
-        publish(&cluster, 0, next..next + 1);
+        let mut client = subscribe(cluster, 0, 1, &starting_at("1s"));
+        publish(cluster, 0, next..next + 1);
         next += 1;
         client.await_delivery(1).unwrap().offset() >= 3
     });
 }
 
-#[test]
-fn delivery_keeps_the_properties_and_replaces_the_offset_header() {
-    let cluster = start_single(table! {});
+fn delivery_keeps_the_properties_and_replaces_the_offset_header(cluster: &Cluster) {
+    recreate(cluster, table! {});
     let nested = table! { "list" => vec![1, 2] };
     let properties = Properties {
         headers: Some(table! { "x-stream-offset" => "forged", "nested" => nested.clone() }),
@@ -102,7 +109,7 @@ fn delivery_keeps_the_properties_and_replaces_the_offset_header() {
     };
     let messages = [(Properties::default(), body(0)), (properties.clone(), body(1))];
     publish_all(&mut cluster.channel(0), messages);
-    let mut client = subscribe(&cluster, 0, 10, &starting_at("first"));
+    let mut client = subscribe(cluster, 0, 10, &starting_at("first"));
     assert_reads(&mut client, [0]);
     let mut delivery = client.await_delivery(1).unwrap();
     assert_eq!((delivery.offset(), &*delivery.exchange, &*delivery.routing_key), (1, "", STREAM));
@@ -111,9 +118,8 @@ fn delivery_keeps_the_properties_and_replaces_the_offset_header() {
     assert_eq!(delivery.properties, Properties { headers: None, ..properties });
 }
 
-#[test]
-fn filters_select_exactly_the_matching_messages() {
-    let cluster = start_single(table! {});
+fn filters_select_exactly_the_matching_messages(cluster: &Cluster) {
+    recreate(cluster, table! {});
     // Offsets 0, 4, 8 and so on have no filter value.
     let messages = (0..400_u64).map(|offset| {
         let value = [None, Some("red"), Some("green"), Some("reddish")][offset as usize % 4];
@@ -129,15 +135,14 @@ fn filters_select_exactly_the_matching_messages() {
     ] {
         arguments.insert("x-stream-offset", "first");
         // Skipped messages must not use up the prefetch capacity.
-        let mut client = subscribe(&cluster, 0, 3, &arguments);
+        let mut client = subscribe(cluster, 0, 3, &arguments);
         assert_reads(&mut client, (0..400_u64).filter(|offset| remainders.contains(&(offset % 4))));
     }
 }
 
 /// The filtering takes many time slices.
-#[test]
-fn every_one_of_many_filtering_consumers_gets_its_message() {
-    let cluster = start_single(table! {});
+fn every_one_of_many_filtering_consumers_gets_its_message(cluster: &Cluster) {
+    recreate(cluster, table! {});
     let mut client = cluster.channel(0);
     client.qos(1, 1, false).unwrap();
     for tag in (0..200).map(|index| index.to_string()) {
@@ -153,9 +158,16 @@ fn every_one_of_many_filtering_consumers_gets_its_message() {
 }
 
 #[test]
-fn every_settlement_returns_prefetch_capacity_without_a_redelivery() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..10);
+fn prefetch_limits_deliveries() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    every_settlement_returns_prefetch_capacity_without_a_redelivery(&cluster);
+    two_consumers_on_one_channel_hold_the_same_messages(&cluster);
+    global_prefetch_is_shared_by_the_consumers_of_a_channel(&cluster);
+}
+
+fn every_settlement_returns_prefetch_capacity_without_a_redelivery(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..10);
     for global in [false, true] {
         let mut client = cluster.channel(0);
         client.qos(1, 3, global).unwrap();
@@ -171,10 +183,9 @@ fn every_settlement_returns_prefetch_capacity_without_a_redelivery() {
     }
 }
 
-#[test]
-fn two_consumers_on_one_channel_hold_the_same_messages() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..4);
+fn two_consumers_on_one_channel_hold_the_same_messages(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..4);
     let mut client = cluster.channel(0);
     client.qos(1, 2, false).unwrap();
     for tag in ["a", "b"] {
@@ -196,10 +207,9 @@ fn two_consumers_on_one_channel_hold_the_same_messages() {
     }
 }
 
-#[test]
-fn global_prefetch_is_shared_by_the_consumers_of_a_channel() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..10);
+fn global_prefetch_is_shared_by_the_consumers_of_a_channel(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..10);
     let mut client = cluster.channel(0);
     client.qos(1, 3, true).unwrap();
     for tag in ["a", "b"] {
@@ -217,9 +227,8 @@ fn global_prefetch_is_shared_by_the_consumers_of_a_channel() {
     }
 }
 
-#[test]
-fn message_larger_than_the_consumer_credit_is_delivered() {
-    let cluster = start(ClusterBuilder::new(), table! { "x-initial-cluster-size" => 1 });
+pub(super) fn message_larger_than_the_consumer_credit_is_delivered(cluster: &Cluster) {
+    recreate(cluster, table! { "x-initial-cluster-size" => 1 });
     let bodies = [body(0), "a".repeat(6 << 20), "b".repeat(3 << 20), body(3)];
     publish_all(
         &mut cluster.channel(0),
@@ -227,7 +236,7 @@ fn message_larger_than_the_consumer_credit_is_delivered() {
     );
     // Node 1 has no member.
     for node in 0..2 {
-        let mut client = subscribe(&cluster, node, 10, &starting_at("first"));
+        let mut client = subscribe(cluster, node, 10, &starting_at("first"));
         let deliveries = client.await_deliveries(1, 4).unwrap();
         assert_eq!(offsets_of(&deliveries), [0, 1, 2, 3]);
         assert!(deliveries.iter().map(Delivery::text).eq(bodies.iter().cloned()), "node {node}");

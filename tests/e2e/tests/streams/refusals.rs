@@ -5,11 +5,12 @@ use std::fmt::Debug;
 use e2e::client::basic::NO_ACK;
 use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE};
 use e2e::client::{ClientError, ClientResult};
+use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::codec::Table;
 use e2e::table;
 use serde_json::json;
 
-use super::{STREAM, STREAM_PATH, publish, retained, start_single, starting_at, stream_arguments};
+use super::{STREAM, STREAM_PATH, publish, recreate, retained, starting_at, stream_arguments};
 
 /// Asserts that the channel was closed with 406 and a text that contains `reason`.
 #[track_caller]
@@ -30,8 +31,15 @@ fn assert_not_implemented<T: Debug>(result: ClientResult<T>, reason: &str) {
 }
 
 #[test]
-fn invalid_declarations_are_refused() {
-    let cluster = start_single(table! { "x-max-age" => "1h" });
+fn unsupported_requests_are_refused() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    invalid_declarations_are_refused(&cluster);
+    invalid_consumers_are_refused(&cluster);
+    destructive_reads_are_refused(&cluster);
+}
+
+fn invalid_declarations_are_refused(cluster: &Cluster) {
+    recreate(cluster, table! { "x-max-age" => "1h" });
     let declare = |name: &str, flags, arguments| {
         cluster.channel(0).declare_queue(1, name, flags, &stream_arguments(arguments))
     };
@@ -73,9 +81,8 @@ fn invalid_declarations_are_refused() {
     declare("other", DURABLE, accepted).unwrap();
 }
 
-#[test]
-fn invalid_consumers_are_refused() {
-    let cluster = start_single(table! {});
+fn invalid_consumers_are_refused(cluster: &Cluster) {
+    recreate(cluster, table! {});
     assert_refused(cluster.channel(0).consume(1, STREAM, "c"), "prefetch count is not set");
     let consume = |flags: u8, arguments: Table| {
         let mut client = cluster.channel(0);
@@ -91,18 +98,17 @@ fn invalid_consumers_are_refused() {
     }
 }
 
-#[test]
-fn destructive_reads_are_refused() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..3);
+fn destructive_reads_are_refused(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..3);
     assert_not_implemented(cluster.channel(0).get(1, STREAM, false), "basic.get not supported");
     assert_not_implemented(cluster.channel(0).purge(1, STREAM), "queue.purge not supported");
     let api = cluster.api(0);
     let get = json!({ "count": 1, "ackmode": "ack_requeue_false", "encoding": "auto" });
     assert_eq!(api.post(&format!("{STREAM_PATH}/get"), &get).status, 400);
     assert_eq!(api.delete(&format!("{STREAM_PATH}/contents")).status, 400);
-    cluster.channel(0).declare_queue(1, "other", DURABLE, &table! {}).unwrap();
-    let response = api.post("moves/%2F", &json!({ "source": STREAM, "destination": "other" }));
+    cluster.channel(0).declare_queue(1, "target", DURABLE, &table! {}).unwrap();
+    let response = api.post("moves/%2F", &json!({ "source": STREAM, "destination": "target" }));
     assert_eq!(response.status, 400, "{}", response.text());
-    assert_eq!(retained(&cluster, 0), 3);
+    assert_eq!(retained(cluster, 0), 3);
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{
     STREAM, assert_reads, assert_replays, await_tracked, await_trimmed, body, offsets_of, publish,
-    publish_all, retained, set_offset, set_policy, start, starting_at, subscribe,
+    publish_all, recreate, retained, set_offset, set_policy, start, starting_at, subscribe,
 };
 use crate::identity::run_leveret;
 use crate::journal_loss::await_three_voters;
@@ -44,18 +44,17 @@ fn change_member(cluster: &Cluster, command: &str, node: usize) {
     .unwrap();
 }
 
-#[test]
-fn node_without_a_member_replays_and_follows_the_stream() {
-    let cluster = start(ClusterBuilder::new(), table! { "x-initial-cluster-size" => 1 });
+pub(super) fn node_without_a_member_replays_and_follows_the_stream(cluster: &Cluster) {
+    recreate(cluster, table! { "x-initial-cluster-size" => 1 });
     until("n0 is the only member", || {
         cluster.queue_info(2, STREAM)["members"] == json!(["leveret@n0"])
     });
-    publish(&cluster, 1, 0..2000);
-    let mut replaying = subscribe(&cluster, 2, 500, &starting_at("first"));
-    let mut following = subscribe(&cluster, 1, 10, &table! {});
+    publish(cluster, 1, 0..2000);
+    let mut replaying = subscribe(cluster, 2, 500, &starting_at("first"));
+    let mut following = subscribe(cluster, 1, 10, &table! {});
     assert_reads(&mut replaying, 0..2000);
     for offset in 2000..2003 {
-        publish(&cluster, 0, offset..offset + 1);
+        publish(cluster, 0, offset..offset + 1);
         assert_reads(&mut replaying, [offset]);
         assert_reads(&mut following, [offset]);
     }

@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::refusals::assert_refused;
 use super::{
-    STREAM, STREAM_PATH, assert_reads, assert_replays, await_tracked, publish, set_offset, start,
-    start_single, starting_at, subscribe,
+    STREAM, STREAM_PATH, assert_reads, assert_replays, await_tracked, publish, recreate,
+    set_offset, start_single, starting_at, subscribe,
 };
 
 /// Subscribes with tracking. `default_offset` applies if no offset is stored.
@@ -20,25 +20,31 @@ fn resume(cluster: &Cluster, node: usize, default_offset: &str) -> Client {
 }
 
 #[test]
-fn consumer_resumes_at_its_lowest_unacknowledged_offset() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..10);
-    let mut client = resume(&cluster, 0, "first");
+fn settlements_advance_the_tracked_offset() {
+    let cluster = ClusterBuilder::new().size(1).start();
+    consumer_resumes_at_its_lowest_unacknowledged_offset(&cluster);
+    requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged(&cluster);
+}
+
+fn consumer_resumes_at_its_lowest_unacknowledged_offset(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..10);
+    let mut client = resume(cluster, 0, "first");
     let held = client.await_deliveries(1, 10).unwrap();
     client.ack(1, held[2].tag, true).unwrap();
     client.ack(1, held[5].tag, false).unwrap();
     client.close().unwrap();
-    await_tracked(&cluster, 0, 3, 7);
+    await_tracked(cluster, 0, 3, 7);
     // A consumer with the same tag but without tracking neither uses nor changes the offset.
-    assert_replays(&cluster, 0, 0..10);
+    assert_replays(cluster, 0, 0..10);
 
-    let mut client = resume(&cluster, 0, "last");
+    let mut client = resume(cluster, 0, "last");
     assert_reads(&mut client, 3..10);
-    await_tracked(&cluster, 0, 10, 0);
-    publish(&cluster, 0, 10..12);
+    await_tracked(cluster, 0, 10, 0);
+    publish(cluster, 0, 10..12);
     assert_reads(&mut client, [10]);
     client.cancel(1, "reader").unwrap();
-    await_tracked(&cluster, 0, 11, 1);
+    await_tracked(cluster, 0, 11, 1);
 }
 
 #[test]
@@ -60,31 +66,29 @@ fn only_known_tags_are_tracked_during_an_alarm() {
     await_tracked(&cluster, 0, 2, 0);
 }
 
-#[test]
-fn requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged() {
-    let cluster = start_single(table! {});
-    publish(&cluster, 0, 0..5);
-    let mut client = resume(&cluster, 0, "first");
+fn requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged(cluster: &Cluster) {
+    recreate(cluster, table! {});
+    publish(cluster, 0, 0..5);
+    let mut client = resume(cluster, 0, "first");
     let held = client.await_deliveries(1, 5).unwrap();
     client.nack(1, held[0].tag, false, true).unwrap();
     client.ack(1, held[1].tag, false).unwrap();
     client.reject(1, held[2].tag, false).unwrap();
     client.nack(1, held[4].tag, true, true).unwrap();
     client.close().unwrap();
-    await_tracked(&cluster, 0, 3, 2);
-    let mut client = resume(&cluster, 0, "first");
+    await_tracked(cluster, 0, 3, 2);
+    let mut client = resume(cluster, 0, "first");
     assert_reads(&mut client, 3..5);
-    await_tracked(&cluster, 0, 5, 0);
+    await_tracked(cluster, 0, 5, 0);
 }
 
-#[test]
-fn offsets_are_listed_set_and_deleted_through_any_node() {
-    let cluster = start(ClusterBuilder::new(), table! { "x-initial-cluster-size" => 1 });
+pub(super) fn offsets_are_listed_set_and_deleted_through_any_node(cluster: &Cluster) {
+    recreate(cluster, table! { "x-initial-cluster-size" => 1 });
     let (api, offsets) = (cluster.api(2), format!("{STREAM_PATH}/offsets"));
-    publish(&cluster, 0, 0..10);
+    publish(cluster, 0, 0..10);
     assert_eq!(api.get_json(&offsets), json!([]));
     for (name, offset) in [("reader", 8), ("audit", 1), ("reader", 6)] {
-        set_offset(&cluster, 1, name, offset);
+        set_offset(cluster, 1, name, offset);
     }
     let expected = json!([
         { "name": "audit", "offset": 1, "lag": 9 },
@@ -95,15 +99,15 @@ fn offsets_are_listed_set_and_deleted_through_any_node() {
         assert_eq!(api.delete(&format!("{offsets}/audit")).status, status);
     }
 
-    let mut client = resume(&cluster, 1, "first");
+    let mut client = resume(cluster, 1, "first");
     assert_reads(&mut client, 6..10);
-    await_tracked(&cluster, 2, 10, 0);
+    await_tracked(cluster, 2, 10, 0);
     // A running consumer does not recreate a deleted offset.
     assert_eq!(api.delete(&format!("{offsets}/reader")).status, 204);
-    publish(&cluster, 0, 10..11);
+    publish(cluster, 0, 10..11);
     assert_reads(&mut client, [10]);
     client.close().unwrap();
-    assert_reads(&mut resume(&cluster, 1, "first"), 0..11);
+    assert_reads(&mut resume(cluster, 1, "first"), 0..11);
 
     cluster.channel(2).declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
     assert_eq!(api.get("queues/%2F/quorum/offsets").status, 400);
