@@ -110,13 +110,18 @@ pub(crate) fn metric(cluster: &Cluster, node: usize, family: &str, label: &str) 
 }
 
 #[test]
-fn messages_are_counted_once_for_every_queue_type() {
+fn traffic_is_reported() {
     let cluster = ClusterBuilder::new().start();
+    messages_are_counted_once_for_every_queue_type(&cluster);
+    priorities_and_bytes_are_reported_through_other_nodes(&cluster);
+}
+
+fn messages_are_counted_once_for_every_queue_type(cluster: &Cluster) {
     let created = || {
-        (0..3).map(|node| metric(&cluster, node, "rabbitmq_queues_created_total", "")).sum::<u64>()
+        (0..3).map(|node| metric(cluster, node, "rabbitmq_queues_created_total", "")).sum::<u64>()
     };
     let created_before = created();
-    declare_queues(&cluster);
+    declare_queues(cluster);
     assert_eq!(created() - created_before, 4);
 
     let mut client = cluster.channel(1);
@@ -140,7 +145,7 @@ fn messages_are_counted_once_for_every_queue_type() {
         let acks = "rabbitmq_global_messages_acknowledged_total";
         let series = [(acks, "classic"), (acks, "quorum"), ("rabbitmq_global_consumers", "")];
         until_equal("global metrics", &if node == 1 { [15, 5, 4] } else { [0; 3] }, || {
-            series.map(|(family, label)| metric(&cluster, node, family, label))
+            series.map(|(family, label)| metric(cluster, node, family, label))
         });
     }
 
@@ -148,14 +153,14 @@ fn messages_are_counted_once_for_every_queue_type() {
     let routed = "rabbitmq_queue_exchange_messages_published_total";
     for queue in QUEUES {
         let labels = format!("vhost=\"/\",exchange=\"\",queue=\"{queue}\"");
-        assert_eq!([0, 1, 2].map(|node| metric(&cluster, node, routed, &labels)), [0, 9, 0]);
+        assert_eq!([0, 1, 2].map(|node| metric(cluster, node, routed, &labels)), [0, 9, 0]);
     }
     let outcomes = ["published", "confirmed", "unroutable_returned", "unroutable_dropped"];
     let family = |outcome| format!("rabbitmq_exchange_messages_{outcome}_total");
-    assert_eq!(outcomes.map(|outcome| metric(&cluster, 1, &family(outcome), "")), [38, 38, 1, 1]);
+    assert_eq!(outcomes.map(|outcome| metric(cluster, 1, &family(outcome), "")), [38, 38, 1, 1]);
     // Node 1 hosts `local` and follows `quorum`.
     let roles = ["classic_queue\",membership=\"leader", "quorum_queue\",membership=\"follower"];
-    assert_eq!(roles.map(|role| metric(&cluster, 1, "rabbitmq_queue_info", role)), [1, 1]);
+    assert_eq!(roles.map(|role| metric(cluster, 1, "rabbitmq_queue_info", role)), [1, 1]);
 
     let moved =
         cluster.api(0).put("queues/quorum/%2F/quorum/leader", &json!({ "node": "leveret@n2" }));
@@ -168,9 +173,7 @@ fn messages_are_counted_once_for_every_queue_type() {
     assert_eq!(listed["items"][0]["leader"], "leveret@n2");
 }
 
-#[test]
-fn priorities_and_bytes_are_reported_through_other_nodes() {
-    let cluster = ClusterBuilder::new().start();
+fn priorities_and_bytes_are_reported_through_other_nodes(cluster: &Cluster) {
     let mut client = cluster.channel(0);
     client.declare_queue(1, "q", DURABLE, &e2e::cluster::quorum_arguments()).unwrap();
     for priority in [None, Some(9), Some(9)] {
@@ -233,9 +236,14 @@ fn message_ages_survive_failover_and_restart() {
 }
 
 #[test]
-fn unavailable_queues_and_nodes_do_not_report_zeros() {
+fn journal_writes_and_outages_are_reported() {
     let mut cluster = ClusterBuilder::new().start();
     declare_queues(&cluster);
+    io_of_named_journals_is_counted_on_both_nodes(&cluster);
+    unavailable_queues_and_nodes_do_not_report_zeros(&mut cluster);
+}
+
+fn unavailable_queues_and_nodes_do_not_report_zeros(cluster: &mut Cluster) {
     for queue in QUEUES {
         publish(&mut cluster.channel(1), queue, 5, 2);
     }
@@ -255,7 +263,7 @@ fn unavailable_queues_and_nodes_do_not_report_zeros() {
     let expected = json!({ "running": false, "disk_free": null });
     await_fields("a stopped node", &expected, || cluster.api(2).get_json("nodes/leveret@n0"));
     until_equal("unreachable peers", &2, || {
-        metric(&cluster, 2, "rabbitmq_unreachable_cluster_peers_count", "")
+        metric(cluster, 2, "rabbitmq_unreachable_cluster_peers_count", "")
     });
 }
 
@@ -297,13 +305,11 @@ fn node_resources_are_those_of_the_process() {
     assert!(node["config_files"][0].is_string());
 }
 
-#[test]
-fn io_of_named_journals_is_counted_on_both_nodes() {
-    let cluster = pair::start_pair(ClusterBuilder::new());
-    let written = |node| metric(&cluster, node, "rabbitmq_io_write_bytes_total", "");
+fn io_of_named_journals_is_counted_on_both_nodes(cluster: &Cluster) {
+    let written = |node| metric(cluster, node, "rabbitmq_io_write_bytes_total", "");
     let before = [0, 1].map(written);
     let mut client = cluster.channel(0);
-    client.publish_to_queue(1, "q", vec![0; 4 << 20]).unwrap();
+    client.publish_to_queue(1, "paired", vec![0; 4 << 20]).unwrap();
     client.round_trip(1).unwrap();
     until("both copies are counted", || (0..2).all(|node| written(node) - before[node] >= 4 << 20));
 }
