@@ -24,12 +24,21 @@ fn put(api: &Api, path: &str, body: &Value) {
 
 /// Creates or updates the user `app`, who may read the queues that match `read`.
 fn grant(api: &Api, read: &str) {
-    put(api, "users/app", &json!({"password": "s3cret", "tags": "administrator"}));
-    put(api, "permissions/%2F/app", &json!({"configure": ".*", "write": ".*", "read": read}));
+    grant_to(api, "app", read);
+}
+
+fn grant_to(api: &Api, user: &str, read: &str) {
+    put(api, &format!("users/{user}"), &json!({"password": "s3cret", "tags": "administrator"}));
+    let permissions = json!({"configure": ".*", "write": ".*", "read": read});
+    put(api, &format!("permissions/%2F/{user}"), &permissions);
 }
 
 fn connect_as_app(address: SocketAddr) -> ClientResult<Client> {
-    let mut client = ConnectOptions::new(address).login("app", "s3cret").connect()?;
+    connect_as(address, "app")
+}
+
+fn connect_as(address: SocketAddr, user: &str) -> ClientResult<Client> {
+    let mut client = ConnectOptions::new(address).login(user, "s3cret").connect()?;
     client.open_channel(1)?;
     Ok(client)
 }
@@ -40,8 +49,15 @@ fn reply_code<T: Debug>(outcome: ClientResult<T>) -> u16 {
 }
 
 #[test]
-fn login_session_works_on_every_node_until_the_password_changes() {
-    let cluster = cluster::ClusterBuilder::new().start();
+fn access_rules_apply_across_the_cluster() {
+    let mut cluster = cluster::ClusterBuilder::new().start();
+    login_session_works_on_every_node_until_the_password_changes(&cluster);
+    direct_replies_do_not_cross_vhosts(&cluster);
+    revoked_read_permission_cancels_consumers_of_every_queue_type(&cluster);
+    connection_and_channel_limits_count_across_the_cluster(&mut cluster);
+}
+
+fn login_session_works_on_every_node_until_the_password_changes(cluster: &cluster::Cluster) {
     grant(&cluster.api(0), ".*");
     let headers = [("content-type", "application/x-www-form-urlencoded")];
     let form = Some("username=app&password=s3cret");
@@ -87,9 +103,7 @@ fn cleared_permissions_apply_to_open_channels_and_transactions() {
     assert_eq!(client.inspect_queue(5, "q").unwrap().messages, 1);
 }
 
-#[test]
-fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
-    let cluster = cluster::ClusterBuilder::new().start();
+fn revoked_read_permission_cancels_consumers_of_every_queue_type(cluster: &cluster::Cluster) {
     let api = cluster.api(0);
     grant(&api, ".*");
     put(
@@ -183,101 +197,82 @@ fn a_request_that_waits_for_its_queue_postpones_no_revocation() {
     cluster.await_depth(near, "far", 4);
 }
 
-/// A cluster in which the requests of `app` wait for queues on a paused node. Each would remove
-/// the only message of its queue.
-struct WaitingRequests {
-    cluster: cluster::Cluster,
+/// Prepares requests that would each remove the only message of a queue on `far`. Returns each with
+/// its queue and a connection of `user` to `near`.
+fn prepare_requests(
+    cluster: &cluster::Cluster,
     near: usize,
     far: usize,
-    /// Each client with its queue.
-    clients: Vec<(String, Client)>,
-}
-
-impl WaitingRequests {
-    fn start() -> Self {
-        let builder = cluster::ClusterBuilder::new().set("cluster.silence_timeout", "60s");
-        let mut cluster = builder.start();
-        let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
-        let far = (near + 1) % 3;
-        grant(&cluster.api(near), ".*");
-        let quorum = table! {
-            "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1, "x-delivery-limit" => 0,
-        };
-        let (mut owner, mut requests) = (cluster.channel(far), Vec::new());
-        for (kind, arguments) in [("classic", table! {}), ("quorum", quorum)] {
-            for method in ["purge", "delete", "get", "consume"] {
-                let queue = format!("{kind}.{method}");
-                owner.declare_queue(1, &queue, DURABLE, &arguments).unwrap();
-                owner.publish_to_queue(1, &queue, "secret").unwrap();
-                owner.flush().unwrap();
-                cluster.await_depth(near, &queue, 1);
-                let request = |class, id| Writer::method(class, id).u16(0).short_str(&queue);
-                let request = match method {
-                    "purge" => request(50, 30).u8(0),
-                    "delete" => request(50, 40).u8(0),
-                    "get" => request(60, 70).u8(1),
-                    _ => request(60, 20).short_str("tag").u8(NO_ACK).u32(0),
-                };
-                requests.push((queue, connect_as_app(cluster.amqp(near)).unwrap(), request));
-            }
+    user: &str,
+) -> Vec<(String, Client, Writer)> {
+    grant_to(&cluster.api(near), user, ".*");
+    let quorum = table! {
+        "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1, "x-delivery-limit" => 0,
+    };
+    let (mut owner, mut requests) = (cluster.channel(far), Vec::new());
+    for (kind, arguments) in [("classic", table! {}), ("quorum", quorum)] {
+        for method in ["purge", "delete", "get", "consume"] {
+            let queue = format!("{user}.{kind}.{method}");
+            owner.declare_queue(1, &queue, DURABLE, &arguments).unwrap();
+            owner.publish_to_queue(1, &queue, "secret").unwrap();
+            owner.flush().unwrap();
+            cluster.await_depth(near, &queue, 1);
+            let request = |class, id| Writer::method(class, id).u16(0).short_str(&queue);
+            let request = match method {
+                "purge" => request(50, 30).u8(0),
+                "delete" => request(50, 40).u8(0),
+                "get" => request(60, 70).u8(1),
+                _ => request(60, 20).short_str("tag").u8(NO_ACK).u32(0),
+            };
+            requests.push((queue, connect_as(cluster.amqp(near), user).unwrap(), request));
         }
-        owner.declare_queue(1, "committed", DURABLE, &table! {}).unwrap();
-        cluster.pause(far);
-        let send = |(queue, mut client, request): (_, Client, _)| {
-            client.send(1, &request).unwrap();
-            client.flush().unwrap();
-            (queue, client)
-        };
-        Self { clients: requests.into_iter().map(send).collect(), cluster, near, far }
     }
+    requests
 }
 
 #[test]
-fn a_revocation_applies_to_requests_that_wait_for_their_queue() {
-    let WaitingRequests { mut cluster, near, far, clients } = WaitingRequests::start();
-    // This change waits for the paused node's lease, so the requests precede the revocation.
-    put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    assert_eq!(cluster.api(near).delete("permissions/%2F/app").status, 204);
-    cluster.resume(far);
-    for (queue, mut client) in clients {
-        assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
-        cluster.await_depth(near, &queue, 1);
-    }
-}
+fn a_revocation_a_forced_close_and_a_disconnect_abandon_requests_that_wait_for_their_queue() {
+    let mut cluster = cluster::ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
+    let near = until_some("the metadata group has a leader", || cluster.metadata_leader());
+    let (far, api) = ((near + 1) % 3, cluster.api(near));
+    let [mut revoked, mut deleted, mut disconnected] = ["revoked", "deleted", "disconnected"]
+        .map(|user| prepare_requests(&cluster, near, far, user));
+    cluster.channel(far).declare_queue(1, "committed", DURABLE, &table! {}).unwrap();
 
-#[test]
-fn a_forced_close_abandons_requests_that_wait_for_their_queue() {
-    let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
-    let mut committer = connect_as_app(cluster.amqp(near)).unwrap();
+    cluster.pause(far);
+    let mut committer = connect_as(cluster.amqp(near), "deleted").unwrap();
     committer.tx_select(1).unwrap();
     committer.publish_to_queue(1, "committed", "body").unwrap();
-    committer.send(1, &Writer::method(90, 20)).unwrap();
-    committer.flush().unwrap();
-    // This change waits for the paused node's lease, so the requests precede the deletion.
-    put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    assert_eq!(cluster.api(near).delete("users/app").status, 204);
-    clients.push(("committed".into(), committer));
-    for (queue, client) in &mut clients {
-        assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
+    deleted.push(("committed".into(), committer, Writer::method(90, 20)));
+    for (_, client, request) in revoked.iter_mut().chain(&mut deleted).chain(&mut disconnected) {
+        client.send(1, request).unwrap();
+        client.flush().unwrap();
     }
-    let queues: Vec<_> = clients.into_iter().map(|(queue, _)| queue).collect();
-    cluster.resume(far);
-    for queue in queues {
-        cluster.await_depth(near, &queue, 1);
-    }
-}
-
-#[test]
-fn a_disconnect_abandons_requests_that_wait_for_their_queue() {
-    let WaitingRequests { mut cluster, near, far, mut clients } = WaitingRequests::start();
-    for (_, client) in &mut clients {
+    for (_, client, _) in &mut disconnected {
         client.shut_down_writes().unwrap();
     }
-    // This change waits for the paused node's lease, which makes the requests slow.
-    put(&cluster.api(near), "vhosts/barrier", &json!({}));
-    cluster.resume(far);
-    for (queue, mut client) in clients {
+    // This change waits for the paused node's lease, so the requests are slow and precede the
+    // changes that follow.
+    put(&api, "vhosts/barrier", &json!({}));
+    assert_eq!(api.delete("permissions/%2F/revoked").status, 204);
+    assert_eq!(api.delete("users/deleted").status, 204);
+    let mut queues = Vec::new();
+    for (queue, client, _) in &mut deleted {
         assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
+        queues.push(queue.clone());
+    }
+    drop(deleted);
+
+    cluster.resume(far);
+    for (queue, mut client, _) in revoked {
+        assert_eq!(client.await_failure(1).reply().map(|it| it.0), Some(403), "{queue}");
+        queues.push(queue);
+    }
+    for (queue, mut client, _) in disconnected {
+        assert_eq!(client.await_close().reply().map(|it| it.0), Some(320), "{queue}");
+        queues.push(queue);
+    }
+    for queue in queues {
         cluster.await_depth(near, &queue, 1);
     }
 }
@@ -297,16 +292,7 @@ fn a_completed_revocation_applies_behind_a_broken_link() {
 }
 
 #[test]
-fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
-    check_consumers_do_not_resume(false);
-}
-
-#[test]
-fn consumers_of_a_reconnecting_node_do_not_resume_as_a_recreated_user() {
-    check_consumers_do_not_resume(true);
-}
-
-fn check_consumers_do_not_resume(recreate_user: bool) {
+fn consumers_of_a_reconnecting_node_resume_neither_after_a_revocation_nor_as_a_recreated_user() {
     let mut cluster = cluster::ClusterBuilder::new().start();
     let api = cluster.api(0);
     grant(&api, ".*");
@@ -321,13 +307,19 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
         ("stream", table! { "x-queue-type" => "stream" }),
     ];
     let mut publisher = cluster.channel(0);
-    let mut consumer = connect_as_app(cluster.amqp(2)).unwrap();
-    consumer.qos(1, 10, false).unwrap();
+    grant_to(&api, "recreated", ".*");
+    let [mut revoked, mut recreated] = ["app", "recreated"].map(|user| {
+        let mut consumer = connect_as(cluster.amqp(2), user).unwrap();
+        consumer.qos(1, 10, false).unwrap();
+        consumer
+    });
     for (name, arguments) in &queues {
         publisher.declare_queue(1, name, DURABLE, arguments).unwrap();
         cluster.await_depth(2, name, 0);
         let flags = if *name == "stream" { 0 } else { NO_ACK };
-        consumer.consume_with(1, name, name, flags, &table! {}).unwrap();
+        for consumer in [&mut revoked, &mut recreated] {
+            consumer.consume_with(1, name, name, flags, &table! {}).unwrap();
+        }
     }
 
     cluster.pause(2);
@@ -337,24 +329,21 @@ fn check_consumers_do_not_resume(recreate_user: bool) {
     until("the permission is cleared", || {
         matches!(api.delete("permissions/%2F/app").status, 204 | 404)
     });
-    if recreate_user {
-        assert_eq!(api.delete("users/app").status, 204);
-        grant(&api, ".*");
-    }
+    assert_eq!(api.delete("users/recreated").status, 204);
+    grant_to(&api, "recreated", ".*");
     for (name, _) in &queues {
         publisher.publish_to_queue(1, name, "secret").unwrap();
         publisher.inspect_queue(1, name).unwrap();
     }
     cluster.resume(2);
 
-    if recreate_user {
-        assert_eq!(consumer.await_close().reply().unwrap().0, 320);
-    } else {
-        for _ in &queues {
-            consumer.await_cancel(1).unwrap();
-        }
+    assert_eq!(recreated.await_close().reply().unwrap().0, 320);
+    for _ in &queues {
+        revoked.await_cancel(1).unwrap();
     }
-    assert_eq!(consumer.take_delivery(1).map(|delivery| delivery.routing_key), None);
+    for consumer in [&mut revoked, &mut recreated] {
+        assert_eq!(consumer.take_delivery(1).map(|delivery| delivery.routing_key), None);
+    }
     for (name, _) in &queues {
         cluster.await_depth(0, name, 1);
     }
@@ -386,10 +375,9 @@ fn a_cluster_without_vhosts_does_not_recreate_the_default_user() {
     check_first_boot_is_not_repeated(&mut cluster::ClusterBuilder::new().start().nodes);
 }
 
-#[test]
-fn connection_and_channel_limits_count_across_the_cluster() {
-    let mut cluster = cluster::ClusterBuilder::new().start();
+fn connection_and_channel_limits_count_across_the_cluster(cluster: &mut cluster::Cluster) {
     let api = cluster.api(0);
+    until("earlier connections have closed", || api.get_json("connections") == json!([]));
     grant(&api, ".*");
     let limits = [
         "user-limits/app/max-connections",
@@ -413,9 +401,7 @@ fn connection_and_channel_limits_count_across_the_cluster() {
     until_some("the slot of the dead node is free", || connect_as_app(cluster.amqp(0)).ok());
 }
 
-#[test]
-fn direct_replies_do_not_cross_vhosts() {
-    let cluster = cluster::ClusterBuilder::new().start();
+fn direct_replies_do_not_cross_vhosts(cluster: &cluster::Cluster) {
     put(&cluster.api(0), "vhosts/other", &json!({}));
     let mut requester = cluster.channel(0);
     requester.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
