@@ -58,76 +58,77 @@ fn await_end(cluster: &Cluster, node: usize, path: &str, state: &str) -> Value {
 }
 
 #[test]
-fn concurrent_moves_between_all_queue_types_duplicate_nothing() {
+fn messages_move_between_nodes() {
     let cluster = ClusterBuilder::new().start();
+    selected_and_cancelled_moves_leave_other_messages_untouched(&cluster);
+    concurrent_moves_between_all_queue_types_duplicate_nothing(&cluster);
+    message_of_the_maximum_size_is_browsed_and_moved(&cluster);
+}
+
+fn concurrent_moves_between_all_queue_types_duplicate_nothing(cluster: &Cluster) {
+    let listed = || cluster.api(1).get_json("moves").as_array().unwrap().len();
+    let earlier = listed();
     let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
     assert_eq!(response.status, 201, "{}", response.text());
-    pair::await_in_sync(&cluster, 0);
-    declare(&cluster, 0, "classic", &table! {});
-    declare(&cluster, 0, "paired", &table! { "x-journal" => "j" });
+    pair::await_in_sync(cluster, 0);
+    declare(cluster, 0, "classic", &table! {});
+    declare(cluster, 0, "paired", &table! { "x-journal" => "j" });
     let single = table! { "x-queue-type" => "quorum", "x-single-active-consumer" => true };
-    declare(&cluster, 1, "quorum", &single);
+    declare(cluster, 1, "quorum", &single);
     let count = 2 * BATCH + 1;
-    fill(&cluster, "", "classic", count);
+    fill(cluster, "", "classic", count);
     for (source, destination) in
         [("classic", "paired"), ("paired", "quorum"), ("quorum", "classic")]
     {
         let request = json!({ "source": source, "destination": destination });
-        let paths = [0, 2].map(|node| start(&cluster, node, &request));
-        let moved = paths.map(|path| await_end(&cluster, 1, &path, "completed")["moved"].as_u64());
+        let paths = [0, 2].map(|node| start(cluster, node, &request));
+        let moved = paths.map(|path| await_end(cluster, 1, &path, "completed")["moved"].as_u64());
         assert_eq!(moved.into_iter().sum::<Option<u64>>(), Some(count as u64), "from {source}");
         assert_eq!(ready(&mut cluster.channel(1), source), 0);
     }
     let mut arrived = numbers(&cluster.channel(0).consume_ready(1, "classic").unwrap());
     arrived.sort_unstable();
     assert_eq!(arrived, (0..count).collect::<Vec<_>>());
-    assert_eq!(cluster.api(1).get_json("moves").as_array().unwrap().len(), 6);
+    assert_eq!(listed(), earlier + 6);
 }
 
-#[test]
-fn message_of_the_maximum_size_is_browsed_and_moved() {
-    let cluster = ClusterBuilder::new().start();
-    declare(&cluster, 0, "classic", &table! {});
-    declare(&cluster, 1, "quorum", &quorum_arguments());
+fn message_of_the_maximum_size_is_browsed_and_moved(cluster: &Cluster) {
+    declare(cluster, 0, "large-classic", &table! {});
+    declare(cluster, 1, "large-quorum", &quorum_arguments());
     let body = "0123456789abcdef".repeat(1 << 20);
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
-    client.publish(1, "", "classic", &Properties::persistent(), &body).unwrap();
+    client.publish(1, "", "large-classic", &Properties::persistent(), &body).unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
     // Node 2 serves neither queue, so every page and every copy crosses a link.
-    for (source, destination) in [("classic", "quorum"), ("quorum", "classic")] {
+    for (source, destination) in
+        [("large-classic", "large-quorum"), ("large-quorum", "large-classic")]
+    {
         let page = cluster.api(2).get_json(&format!("queues/%2F/{source}/messages?truncate=16"));
         assert_eq!(page["items"][0]["payload"], "0123456789abcdef", "in {source}");
         assert_eq!(page["items"][0]["payload_bytes"], body.len(), "in {source}");
-        let path = start(&cluster, 2, &json!({ "source": source, "destination": destination }));
-        assert_eq!(await_end(&cluster, 2, &path, "completed")["moved"], 1);
+        let path = start(cluster, 2, &json!({ "source": source, "destination": destination }));
+        assert_eq!(await_end(cluster, 2, &path, "completed")["moved"], 1);
         assert_eq!(ready(&mut client, source), 0);
     }
-    let is_intact = client.await_get(1, "classic").body == body.as_bytes();
+    let is_intact = client.await_get(1, "large-classic").body == body.as_bytes();
     assert!(is_intact, "the moves changed the body");
 }
 
-#[test]
-fn selected_and_cancelled_moves_leave_other_messages_untouched() {
-    let cluster = ClusterBuilder::new().start();
-    declare(&cluster, 0, "source", &table! {});
-    declare(
-        &cluster,
-        1,
-        "small",
-        &table! { "x-max-length" => 2, "x-overflow" => "reject-publish" },
-    );
-    fill(&cluster, "", "source", 5);
+fn selected_and_cancelled_moves_leave_other_messages_untouched(cluster: &Cluster) {
+    declare(cluster, 0, "source", &table! {});
+    declare(cluster, 1, "small", &table! { "x-max-length" => 2, "x-overflow" => "reject-publish" });
+    fill(cluster, "", "source", 5);
     // A new classic queue numbers its messages from 1.
     let output = leveretctl(&cluster.api(2), &["move_messages", "source", "small", "--ids", "4,9"]);
     assert!(output.stdout.ends_with("moved\t1\nskipped\t1\nnot_found\t1\n"), "{output:?}");
 
-    let path = start(&cluster, 2, &json!({ "source": "source", "destination": "small" }));
+    let path = start(cluster, 2, &json!({ "source": "source", "destination": "small" }));
     until_equal("the move waits", &json!("target queue 'small' is full"), || {
         cluster.api(0).get_json(&path)["waiting"].clone()
     });
     assert_eq!(cluster.api(1).delete(&path).status, 200);
-    assert_eq!(await_end(&cluster, 0, &path, "cancelled")["moved"], 1);
+    assert_eq!(await_end(cluster, 0, &path, "cancelled")["moved"], 1);
     cluster.await_depth(0, "source", 3);
     let mut client = cluster.channel(0);
     let remaining = client.drain_queue(1, "source").unwrap();
