@@ -290,13 +290,21 @@ impl Drop for Provider {
 }
 
 #[test]
-fn only_valid_tokens_are_accepted() {
+fn oauth2_tokens_grant_access() {
     let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
+    only_valid_tokens_are_accepted(&broker, &mut provider);
+    login_is_refused_if_browsers_would_drop_the_cookie(&broker, &mut provider);
+    new_token_applies_to_consumers_and_publishers(&broker, &mut provider);
+    connection_closes_when_its_token_expires_unless_renewed(&broker, &mut provider);
+    rotated_key_replaces_the_old_key(&broker, &mut provider);
+}
+
+fn only_valid_tokens_are_accepted(broker: &Broker, provider: &mut Provider) {
     let whoami = |token: &str| {
-        get_with(&broker, "/api/whoami", ("authorization", format!("Bearer {token}").as_str()))
+        get_with(broker, "/api/whoami", ("authorization", format!("Bearer {token}").as_str()))
     };
     let valid = provider.token(&json!({"sub": "guest"}));
-    connect(&broker, "", &valid).unwrap();
+    connect(broker, "", &valid).unwrap();
     assert_eq!(whoami(&valid).json()["tags"], json!(["management"]));
 
     let payload = valid.split('.').nth(1).unwrap();
@@ -306,20 +314,18 @@ fn only_valid_tokens_are_accepted() {
         provider.token(&json!({"iss": "https://other.example"})),
         format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#)),
     ] {
-        assert_eq!(error_code(connect(&broker, "", &invalid)), Some(403));
+        assert_eq!(error_code(connect(broker, "", &invalid)), Some(403));
         assert_eq!(whoami(&invalid).status, 401);
     }
     let elsewhere = provider.token(&json!({"sub": "guest", "scope": "mq.read:other/*"}));
-    assert_eq!(error_code(connect(&broker, "guest", &elsewhere)), Some(530));
+    assert_eq!(error_code(connect(broker, "guest", &elsewhere)), Some(530));
 
     let settings = broker.api.anonymous().get("auth");
     let issuer = settings.json()["oauth_provider_url"].as_str().unwrap().to_owned();
     assert!(settings.header("content-security-policy").unwrap().ends_with(&issuer));
 }
 
-#[test]
-fn login_is_refused_if_browsers_would_drop_the_cookie() {
-    let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
+fn login_is_refused_if_browsers_would_drop_the_cookie(broker: &Broker, provider: &mut Provider) {
     let mut log_in = |claims: Value| {
         let form = format!("username=app&password={}", provider.token(&claims));
         let api = broker.api.anonymous();
@@ -332,23 +338,22 @@ fn login_is_refused_if_browsers_would_drop_the_cookie() {
     assert!(refused.header("set-cookie").is_none());
 }
 
-#[test]
-fn rotated_key_replaces_the_old_key() {
-    let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
+fn rotated_key_replaces_the_old_key(broker: &Broker, provider: &mut Provider) {
     let old = provider.token(&json!({}));
-    connect(&broker, "", &old).unwrap();
+    connect(broker, "", &old).unwrap();
     provider.call("rotate");
     let new = provider.token(&json!({}));
-    wait::until("the new key is fetched", || connect(&broker, "", &new).is_ok());
-    assert_eq!(error_code(connect(&broker, "", &old)), Some(403));
+    wait::until("the new key is fetched", || connect(broker, "", &new).is_ok());
+    assert_eq!(error_code(connect(broker, "", &old)), Some(403));
 }
 
-#[test]
-fn connection_closes_when_its_token_expires_unless_renewed() {
-    let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
+fn connection_closes_when_its_token_expires_unless_renewed(
+    broker: &Broker,
+    provider: &mut Provider,
+) {
     let short = provider.token(&json!({"expiresIn": 4}));
-    let mut renewed = connect(&broker, "", &short).unwrap();
-    let mut expiring = connect(&broker, "", &short).unwrap();
+    let mut renewed = connect(broker, "", &short).unwrap();
+    let mut expiring = connect(broker, "", &short).unwrap();
     renewed.update_secret(&provider.token(&json!({})), "renewal").unwrap();
     assert_eq!(
         expiring.await_close().reply(),
@@ -360,10 +365,8 @@ fn connection_closes_when_its_token_expires_unless_renewed() {
     assert_eq!(error_code(renewed.update_secret(&other_user, "renewal")), Some(530));
 }
 
-#[test]
-fn new_token_applies_to_consumers_and_publishers() {
-    let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
-    let mut client = connect(&broker, "", &provider.token(&json!({}))).unwrap();
+fn new_token_applies_to_consumers_and_publishers(broker: &Broker, provider: &mut Provider) {
+    let mut client = connect(broker, "", &provider.token(&json!({}))).unwrap();
     for queue in ["consumed", "published"] {
         client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
