@@ -38,13 +38,15 @@ fn bind_queue(client: &mut Client, queue: &str, arguments: &Table) {
     client.bind(1, queue, "later", "key", &table! {}).unwrap();
 }
 
-/// Starts a node with the exchange `later` and the queue `target`.
-fn start_node(arguments: Table) -> (Node, Api, Client) {
-    let node = NodeBuilder::new().start();
+/// Declares the exchange `later` and the queue `target`, replacing those of an earlier case.
+fn reset(node: &Node, arguments: Table) -> (Api, Client) {
     let (api, mut client) = (Api::new(node.http), channel(node.amqp).unwrap());
+    for path in [EXCHANGE_PATH, "queues/%2F/target"] {
+        api.delete(path);
+    }
     declare_direct(&mut client, arguments);
     bind_queue(&mut client, "target", &table! {});
-    (node, api, client)
+    (api, client)
 }
 
 /// Starts three nodes. `n0` leads the delay queue and `n2` hosts `target`. The client uses `n2`.
@@ -92,8 +94,17 @@ fn delay_header(message: &Delivery) -> Option<i64> {
 }
 
 #[test]
-fn declaration_requires_a_valid_inner_type() {
+fn messages_are_routed_when_due() {
     let node = NodeBuilder::new().start();
+    declaration_requires_a_valid_inner_type(&node);
+    messages_arrive_in_due_order_with_a_negated_header(&node);
+    mandatory_returns_only_messages_without_a_delay(&node);
+    expiration_starts_when_the_message_is_due(&node);
+    unroutable_due_message_goes_to_the_alternate_exchange(&node);
+    exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed(&node);
+}
+
+fn declaration_requires_a_valid_inner_type(node: &Node) {
     let unknown = "'x-delayed-type' must be an existing exchange type";
     for (arguments, reason) in [
         (table! {}, unknown),
@@ -110,9 +121,8 @@ fn declaration_requires_a_valid_inner_type() {
     assert_eq!(Api::new(node.http).get_json("queues"), json!([]));
 }
 
-#[test]
-fn messages_arrive_in_due_order_with_a_negated_header() {
-    let (_node, _, mut client) = start_node(table! {});
+fn messages_arrive_in_due_order_with_a_negated_header(node: &Node) {
+    let (_, mut client) = reset(node, table! {});
     client.consume_with(1, "target", "", NO_ACK, &table! {}).unwrap();
     let sent = Instant::now();
     for header in [Value::from("1200"), Value::F64(600.0), Value::I32(0)] {
@@ -134,9 +144,8 @@ fn messages_arrive_in_due_order_with_a_negated_header() {
     }
 }
 
-#[test]
-fn mandatory_returns_only_messages_without_a_delay() {
-    let (_node, api, mut client) = start_node(table! {});
+fn mandatory_returns_only_messages_without_a_delay(node: &Node) {
+    let (api, mut client) = reset(node, table! {});
     for (milliseconds, body) in [(HOUR, "pending"), (1, "dropped"), (0, "returned")] {
         let properties = delay(milliseconds);
         client.publish_with(1, "later", "other", MANDATORY, &properties, body.as_bytes()).unwrap();
@@ -148,9 +157,8 @@ fn mandatory_returns_only_messages_without_a_delay() {
     assert!(!client.pending_methods(1).contains(&(60, 50)));
 }
 
-#[test]
-fn expiration_starts_when_the_message_is_due() {
-    let (_node, _, mut client) = start_node(table! {});
+fn expiration_starts_when_the_message_is_due(node: &Node) {
+    let (_, mut client) = reset(node, table! {});
     bind_queue(&mut client, "expiring", &table! { "x-dead-letter-exchange" => "amq.fanout" });
     client.declare_queue(1, "dead", DURABLE, &table! {}).unwrap();
     client.bind(1, "dead", "amq.fanout", "", &table! {}).unwrap();
@@ -162,18 +170,16 @@ fn expiration_starts_when_the_message_is_due() {
     assert_eq!(dead.properties.header("x-first-death-queue"), Some(&"expiring".into()));
 }
 
-#[test]
-fn unroutable_due_message_goes_to_the_alternate_exchange() {
-    let (_node, _, mut client) = start_node(table! { "alternate-exchange" => "amq.fanout" });
+fn unroutable_due_message_goes_to_the_alternate_exchange(node: &Node) {
+    let (_, mut client) = reset(node, table! { "alternate-exchange" => "amq.fanout" });
     client.bind(1, "target", "amq.fanout", "", &table! {}).unwrap();
     client.publish(1, "later", "other", &delay(50), "").unwrap();
     let message = client.await_get(1, "target");
     assert_eq!((&*message.routing_key, delay_header(&message)), ("other", Some(-50)));
 }
 
-#[test]
-fn exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed() {
-    let (_node, _, mut client) = start_node(table! {});
+fn exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed(node: &Node) {
+    let (_, mut client) = reset(node, table! {});
     client.bind_exchange(1, "later", "amq.fanout", "", &table! {}).unwrap();
     let arguments = table! { "alternate-exchange" => "later" };
     client.declare_exchange(1, "unbound", "direct", DURABLE, &arguments).unwrap();
@@ -189,8 +195,16 @@ fn exchange_bindings_alternate_exchanges_and_dead_letters_are_delayed() {
 }
 
 #[test]
-fn pending_messages_are_replaced_and_cancelled_by_id() {
-    let (_node, api, mut client) = start_node(table! {});
+fn delay_queue_holds_pending_messages() {
+    let node = NodeBuilder::new().start();
+    pending_messages_are_replaced_and_cancelled_by_id(&node);
+    delay_queue_refuses_clients_and_is_not_exported(&node);
+    full_target_is_retried_without_affecting_other_targets(&node);
+    publishes_beyond_the_length_limit_are_nacked(&node);
+}
+
+fn pending_messages_are_replaced_and_cancelled_by_id(node: &Node) {
+    let (api, mut client) = reset(node, table! {});
     for id in [Value::from("a"), Value::from(7)] {
         publish(&mut client, &persistent(table! { "x-delay" => HOUR, "x-delay-id" => id }), "old");
     }
@@ -206,12 +220,20 @@ fn pending_messages_are_replaced_and_cancelled_by_id() {
 }
 
 #[test]
-fn pending_messages_are_listed_cancelled_and_purged_through_a_follower() {
-    let (cluster, mut client) = start_cluster();
+fn pending_messages_are_replicated() {
+    let (mut cluster, mut client) = start_cluster();
+    pending_messages_are_listed_cancelled_and_purged_through_a_follower(&cluster, &mut client);
+    pending_messages_fire_after_a_failover_and_a_cluster_restart(&mut cluster, &mut client);
+}
+
+fn pending_messages_are_listed_cancelled_and_purged_through_a_follower(
+    cluster: &Cluster,
+    client: &mut Client,
+) {
     for hours in [3, 1, 2] {
         let headers = table! { "x-delay" => hours * HOUR, "x-delay-id" => format!("id-{hours}") };
         let properties = Properties { message_id: Some(hours.to_string()), ..persistent(headers) };
-        publish(&mut client, &properties, "body");
+        publish(client, &properties, "body");
     }
     let api = cluster.api(1);
     await_counts(&api, 3, 0);
@@ -247,9 +269,8 @@ fn pending_messages_are_listed_cancelled_and_purged_through_a_follower() {
     assert_eq!(api.get("exchanges/%2F/amq.direct/delayed").status, 400);
 }
 
-#[test]
-fn delay_queue_refuses_clients_and_is_not_exported() {
-    let (node, api, mut client) = start_node(table! {});
+fn delay_queue_refuses_clients_and_is_not_exported(node: &Node) {
+    let (api, mut client) = reset(node, table! {});
     publish(&mut client, &delay(HOUR), "pending");
     let connect = || channel(node.amqp).unwrap();
     let text = format!(
@@ -288,9 +309,8 @@ fn delay_queue_refuses_clients_and_is_not_exported() {
     assert_eq!(delay_header(&client.await_get(1, "target")), Some(-1));
 }
 
-#[test]
-fn full_target_is_retried_without_affecting_other_targets() {
-    let (_node, api, mut client) = start_node(table! {});
+fn full_target_is_retried_without_affecting_other_targets(node: &Node) {
+    let (api, mut client) = reset(node, table! {});
     let arguments = table! { "x-max-length" => 1, "x-overflow" => "reject-publish" };
     bind_queue(&mut client, "full", &arguments);
     client.publish_to_queue(1, "full", "filler").unwrap();
@@ -309,9 +329,8 @@ fn full_target_is_retried_without_affecting_other_targets() {
     }
 }
 
-#[test]
-fn publishes_beyond_the_length_limit_are_nacked() {
-    let (_node, api, mut client) = start_node(table! { "x-max-length" => 2 });
+fn publishes_beyond_the_length_limit_are_nacked(node: &Node) {
+    let (api, mut client) = reset(node, table! { "x-max-length" => 2 });
     let acks = [(); 4].map(|()| {
         client.publish(1, "later", "key", &delay(HOUR), "").unwrap();
         is_acked(&mut client)
@@ -323,15 +342,16 @@ fn publishes_beyond_the_length_limit_are_nacked() {
 }
 
 /// Uses only `target` after each fault, so that no request can wake the delay queue.
-#[test]
-fn pending_messages_fire_after_a_failover_and_a_cluster_restart() {
-    let (mut cluster, mut client) = start_cluster();
-    publish(&mut client, &delay(1000), "failover");
+fn pending_messages_fire_after_a_failover_and_a_cluster_restart(
+    cluster: &mut Cluster,
+    client: &mut Client,
+) {
+    publish(client, &delay(1000), "failover");
     cluster.kill(0);
     assert_eq!(client.await_get(1, "target").text(), "failover");
 
     let sent = Instant::now();
-    publish(&mut client, &delay(2000), "restart");
+    publish(client, &delay(2000), "restart");
     cluster.kill(1);
     cluster.kill(2);
     for node in 0..3 {
@@ -347,7 +367,8 @@ fn pending_messages_fire_after_a_failover_and_a_cluster_restart() {
 
 #[test]
 fn backup_keeps_pending_messages() {
-    let (source, api, mut client) = start_node(table! {});
+    let source = NodeBuilder::new().start();
+    let (api, mut client) = reset(&source, table! {});
     publish(&mut client, &persistent(table! { "x-delay" => HOUR, "x-delay-id" => "a" }), "late");
     publish(&mut client, &delay(2000), "soon");
     let original = api.get_json(PENDING_PATH)["items"].as_array().unwrap().last().unwrap().clone();
