@@ -22,8 +22,8 @@ pub fn start_single(builder: ClusterBuilder) -> Cluster {
 /// Creates journal `j` on node 0, with a backup on node 1 if that node runs, and starts the load.
 ///
 /// Each queue type gets a consumed queue, and a queue that starts with `backlog` messages and is
-/// consumed only by [`Workload::finish`].
-pub fn start_load(cluster: &Cluster, backlog: usize) -> Vec<Workload> {
+/// consumed only by [`Workload::finish`]. `rate` is in messages per second for each queue.
+pub fn start_load(cluster: &Cluster, backlog: usize, rate: u32) -> Vec<Workload> {
     let (journal, state) = if cluster.nodes[1].is_running() {
         (json!({ "node": "n0", "backup": "n1" }), "active_replicated")
     } else {
@@ -40,7 +40,7 @@ pub fn start_load(cluster: &Cluster, backlog: usize) -> Vec<Workload> {
         for queue in queues {
             cluster.channel(0).declare_queue(1, queue, DURABLE, &arguments).expect("declare");
             let mut spec = WorkloadSpec::new(queue, &addresses, &addresses);
-            spec.rate = 50;
+            spec.rate = rate;
             spec.size = 2000;
             if queue.ends_with("backlog") {
                 spec.consumer.clear();

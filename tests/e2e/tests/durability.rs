@@ -258,7 +258,8 @@ fn consumer_churn_uses_no_disk_space() {
 #[test]
 fn disk_space_of_expired_messages_is_reclaimed() {
     let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
-    let total = scaled_count(5000, 1_000_000);
+    // In both cases, far more is written than the bound below.
+    let (total, size) = (scaled_count(2000, 1_000_000), scaled_count(20_000, 500));
     let mut client = broker.channel();
     let arguments = table! {
         "x-message-ttl" => 100,
@@ -274,7 +275,7 @@ fn disk_space_of_expired_messages_is_reclaimed() {
         scope.spawn(|| {
             let mut confirms = e2e::client::confirms::Confirms::default();
             for n in 1..=total {
-                client.publish_to_queue(1, "q", vec![b'x'; 500]).unwrap();
+                client.publish_to_queue(1, "q", vec![b'x'; size]).unwrap();
                 if n % 1000 == 0 {
                     client.await_confirms(1, &mut confirms, n).unwrap();
                 }

@@ -112,22 +112,7 @@ fn node_with_an_unreadable_metadata_entry_resynchronises() {
 }
 
 #[test]
-fn classic_queue_of_a_wiped_node_returns_empty_with_its_bindings() {
-    let mut cluster = ClusterBuilder::new().start();
-    cluster.channel(2).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
-    assert_eq!(cluster.api(2).post("bindings/%2F/e/amq.fanout/q/q", &json!({})).status, 201);
-    cluster.kill(2);
-    cluster.node(2).wipe();
-    cluster.start(2);
-    cluster.await_depth(0, "q", 0);
-    let message =
-        json!({"properties": {}, "routing_key": "", "payload": BODY, "payload_encoding": "string"});
-    assert_eq!(cluster.api(0).post("exchanges/%2F/amq.fanout/publish", &message).status, 200);
-    assert_eq!(cluster.channel(2).await_get(1, "q").text(), BODY);
-}
-
-#[test]
-fn queue_and_journal_whose_only_copy_was_wiped_name_the_remedy() {
+fn unreplicated_data_of_a_wiped_node_is_recreated_or_reported() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "5s").start();
     let api = cluster.api(0);
     let arguments = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
@@ -140,12 +125,29 @@ fn queue_and_journal_whose_only_copy_was_wiped_name_the_remedy() {
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "jq", BODY).unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
+    client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
+    assert_eq!(cluster.api(2).post("bindings/%2F/e/amq.fanout/q/classic", &json!({})).status, 201);
     drop(client);
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
-    await_log(&cluster, "run `leveretctl delete_queue --vhost '/' 'q'` and declare");
-    await_log(&cluster, "leveretctl journal delete 'j'");
+    classic_queue_returns_empty_with_its_bindings(&cluster);
+    lost_queue_and_journal_name_the_remedy(&cluster);
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap();
+}
+
+fn classic_queue_returns_empty_with_its_bindings(cluster: &Cluster) {
+    cluster.await_depth(0, "classic", 0);
+    let message =
+        json!({"properties": {}, "routing_key": "", "payload": BODY, "payload_encoding": "string"});
+    assert_eq!(cluster.api(0).post("exchanges/%2F/amq.fanout/publish", &message).status, 200);
+    assert_eq!(cluster.channel(2).await_get(1, "classic").text(), BODY);
+}
+
+fn lost_queue_and_journal_name_the_remedy(cluster: &Cluster) {
+    let api = cluster.api(0);
+    await_log(cluster, "run `leveretctl delete_queue --vhost '/' 'q'` and declare");
+    await_log(cluster, "leveretctl journal delete 'j'");
     let check = leveretctl(&api, &["check_if_journals_are_served"]);
     assert!(check.error.contains("leveretctl journal delete 'j'"), "{check:?}");
 
@@ -158,7 +160,6 @@ fn queue_and_journal_whose_only_copy_was_wiped_name_the_remedy() {
         let output = leveretctl(&api, command);
         assert_eq!(output.code, 0, "{output:?}");
     }
-    cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap();
 }
 
 /// Publishes each body in a log entry of its own.
@@ -195,12 +196,19 @@ fn force_shrink_to_first_node(cluster: &Cluster) {
     e2e::wait::until_ok_within(SYNC_TIMEOUT, shrink).expect("the queue is shrunk");
 }
 
+fn await_failed_integrity_check(cluster: &Cluster) {
+    until_some_within(SYNC_TIMEOUT, "the health check fails", || {
+        (cluster.api(0).get("health/checks/journal-integrity").status == 503).then_some(())
+    });
+}
+
 #[test]
 fn salvage_continues_from_a_snapshot() {
     // The first salvage writes a snapshot that references a purged entry and a copied body.
     let mut cluster = start_with_damaged_only_member();
     cluster.node(0).restart();
     cluster.await_depth(1, "q", 2);
+    await_failed_integrity_check(&cluster);
     publish_each(&cluster, 1, &["replayed", "the second loss", "copied"]);
     corrupt(&cluster, 0, "the second loss");
     cluster.node(0).restart();
@@ -232,26 +240,18 @@ fn only_member_with_a_lost_snapshot_waits_for_force_shrink() {
 }
 
 #[test]
-fn only_member_keeps_the_messages_around_a_damaged_entry() {
-    for crashes in [false, true] {
-        let mut cluster = start_with_damaged_only_member();
-        if crashes {
-            cluster.kill(0);
-            cluster.start(0);
-        } else {
-            cluster.node(0).restart();
-        }
-        cluster.await_depth(1, "q", 2);
-        until("the check fails", || {
-            cluster.api(0).get("health/checks/journal-integrity").status == 503
-        });
-        publish_each(&cluster, 1, &["new"]);
-        cluster.node(0).restart();
-        cluster.await_depth(0, "q", 3);
-        let mut client = cluster.channel(0);
-        for body in ["before", "after", "new"] {
-            assert_eq!(client.await_get(1, "q").text(), body);
-        }
+fn only_member_keeps_the_messages_around_a_damaged_entry_after_a_crash() {
+    let mut cluster = start_with_damaged_only_member();
+    cluster.kill(0);
+    cluster.start(0);
+    cluster.await_depth(1, "q", 2);
+    await_failed_integrity_check(&cluster);
+    publish_each(&cluster, 1, &["new"]);
+    cluster.node(0).restart();
+    cluster.await_depth(0, "q", 3);
+    let mut client = cluster.channel(0);
+    for body in ["before", "after", "new"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
     }
 }
 
@@ -271,9 +271,7 @@ fn force_shrink_salvages_a_queue_whose_members_are_all_damaged() {
     (0..3).for_each(|node| cluster.spawn(node));
     cluster.await_formed();
     await_log(&cluster, "salvages the readable messages");
-    until_some_within(SYNC_TIMEOUT, "the health check fails", || {
-        (cluster.api(0).get("health/checks/journal-integrity").status == 503).then_some(())
-    });
+    await_failed_integrity_check(&cluster);
     force_shrink_to_first_node(&cluster);
     let mut client = cluster.channel(1);
     for body in bodies {

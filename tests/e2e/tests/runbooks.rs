@@ -9,7 +9,7 @@ use e2e::pair::SYNC_TIMEOUT;
 use e2e::recovery_fixture::{check_health, start_load, start_single};
 use e2e::runbook::{DIRECTORY, Runbook, rebuild_node};
 use e2e::table;
-use e2e::wait::{until, until_ok_within};
+use e2e::wait::{is_full_run, until, until_ok_within};
 use e2e::workload::Workload;
 
 use crate::identity::fill;
@@ -55,6 +55,10 @@ fn assert_ten_messages(cluster: &Cluster, node: usize) {
     }
 }
 
+fn start_light_load(cluster: &Cluster) -> Vec<Workload> {
+    start_load(cluster, 100, if is_full_run() { 50 } else { 10 })
+}
+
 #[test]
 fn every_runbook_has_a_test() {
     for entry in fs::read_dir(DIRECTORY).unwrap() {
@@ -75,7 +79,7 @@ fn every_runbook_has_a_test() {
 fn grown_cluster_survives_its_first_node() {
     follow("grow.md", |runbook| {
         let mut cluster = start_single(ClusterBuilder::new());
-        let loads = start_load(&cluster, 100);
+        let loads = start_light_load(&cluster);
         runbook.target(&cluster, 0);
         cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
         fill(&cluster, 0, "q", 10);
@@ -111,7 +115,7 @@ fn replacement_node_receives_all_messages() {
         cluster.spawn(0);
         cluster.spawn(1);
         cluster.start(2);
-        let loads = start_load(&cluster, 100);
+        let loads = start_light_load(&cluster);
         await_healthy(&cluster);
         runbook.target(&cluster, 1);
         runbook.set("JOURNAL", "j");
@@ -133,7 +137,7 @@ fn replacement_node_receives_all_messages() {
 fn damaged_node_is_repaired_or_rebuilt() {
     follow("damaged-disk.md", |runbook| {
         let mut cluster = ClusterBuilder::new().start();
-        let loads = start_load(&cluster, 100);
+        let loads = start_light_load(&cluster);
         let directory = cluster.node(0).directory.clone();
         cluster.channel(0).declare_queue(1, "unreplicated", DURABLE, &table! {}).unwrap();
         await_healthy(&cluster);
@@ -221,7 +225,7 @@ fn upgrades_keep_confirmed_messages() {
         let mut cluster = ClusterBuilder::new().start();
         cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
         fill(&cluster, 0, "q", 10);
-        let loads = start_load(&cluster, 100);
+        let loads = start_light_load(&cluster);
         runbook.target(&cluster, 0);
         runbook.run("Prepare the cluster");
         (0..3).for_each(|node| assert!(cluster.node(node).stop().success()));

@@ -36,7 +36,7 @@ pub(crate) fn measure(rounds: usize, seed: u64) -> Measurement {
         .set("journal.scrub_rate", "256MiB")
         .set("quorum_queue.continuous_membership_reconciliation.trigger_interval", "200ms")
         .start();
-    let loads = start_load(&cluster, 5000);
+    let loads = start_load(&cluster, 5000, 50);
     await_healed(&mut cluster, 0).expect("healthy cluster before the first round");
     let mut rng = Rng::new(seed);
     let mut details = Vec::new();

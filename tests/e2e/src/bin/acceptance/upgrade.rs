@@ -33,7 +33,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     assert_binaries(&cluster, 0, &old, &new);
     let overview = cluster.api(0).get_json("overview");
     let old_version = overview["product_version"].as_str().expect("version");
-    let loads = start_load(&cluster, backlog);
+    let loads = start_load(&cluster, backlog, 50);
     let mut names = exercise(&cluster, &loads, 0);
 
     let upgrade = if old_version == "0.3.0" { restart_all } else { restart_in_turn };
