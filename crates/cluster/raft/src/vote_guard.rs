@@ -32,7 +32,7 @@ pub(crate) struct LeaderContact {
     pub(crate) source: ContactSource,
 }
 
-/// What a contact rests on, which decides what ends it.
+/// The evidence for a contact with the leader. It determines which events end the contact.
 ///
 /// Probes and appends travel separately and can overtake each other. A probe or probe reply may
 /// therefore be older than an append session that is already open.

@@ -80,7 +80,7 @@ impl std::fmt::Debug for ScanCallback {
     }
 }
 
-/// What a queue has registered with the shard.
+/// The flush and the timer that a queue has requested from its shard.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     /// Whether the queue is flushed at the end of the batch.
@@ -88,7 +88,7 @@ pub(super) struct Schedule {
     deadline: Option<Timestamp>,
 }
 
-/// What remains of a queue that is no longer live.
+/// The state of a queue whose deletion is in progress.
 #[derive(Debug)]
 enum DeletedQueue {
     /// Still in the metadata, and forwarding dead letters.

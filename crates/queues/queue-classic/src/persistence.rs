@@ -67,7 +67,7 @@ enum KeyspaceState {
     Written,
 }
 
-/// What earlier boots may have done with the recovered messages.
+/// The highest sequence numbers that earlier boots assigned and may have delivered.
 #[derive(Debug, Clone, Copy)]
 struct PreviousBoot {
     last_seq: Seq,

@@ -152,7 +152,7 @@ impl LeaderState {
     }
 }
 
-/// What the Raft host has reported about a replica's group.
+/// The state of a replica's group, as last reported by the Raft host.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
     /// `None` until the group has started on this node.

@@ -1,4 +1,4 @@
-//! What a connection holds in queues and on the node for its consumers and fetched messages.
+//! A connection's consumers and fetched messages, and the resources reserved for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -130,7 +130,7 @@ impl ClientEndpoint {
     }
 }
 
-/// Whom a gateway serves.
+/// The kind of client that a gateway serves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// A client with a socket.

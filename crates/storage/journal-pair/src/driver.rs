@@ -162,7 +162,7 @@ pub enum Input {
 /// A task that opens the local copy; see [`Driver::spawn_open`].
 type OpenTask<T> = JoinHandle<Result<T, OpenFailure>>;
 
-/// What the local copy is open for. The module documentation describes the transitions.
+/// The mode in which the local copy is open. The module documentation describes the transitions.
 enum Role {
     Closed,
     Loading(OpenTask<ActiveJournal>),
@@ -428,8 +428,8 @@ impl Driver {
     /// Starts a new generation, and runs `open` on a blocking thread once the copy is closed.
     /// [`Input::Opened`] follows.
     ///
-    /// Whoever ends the role before then must await the returned task in [`Self::spawn_close`], and
-    /// close what it has opened. The open cannot be cancelled, and the task has taken over
+    /// If the role ends before then, [`Self::spawn_close`] must await the returned task and close
+    /// its result. The open cannot be cancelled, and the task has taken over
     /// `close_task`, so the next open would otherwise overlap with both.
     fn spawn_open<T: Send + 'static>(
         &mut self,

@@ -316,7 +316,7 @@ impl QueueClient {
     }
 
     /// Buffers a command and returns its number. The number is provisional until the command is
-    /// first sent: whoever stores it must update it in [`Self::move_publishes_last`].
+    /// first sent, so [`Self::move_publishes_last`] must update every field that stores it.
     fn push(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) -> u64 {
         if self.resend_buffer.len() == 0 {
             self.last_progress = now;

@@ -37,7 +37,7 @@ impl CopyReport {
     }
 }
 
-/// What has been reported about the local copy.
+/// The last reports about the local copy, and its counters.
 #[derive(Debug, Default)]
 pub(super) struct Reporter {
     last_report: Option<CopyReport>,

@@ -1,6 +1,6 @@
-//! What the client does with its pending commands and consumers when it loses its leader.
+//! Handling of pending commands and consumers when the client loses its leader.
 //!
-//! That depends on what the next leader knows:
+//! The policy depends on the state that the next leader has:
 //!
 //! | [`Failover`] | Queue | The next leader knows | Pending commands | Consumers |
 //! |---|---|---|---|---|
@@ -37,7 +37,7 @@ pub(crate) enum Failover {
     Fail,
 }
 
-/// What the last failover of a journal pair has left.
+/// The client's progress in recovering from the last failover of a journal pair.
 #[derive(Debug, Default)]
 pub(crate) struct PairFailover {
     /// Requests that wait for the next leader and for `resubscribed_at`. They have no number.

@@ -1,4 +1,4 @@
-//! What the client does with each kind of command if its reply, its caller or its leader is gone.
+//! The policy for each kind of command whose reply, caller or leader is gone.
 //!
 //! Resending an unacknowledged command is not a retry: it keeps its number, by which the queue
 //! recognizes it. A retry submits an *applied* command under a new number, so that it runs twice.
@@ -19,7 +19,7 @@ pub(super) struct RetryPolicy {
     pub(super) survives_failover: bool,
 }
 
-/// What to do if a request was applied, but its reply was lost with the leader or the link.
+/// The action for a request that was applied, but whose reply was lost with the leader or the link.
 pub(super) enum LostReply {
     /// Run it again, which must be harmless.
     Retry,

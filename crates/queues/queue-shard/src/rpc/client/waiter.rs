@@ -23,7 +23,7 @@ pub enum Waiter {
 #[derive(Debug)]
 pub struct PendingPublish {
     pub(crate) connection: Option<Arc<ConnectionHandle>>,
-    /// What the publish counts against the in-flight limit of its connection.
+    /// The bytes counted against the in-flight limit of the connection.
     pub(crate) bytes: usize,
     pub(crate) confirm: ConfirmTarget,
 }
