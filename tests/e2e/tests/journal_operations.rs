@@ -14,7 +14,7 @@ use e2e::pair::{
     journal_state, start_pair,
 };
 use e2e::table;
-use e2e::wait::{is_full_run, scaled_count, until, until_some_within};
+use e2e::wait::{scaled_count, until, until_some_within};
 use e2e::workload::{Workload, WorkloadSpec};
 
 fn persistent() -> Properties {
@@ -50,11 +50,6 @@ fn start_load(cluster: &Cluster, node: usize) -> Workload {
     let addresses = [cluster.amqp(node)];
     let rate = scaled_count(1000, 5000) as u32;
     WorkloadSpec { rate, ..WorkloadSpec::new("q", &addresses, &addresses) }.start()
-}
-
-/// The nodes that lose their identity in turn. Either returns after the other has served alone.
-fn replaced_nodes() -> &'static [usize] {
-    if is_full_run() { &[1, 0] } else { &[0] }
 }
 
 #[test]
@@ -288,8 +283,8 @@ fn saved_copy_can_be_restored_as_last_resort() {
 fn wiped_node_rejoins_as_backup() {
     let mut cluster = start_pair(ClusterBuilder::new().set("journal.max_saved_copies", "0"));
     publish(&cluster, 0, "before");
-    let mut expected = vec!["before".to_owned()];
-    for &wiped in replaced_nodes() {
+    // Losing the backup causes no failover, unlike losing the active node.
+    for wiped in [1, 0] {
         let other = 1 - wiped;
         cluster.kill(wiped);
         await_state(&cluster, other, &["active_unreplicated"]);
@@ -305,16 +300,15 @@ fn wiped_node_rejoins_as_backup() {
             (current, current)
         );
         publish(&cluster, wiped, &format!("with n{wiped} again"));
-        expected.extend([format!("without n{wiped}"), format!("with n{wiped} again")]);
     }
     // The data has now been copied from the first incarnation of n0 to n1 and back to n0.
     let stale_sequence = activation_sequences(&cluster, 1).1.to_string();
     cluster.kill(1);
     await_active(&cluster, 0);
     publish(&cluster, 0, "n0 alone");
-    expected.push("n0 alone".to_owned());
     let mut client = cluster.channel(0);
-    for text in expected {
+    for text in ["before", "without n1", "with n1 again", "without n0", "with n0 again", "n0 alone"]
+    {
         assert_eq!(client.await_get(1, "q").text(), text);
     }
     drop(client);
@@ -357,8 +351,8 @@ fn run_leveret(arguments: &[&str]) -> String {
 fn copy_of_reincarnated_node_is_blocked_until_discarded() {
     let mut cluster = start_pair(ClusterBuilder::new());
     publish(&cluster, 0, "before");
-    let mut expected = vec!["before".to_owned()];
-    for &node in replaced_nodes() {
+    // Stopping the backup causes no switchover, unlike stopping the active node.
+    for node in [1, 0] {
         let other = 1 - node;
         assert!(cluster.node(node).stop().success());
         await_state(&cluster, other, &["active_unreplicated"]);
@@ -375,14 +369,12 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
         assert_eq!(discarded.code, 0, "{discarded:?}");
         await_in_sync(&cluster, other);
         publish(&cluster, node, &format!("with n{node}"));
-        expected.push(format!("with n{node}"));
     }
     cluster.kill(1);
     await_active(&cluster, 0);
     publish(&cluster, 0, "n0 alone");
-    expected.push("n0 alone".to_owned());
     let mut client = cluster.channel(0);
-    for text in expected {
+    for text in ["before", "with n1", "with n0", "n0 alone"] {
         assert_eq!(client.await_get(1, "q").text(), text);
     }
 }
