@@ -1,14 +1,13 @@
 //! Failure handling in member and node operations: refusals, timeouts, interruptions and forced
 //! recovery from the permanent loss of a majority.
 
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::table;
-use e2e::wait::{is_full_run, scaled_count, until, until_equal, until_some, until_some_within};
+use e2e::wait::{scaled_count, until, until_equal, until_some, until_some_within};
 use serde_json::{Value, json};
 
 use crate::member_refusals::{bulk_cases, refusal_cases};
@@ -405,15 +404,13 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
         cluster.channel(number % 3).declare_queue(1, name, DURABLE, &quorum_arguments()).unwrap();
         publish(&cluster, 0, name, 0..10);
     }
-    let published = Cell::new(10_usize);
-    let assert_repaired = |cluster: &Cluster| {
-        let number = published.replace(published.get() + 1);
+    let assert_repaired = |cluster: &Cluster, numbers: std::ops::Range<usize>| {
         for name in &names {
             await_voters(cluster, 0, name, &[0, 1, 2]);
-            publish(cluster, 1, name, number..published.get());
+            publish(cluster, 1, name, numbers.clone());
         }
     };
-    assert_repaired(&cluster);
+    assert_repaired(&cluster, 10..11);
     let forget =
         |cluster: &Cluster| leveretctl(&cluster.api(0), &["forget_cluster_node", NODE_NAMES[2]]);
 
@@ -421,7 +418,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     cluster.kill(2);
     cluster.node(2).wipe();
     cluster.start(2);
-    assert_repaired(&cluster);
+    assert_repaired(&cluster, 11..12);
     // While the node is running, neither its current nor its previous incarnation can be forgotten.
     assert_eq!(forget(&cluster).code, 65);
 
@@ -435,17 +432,15 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     }
     cluster.node(2).wipe();
     cluster.start(2);
-    assert_repaired(&cluster);
+    assert_repaired(&cluster, 12..13);
 
-    // Stop, wipe, forget, start. The other nodes see the same events as in the previous order.
-    if is_full_run() {
-        cluster.kill(2);
-        cluster.node(2).wipe();
-        cluster.await_down(0, 2);
-        assert_eq!(forget(&cluster).code, 0);
-        cluster.start(2);
-        assert_repaired(&cluster);
-    }
+    // Stop, wipe, forget, start.
+    cluster.kill(2);
+    cluster.node(2).wipe();
+    cluster.await_down(0, 2);
+    assert_eq!(forget(&cluster).code, 0);
+    cluster.start(2);
+    assert_repaired(&cluster, 13..14);
 
     // Stop, reset, start. `reset` also forgets the node.
     let directory = cluster.node(2).directory.display().to_string();
@@ -461,7 +456,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
         "the data directory must be empty"
     );
     cluster.start(2);
-    assert_repaired(&cluster);
+    assert_repaired(&cluster, 14..15);
 
     // Stop, wipe and start twice, without waiting for the repair in between.
     for _ in 0..2 {
@@ -469,7 +464,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
         cluster.node(2).wipe();
         cluster.start(2);
     }
-    assert_repaired(&cluster);
+    assert_repaired(&cluster, 15..16);
 
     // The repaired members have all messages.
     for name in &names {
@@ -477,9 +472,9 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     }
     cluster.kill(0);
     for name in &names {
-        cluster.await_depth(2, name, u32::try_from(published.get()).unwrap());
+        cluster.await_depth(2, name, 16);
         let mut client = cluster.channel(2);
-        for number in 0..published.get() {
+        for number in 0..16 {
             assert_eq!(client.await_get(1, name).text(), number.to_string(), "queue {name}");
         }
     }
