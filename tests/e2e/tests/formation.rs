@@ -18,12 +18,13 @@ use crate::journal_loss::await_three_voters;
 
 #[test]
 fn nodes_become_ready_once_all_have_started_in_any_order() {
+    // n0 bootstraps the cluster. The first three orders cover each of its positions.
     let orders = [[2, 0, 1], [1, 2, 0], [0, 1, 2], [0, 2, 1], [1, 0, 2], [2, 1, 0]];
     let readiness = |cluster: &Cluster, node: usize| {
         let path = "/api/health/checks/ready-to-serve-clients";
         cluster.api(node).anonymous().request("GET", path, None).ok().map(|it| it.status)
     };
-    for order in orders.into_iter().take(scaled_count(2, orders.len())) {
+    for order in orders.into_iter().take(scaled_count(3, orders.len())) {
         let mut cluster = ClusterBuilder::new().prepare();
         for node in order {
             cluster.spawn(node);
