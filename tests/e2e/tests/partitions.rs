@@ -133,7 +133,8 @@ fn frozen_leader_sends_no_stale_confirms_after_resuming() {
     declare(&cluster, 0, "q");
     let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
     load.await_more_confirms(300);
-    for _ in 0..scaled_count(1, 2) {
+    // n0 is the leader in the first round, and a follower in the second.
+    for _ in 0..2 {
         cluster.pause(0);
         load.await_more_confirms(300);
         cluster.resume(0);
