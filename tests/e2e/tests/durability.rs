@@ -143,8 +143,9 @@ fn used_file_lengths(directory: &std::path::Path) -> Vec<(std::path::PathBuf, u6
 
 #[test]
 fn torn_journal_tail_preserves_earlier_messages() {
-    let cuts: &[u64] = if e2e::wait::is_full_run() { &[1, 7, 64, 300, 513, 4096] } else { &[300] };
-    for cut in cuts {
+    // A cut of one byte is the smallest that recovery must detect.
+    let cuts = [1, 300, 7, 64, 513, 4096];
+    for cut in cuts.into_iter().take(scaled_count(2, cuts.len())) {
         for zero_fill in [false, true] {
             let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
             let mut client = broker.channel();
@@ -163,7 +164,7 @@ fn torn_journal_tail_preserves_earlier_messages() {
                 .expect("the journal has a segment with content");
             let size = fs::metadata(&path).unwrap().len();
             let file = File::options().write(true).open(&path).unwrap();
-            file.set_len(length.saturating_sub(*cut)).unwrap();
+            file.set_len(length.saturating_sub(cut)).unwrap();
             if zero_fill {
                 file.set_len(size).unwrap();
             }
