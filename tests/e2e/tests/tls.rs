@@ -12,6 +12,7 @@ use e2e::wait::until;
 
 /// The default key type, because generating an RSA key takes longer than starting a node.
 const ECDSA: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
+const RSA: &str = "rsa:2048";
 
 pub(crate) fn openssl(directory: &Path, arguments: &str) {
     let output = Command::new("openssl")
@@ -24,10 +25,14 @@ pub(crate) fn openssl(directory: &Path, arguments: &str) {
 
 /// Creates `{name}.key` and the self-signed `{name}.pem`. The one named `ca` is the CA.
 pub(crate) fn self_sign(directory: &Path, name: &str, common_name: &str) {
+    self_sign_with_key_type(directory, name, common_name, ECDSA);
+}
+
+fn self_sign_with_key_type(directory: &Path, name: &str, common_name: &str, key_type: &str) {
     let files = format!("-keyout {name}.key -out {name}.pem");
     openssl(
         directory,
-        &format!("req -x509 -newkey {ECDSA} -nodes {files} -days 2 -subj /CN={common_name}"),
+        &format!("req -x509 -newkey {key_type} -nodes {files} -days 2 -subj /CN={common_name}"),
     );
 }
 
@@ -152,9 +157,10 @@ fn tls_with_client_certificates_and_reload() {
 fn login_by_alternative_name_with_a_restricted_cipher_suite() {
     let scratch = tempfile::tempdir().unwrap();
     let directory = scratch.path();
-    self_sign(directory, "ca", "authority");
-    issue_with_key_type(directory, "server", "localhost", "rsa:2048");
-    issue_certificate(directory, "client", "unknown");
+    // The other tests use ECDSA, so this one covers RSA in every role.
+    self_sign_with_key_type(directory, "ca", "authority", RSA);
+    issue_with_key_type(directory, "server", "localhost", RSA);
+    issue_with_key_type(directory, "client", "unknown", RSA);
     let port = free_port();
     let path = |name: &str| directory.join(name).display().to_string();
     let setup = NodeBuilder::new()
