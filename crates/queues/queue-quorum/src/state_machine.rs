@@ -411,7 +411,7 @@ impl QueueStateMachine {
     }
 
     /// Replies again to a command that was already applied, because the first reply may have been
-    /// lost.
+    /// lost. It may also have arrived, so this must not change the queue.
     fn apply_duplicate(&mut self, cx: &mut Context<'_>, command: QueueCommand) {
         self.skip(&command, cx.outputs);
         let (sender, number) = (cx.sender, cx.number);
@@ -421,8 +421,6 @@ impl QueueStateMachine {
                 return cx.outputs.push(Output::Refused { sender, number });
             }
             QueueCommand::Publish(_) if self.is_deleted => Reply::Stopped,
-            // A refused delete changed nothing, so it is safe to evaluate it again.
-            QueueCommand::Delete(_) if was_refused => return self.apply_command(cx, command),
             QueueCommand::Attach { consumers, received } => {
                 return self.attach(cx, consumers, &received);
             }
@@ -430,7 +428,9 @@ impl QueueStateMachine {
             QueueCommand::Consume(spec) => {
                 Reply::Consumed(self.store.repeat_subscribe(cx, spec.consumer, was_refused))
             }
-            QueueCommand::Invalid { is_publish: false, .. }
+            // The caller of a delete may already have a refusal, so only the sender may repeat it.
+            QueueCommand::Delete(_)
+            | QueueCommand::Invalid { is_publish: false, .. }
             | QueueCommand::Offsets(_)
             | QueueCommand::CancelDelayed { .. } => Reply::Lost,
             // The result is not kept. The sender repeats the step under a new number.
@@ -438,7 +438,6 @@ impl QueueStateMachine {
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
             QueueCommand::Count => self.count_reply(),
             QueueCommand::Purge => Reply::Purged(0),
-            QueueCommand::Delete(_) => Reply::Deleted(DeleteResult::Deleted(0)),
             QueueCommand::Get { .. } => match self.store.find_get(sender, number) {
                 Some(get) => return cx.outputs.push(Output::GetDelivery(get)),
                 None => Reply::Lost,
@@ -643,11 +642,7 @@ impl QueueStateMachine {
             let consumers: Vec<ConsumerId> = self.subscriptions.keys().copied().collect();
             self.store.delete(cx, conditions, &consumers)
         };
-        if matches!(result, DeleteResult::Deleted(_)) {
-            self.is_deleted = true;
-        } else {
-            self.record_refusal(cx);
-        }
+        self.is_deleted = matches!(result, DeleteResult::Deleted(_));
         cx.reply(Reply::Deleted(result));
     }
 

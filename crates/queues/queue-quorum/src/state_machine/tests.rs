@@ -445,23 +445,27 @@ fn refused_publish_is_refused_again_on_resend() {
     assert_eq!(applied_and_refused(&fixture.apply(A, 1, &publishes[..2])), ((1, 2), vec![2]));
 }
 
+/// The caller may already have the refusal, and then relies on the queue to remain.
 #[test]
-fn refused_delete_is_reevaluated_on_resend() {
+fn duplicate_of_a_refused_delete_does_not_delete() {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &[publish()]);
-    let deleted = |outputs: &[Output]| {
-        outputs.iter().find_map(|output| match output {
-            Output::Reply { reply: Reply::Deleted(deleted), .. } => Some(*deleted),
+    let reply = |outputs: Vec<Output>| {
+        outputs.into_iter().find_map(|output| match output {
+            Output::Reply { reply, .. } => Some(reply),
             _ => None,
         })
     };
     let delete =
         [QueueCommand::Delete(DeleteConditions { empty: true, ..DeleteConditions::default() })];
-    assert_eq!(deleted(&fixture.apply_next(A, &delete)), Some(DeleteResult::NotEmpty));
-    assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::NotEmpty));
-    assert_eq!(fixture.machine.queue().unwrap().ready_count(), 1);
+    let first = reply(fixture.apply_next(A, &delete));
+    assert!(matches!(first, Some(Reply::Deleted(DeleteResult::NotEmpty))), "{first:?}");
     fixture.apply_next(B, &[QueueCommand::Purge]);
-    assert_eq!(deleted(&fixture.apply(A, 2, &delete)), Some(DeleteResult::Deleted(0)));
+    let duplicate = reply(fixture.apply(A, 2, &delete));
+    assert!(matches!(duplicate, Some(Reply::Lost)), "{duplicate:?}");
+    assert!(!fixture.machine.is_deleted);
+    let retried = reply(fixture.apply_next(A, &delete));
+    assert!(matches!(retried, Some(Reply::Deleted(DeleteResult::Deleted(0)))), "{retried:?}");
 }
 
 /// Encodes an entry with one internal command.

@@ -735,7 +735,7 @@ impl QueueClient {
         match reply {
             // Unless the request is retried, dropping it closes its channel.
             Reply::Lost => {
-                if matches!(retry_policy(&request.command).lost_reply, LostReply::AlwaysRetry) {
+                if matches!(retry_policy(&request.command).lost_reply, LostReply::Retry) {
                     self.retry(now, request);
                 }
             }
@@ -856,7 +856,7 @@ impl QueueClient {
                 LostReply::GuessFromConsumer(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
                 LostReply::Guess(reply) => reply,
                 LostReply::Fail => continue,
-                LostReply::Retry | LostReply::AlwaysRetry => {
+                LostReply::Retry => {
                     self.retry(now, request);
                     continue;
                 }

@@ -21,10 +21,9 @@ pub(super) struct RetryPolicy {
 
 /// The action for a request that was applied, but whose reply was lost with the leader or the link.
 pub(super) enum LostReply {
-    /// Run it again, which must be harmless.
+    /// Run it again, which must be harmless. This also applies if the queue answers
+    /// [`Reply::Lost`].
     Retry,
-    /// Like `Retry`, and also if the queue answers [`Reply::Lost`].
-    AlwaysRetry,
     /// Answer with this reply, which may differ from the real one.
     Guess(Reply),
     /// Guess the reply from whether this consumer is still active.
@@ -35,7 +34,7 @@ pub(super) enum LostReply {
 
 /// Classifies a command. There is no default arm, so that each new command needs a decision.
 pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
-    use LostReply::{AlwaysRetry, Fail, Guess, GuessFromConsumer, Retry};
+    use LostReply::{Fail, Guess, GuessFromConsumer, Retry};
     use QueueCommand as C;
     const NO_REPLY: (LostReply, bool, bool) = (Fail, false, false);
     let (lost_reply, outlives_caller, survives_failover) = match command {
@@ -51,7 +50,7 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         C::CancelDelayed { .. } => (Fail, false, false),
         // The attach has resent the reply to a get that holds a message, so this one holds none.
         // Offset commands are idempotent.
-        C::Get { .. } | C::Offsets(_) => (AlwaysRetry, false, false),
+        C::Get { .. } | C::Offsets(_) => (Retry, false, false),
         C::Count => (Retry, false, true),
         // A refused deletion has changed nothing, and an accepted one is final.
         C::Delete(_) => (Retry, false, false),

@@ -314,6 +314,22 @@ fn get_is_retried_after_lost_reply() {
     assert!(matches!(get_result.try_recv(), Ok(Reply::Empty)));
 }
 
+#[test]
+fn delete_is_retried_only_while_its_caller_has_no_reply() {
+    let reply = |number, reply| response(number, vec![QueueEvent::Reply { number, reply }]);
+    let mut fixture = Fixture::new();
+    let mut result = fixture.request(QueueCommand::Delete(DeleteConditions::default()));
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(reply(2, Reply::Lost));
+    assert!(fixture.last_command().1.starts_with("Delete"));
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(reply(3, Reply::Deleted(DeleteResult::InUse)));
+    assert!(matches!(result.try_recv(), Ok(Reply::Deleted(DeleteResult::InUse))));
+    // The reply to a resent copy.
+    fixture.receive(reply(3, Reply::Lost));
+    assert_eq!(fixture.client.resend_buffer.len(), 0);
+}
+
 /// Otherwise the session would wait for the grant forever and issue no new ones.
 #[tokio::test]
 async fn lost_grants_are_returned_after_attach() {
