@@ -29,6 +29,21 @@
 //! - `Backup`: a session with the active node, from the registration through the initial sync to
 //!   replication (`backup`).
 //!
+//! The phase of the state machine determines the role:
+//!
+//! | Phase | Role |
+//! |---|---|
+//! | `Loading`, `Unpaired { serving: false }` | `Loading` |
+//! | `Incrementing`, `Active`, `Pairing`, `Unpaired { serving: true }` | `Active` |
+//! | `Passive` | `Backup` while there is a session. `Closed` between two attempts to register, and if the session ended during a write of the state file |
+//! | All others, including `Closing` | `Closed` |
+//!
+//! Test the role to reach the journal or a session, and the phase to learn what is permitted.
+//!
+//! The driver ends a session as a backup with `Event::ActiveLost`, whatever the cause. The state
+//! machine then reads the register again. A copy that was in sync competes for the lock, which it
+//! gets only if the active node has lost it. Any other copy registers again.
+//!
 //! Every change of role passes through `Closed`, except from `Loading` to `Active`. A backup that
 //! takes over therefore closes its copy and loads it again. After a failed write, the role stays as
 //! it is until the node has stopped.
@@ -39,7 +54,9 @@
 //! cannot be cancelled. Two rules keep the next role apart from it:
 //!
 //! - Closes, amendments and opens run one after the other: each waits for `Driver::close_task`.
-//! - Task results carry `Driver::generation`, and those of an earlier role are ignored.
+//! - The results of a role's tasks carry `Driver::generation`, and those of an earlier role are
+//!   ignored. A close, an amendment or a write of the state file needs none: the state machine waits
+//!   for its result before it starts another.
 //!
 //! # State that outlives a role
 //!
@@ -116,8 +133,12 @@ const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Input {
     /// An event for the activation state machine.
     Event(Event),
-    /// The response to the lock or register request with this ID, and the time it was sent.
-    LockResponse(u64, Event, Millis),
+    /// The response to a lock or register request that was sent at `sent_at`.
+    LockResponse {
+        request_id: u64,
+        event: Event,
+        sent_at: Millis,
+    },
     /// The outcome of a lease renewal sent at this time, or `None` if there was no response.
     RenewResponse(FencingToken, Millis, Option<bool>),
     /// The outcome of recording this node as active: `Driver::generation`, and the term or an
@@ -350,14 +371,16 @@ impl Driver {
                 }
                 self.step(event);
             }
-            Input::LockResponse(request_id, event, sent_at) if request_id == self.request_id => {
+            Input::LockResponse { request_id, event, sent_at } if request_id == self.request_id => {
                 if let Event::Acquired(token) = event {
                     self.lease.on_acquired(token, self.lock_client.lease_duration, sent_at);
                 }
                 self.step(event);
             }
             // The lock was granted to a superseded request.
-            Input::LockResponse(_, Event::Acquired(token), _) => self.lock_client.release(token),
+            Input::LockResponse { event: Event::Acquired(token), .. } => {
+                self.lock_client.release(token)
+            }
             Input::RenewResponse(token, sent_at, result) => {
                 self.on_renew_response(token, sent_at, result);
             }
@@ -376,7 +399,7 @@ impl Driver {
                 self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
             }
             // Superseded by a later request or generation. `close_task` closes what was opened.
-            Input::LockResponse(..)
+            Input::LockResponse { .. }
             | Input::ServeResponse(..)
             | Input::Opened(_)
             | Input::Durable(..) => {}
@@ -412,6 +435,10 @@ impl Driver {
     }
 
     /// Feeds an event to the state machine and executes its outputs.
+    ///
+    /// All outputs of one event must be executed before the next event. An output that causes an
+    /// event therefore adds it to `follow_ups` instead of calling this function. `SendInSync` may
+    /// use [`Self::with_backup`], which does, because it is the last output of its event.
     fn step(&mut self, event: Event) {
         let mut outputs = Vec::new();
         self.machine.step(event, &mut outputs);

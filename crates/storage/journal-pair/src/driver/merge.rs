@@ -64,15 +64,15 @@ impl Driver {
         session: PairSession,
         message: Option<(Kind, Bytes)>,
     ) {
-        let is_copy_idle = self.replicated().is_none() && self.stop_waiters.is_empty();
+        let is_not_active = self.replicated().is_none() && self.stop_waiters.is_empty();
         if let Some((_, sender)) = self.merge.link.as_ref().filter(|link| link.0 == session) {
             match message {
-                Some(message) if is_copy_idle => drop(sender.send(message)),
+                Some(message) if is_not_active => drop(sender.send(message)),
                 _ => self.merge.link = None,
             }
             return;
         }
-        if !is_copy_idle
+        if !is_not_active
             || self.peer() != Some(session.peer)
             || *self.machine.phase() == Phase::Stopped
         {

@@ -77,7 +77,8 @@ impl Driver {
             // A lease is measured from before its request is sent.
             let sent_at = lease_clock::now();
             let event = request.await;
-            let has_stopped = sender.send(Input::LockResponse(request_id, event, sent_at)).is_err();
+            let response = Input::LockResponse { request_id, event, sent_at };
+            let has_stopped = sender.send(response).is_err();
             if has_stopped && let Event::Acquired(token) = event {
                 lock_client.release(token);
             }
