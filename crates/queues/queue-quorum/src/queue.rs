@@ -326,7 +326,7 @@ impl QuorumQueue {
     /// Sends the client's batches to the leader. Returns whether there were any.
     fn send_batches(&mut self, cx: &ShardContext) -> bool {
         // The window comes first, because a publish that has been sent can no longer be held.
-        if self.proxy.client.has_unsent_commands() {
+        if self.proxy.client.has_never_sent_commands() {
             self.send_limit.apply(cx, &*self.host, &mut self.proxy);
         }
         let mut has_sent = false;
@@ -523,7 +523,6 @@ impl RpcQueue for QuorumQueue {
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
-        self.proxy.client.begin_flush(&mut cx.outboxes);
         if self.proxy.client.needs_leader() {
             self.host.request_leader(self.proxy.spec.id);
         }

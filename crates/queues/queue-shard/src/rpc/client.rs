@@ -15,6 +15,23 @@
 //! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
 //! `awaiting_reply`. The caller only reports who leads the queue; `failover` decides what the loss
 //! of a leader means for the commands and consumers, and `retry` has the rules for each command.
+//!
+//! # Attaching
+//!
+//! Deliveries and replies can be lost with a leader or with the link to it, although the queue has
+//! recorded them. The client recovers them by attaching to each new leader:
+//!
+//! | Step | The leader | The client |
+//! |---|---|---|
+//! | 1 | | Resends the pending commands, then `Attach` with its consumers and the unsettled messages that they hold. It skips deliveries from now on, because they may follow a gap |
+//! | 2 | Applies `Attach` and sends `Attaching` | Accepts deliveries again |
+//! | 3 | Resends the node's other unsettled deliveries and `get` replies, in order | Skips those that a consumer holds or has settled since step 1 |
+//! | 4 | Cancels the consumers that it does not know, and sends `Attached` | Knows that no earlier reply will arrive. It resolves those requests as `retry` says, and returns lost grants |
+//!
+//! A leader change at any step starts again at step 1, and events of the earlier attach are
+//! ignored. The leader also answers a duplicate `Attach`; the client skips those resent deliveries.
+//! A classic queue resends nothing: in step 2 it removes the node's consumers and requeues their
+//! messages.
 
 pub(super) mod failover;
 mod retry;
@@ -113,14 +130,13 @@ fn subscriber(command: &QueueCommand) -> Option<ConsumerId> {
     if let QueueCommand::Consume(spec) = command { Some(spec.consumer) } else { None }
 }
 
-/// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
-/// until it starts to do so.
+/// An [attach](self#attaching) in progress.
 #[derive(Debug)]
 struct AttachState {
     /// Number of the `Attach` command.
     number: u64,
-    /// Whether the leader has started resending.
-    started: bool,
+    /// Whether `Attaching` has arrived. Until then, deliveries have gaps.
+    is_resending: bool,
     /// Messages settled since the request, which must not be delivered again.
     settled: BTreeSet<(ConsumerId, Seq)>,
 }
@@ -135,7 +151,7 @@ pub struct QueueClient {
     /// The leader may not know the commands before this number, and must skip them.
     skip_to: Option<u64>,
     /// Commands from this number on have never been sent. A rewind does not lower it.
-    first_unsent: u64,
+    first_never_sent: u64,
     window: SendWindow,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
@@ -167,7 +183,7 @@ impl QueueClient {
             leader: KnownLeader::None,
             failover,
             skip_to: None,
-            first_unsent: 0,
+            first_never_sent: 0,
             window: SendWindow::default(),
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
@@ -317,6 +333,9 @@ impl QueueClient {
 
     /// Buffers a command and returns its number. The number is provisional until the command is
     /// first sent, so [`Self::move_publishes_last`] must update every field that stores it.
+    ///
+    /// This is for the commands that the client generates in response to the queue. Other commands
+    /// go through [`Self::submit`], which also updates the consumers and may defer them.
     fn push(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) -> u64 {
         if self.resend_buffer.len() == 0 {
             self.last_progress = now;
@@ -398,7 +417,8 @@ impl QueueClient {
         });
         let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
         let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
-        self.attaching = Some(AttachState { number, started: false, settled: BTreeSet::new() });
+        self.attaching =
+            Some(AttachState { number, is_resending: false, settled: BTreeSet::new() });
     }
 
     /// When [`Self::tick`] must be called next.
@@ -478,8 +498,8 @@ impl QueueClient {
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
         let end = first + pending.len() as u64;
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
-        if end > self.first_unsent {
-            self.first_unsent = end;
+        if end > self.first_never_sent {
+            self.first_never_sent = end;
             self.window.on_sent(end, size);
         }
         let mut out = BytesMut::with_capacity(16 + 2 * command::BATCH_HEADER_LEN + size);
@@ -607,7 +627,7 @@ impl QueueClient {
             }
             QueueEvent::Attaching { number } => {
                 if let Some(attaching) = &mut self.attaching {
-                    attaching.started |= attaching.number == number;
+                    attaching.is_resending |= attaching.number == number;
                 }
             }
             QueueEvent::Attached { number } => {
@@ -695,7 +715,7 @@ impl QueueClient {
         match &self.attaching {
             // The attach was sent twice and has already completed.
             None if resent => return None,
-            Some(attaching) if !attaching.started => return None,
+            Some(attaching) if !attaching.is_resending => return None,
             Some(attaching) if resent && attaching.settled.contains(&(consumer, seq)) => {
                 return None;
             }

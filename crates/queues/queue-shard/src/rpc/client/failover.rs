@@ -83,7 +83,7 @@ impl QueueClient {
     pub fn set_leader(&mut self, now: Timestamp, outboxes: &mut Outboxes, leader: Option<Leader>) {
         match self.failover {
             Failover::Resubscribe(_) if leader != self.leader() => {
-                self.fail_requests(outboxes);
+                self.prepare_for_next_active(outboxes);
                 // Subscriptions must follow the attach, which removes this node's consumers.
                 self.switch_leader(now, leader);
                 if leader.is_some() {
@@ -99,12 +99,12 @@ impl QueueClient {
     }
 
     /// Applies the failover policy to the commands that were submitted without a leader. Call once
-    /// per flush, before [`Self::next_batch`].
+    /// per flush of a classic queue, before [`Self::next_batch`].
     pub fn begin_flush(&mut self, outboxes: &mut Outboxes) {
         match self.failover {
             Failover::Resend { .. } => return,
             _ if !self.needs_leader() => {}
-            Failover::Resubscribe(_) => self.fail_requests(outboxes),
+            Failover::Resubscribe(_) => self.prepare_for_next_active(outboxes),
             Failover::Fail => self.fail_all(outboxes, CancelReason::QueueUnavailable),
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
@@ -134,16 +134,18 @@ impl QueueClient {
     /// Publishes, subscriptions and counts wait for that node. A publish that was already sent may
     /// then be stored twice, so it is dropped if it has no confirm. Other requests are answered
     /// with "no queue".
-    fn fail_requests(&mut self, outboxes: &mut Outboxes) {
+    fn prepare_for_next_active(&mut self, outboxes: &mut Outboxes) {
         let Failover::Resubscribe(pair) = &mut self.failover else { return };
         let failed = self.awaiting_reply.extract_if(.., |_, request| !survives_failover(request));
         let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
         failed.append(&mut pair.deferred);
-        pair.repeats_before = self.first_unsent;
+        pair.repeats_before = self.first_never_sent;
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             let is_kept = match &pending.waiter {
-                Waiter::Publisher(publish) => publish.has_confirm() || number >= self.first_unsent,
+                Waiter::Publisher(publish) => {
+                    publish.has_confirm() || number >= self.first_never_sent
+                }
                 // It must wait for the resubscriptions, so it is deferred below if it survives.
                 _ if depends_on_consumers(&pending.command) => false,
                 _ => retry_policy(&pending.command).survives_failover,

@@ -1,7 +1,13 @@
 //! The policy for each kind of command whose reply, caller or leader is gone.
 //!
 //! Resending an unacknowledged command is not a retry: it keeps its number, by which the queue
-//! recognizes it. A retry submits an *applied* command under a new number, so that it runs twice.
+//! recognizes a duplicate. A duplicate changes nothing. The queue does not store its replies, so it
+//! answers with one that it can reconstruct, or with [`Reply::Lost`] (`apply_duplicate` in
+//! `queue-quorum`). A retry submits an *applied* command under a new number, so that it runs twice.
+//!
+//! A new request needs a row in [`retry_policy`] and a reply in `apply_duplicate`. If its result
+//! depends on earlier publishes or on the consumers of other nodes, also list it in
+//! [`super::QueueClient::move_publishes_last`] or in `failover::depends_on_consumers`.
 
 use model::id::ConsumerId;
 
@@ -36,35 +42,35 @@ pub(super) enum LostReply {
 pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
     use LostReply::{Fail, Guess, GuessFromConsumer, Retry};
     use QueueCommand as C;
-    const NO_REPLY: (LostReply, bool, bool) = (Fail, false, false);
-    let (lost_reply, outlives_caller, survives_failover) = match command {
-        C::Consume(spec) => (GuessFromConsumer(spec.consumer), true, true),
+    let lost_reply = match command {
+        C::Consume(spec) => GuessFromConsumer(spec.consumer),
         // The consumer is cancelled either way. `true` would only ask the caller to delete an
         // auto-delete queue, and a queue with a Raft group never answers that.
-        C::Cancel { .. } => (Guess(Reply::Cancelled(false)), true, false),
+        C::Cancel { .. } => Guess(Reply::Cancelled(false)),
         // The count is only reported, whereas a retry would drop the messages published since.
-        C::Purge => (Guess(Reply::Purged(0)), false, false),
+        C::Purge => Guess(Reply::Purged(0)),
         // The mover repeats the step itself.
-        C::Move(_) => (Fail, true, false),
+        C::Move(_) => Fail,
         // A retry would report that the message was no longer pending.
-        C::CancelDelayed { .. } => (Fail, false, false),
+        C::CancelDelayed { .. } => Fail,
         // The attach has resent the reply to a get that holds a message, so this one holds none.
-        // Offset commands are idempotent.
-        C::Get { .. } | C::Offsets(_) => (Retry, false, false),
-        C::Count => (Retry, false, true),
-        // A refused deletion has changed nothing, and an accepted one is final.
-        C::Delete(_) => (Retry, false, false),
-        // It has no reply, but the queue must recognize the new boot.
-        C::Hello => (Fail, false, true),
-        // Sent on behalf of connections.
-        C::Publish(_) | C::Settle { .. } | C::Sent { .. } | C::Touch => NO_REPLY,
-        C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => NO_REPLY,
-        C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => NO_REPLY,
+        C::Get { .. } => Retry,
+        // These are idempotent. A refused deletion has changed nothing, and an accepted one is final.
+        C::Offsets(_) | C::Count | C::Delete(_) => Retry,
+        // The rest have no reply. These are sent on behalf of connections.
+        C::Publish(_) | C::Settle { .. } | C::Sent { .. } | C::Touch => Fail,
+        C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Fail,
+        C::Detach { .. } | C::ConnectionLost { .. } | C::Evict { .. } => Fail,
         // Sent by the node itself.
-        C::Attach { .. } | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => NO_REPLY,
+        C::Hello | C::Attach { .. } | C::Noop | C::Progress(_) | C::ForgetKeys { .. } => Fail,
         // Never submitted to a client.
-        C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => NO_REPLY,
-        C::NodeRestarted { .. } | C::NodeLost { .. } | C::Invalid { .. } => NO_REPLY,
+        C::Configure(_) | C::Tick | C::Forwarded(_) | C::Version(_) => Fail,
+        C::NodeRestarted { .. } | C::NodeLost { .. } | C::Invalid { .. } => Fail,
     };
-    RetryPolicy { lost_reply, outlives_caller, survives_failover }
+    RetryPolicy {
+        lost_reply,
+        outlives_caller: matches!(command, C::Consume(_) | C::Cancel { .. } | C::Move(_)),
+        // The next active node needs `Hello` to recognize this boot.
+        survives_failover: matches!(command, C::Consume(_) | C::Count | C::Hello),
+    }
 }

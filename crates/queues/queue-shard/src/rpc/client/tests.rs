@@ -687,7 +687,7 @@ fn publishes_beyond_the_send_window_wait_for_a_response() {
     (1..=2).for_each(|number| fixture.publish(number));
     assert!(fixture.client.next_batch().is_some());
     assert!(fixture.client.next_batch().is_none());
-    assert_eq!(fixture.client.first_unsent, 3, "the hello and one publish");
+    assert_eq!(fixture.client.first_never_sent, 3, "the hello and one publish");
     fixture.receive(response(2, Vec::new()));
     assert_eq!(fixture.client.in_flight_bytes(), 0);
     assert!(fixture.client.next_batch().is_some());
@@ -701,7 +701,7 @@ async fn other_commands_overtake_held_publishes() {
     fixture.set_leader(NOW, Some(NEXT_LEADER));
     fixture.client.set_send_window(0);
     assert!(fixture.client.next_batch().is_some());
-    assert_eq!(fixture.client.first_unsent, 4, "the hello, the purge and the attach");
+    assert_eq!(fixture.client.first_never_sent, 4, "the hello, the purge and the attach");
     fixture.receive(next_leader_response(3, vec![QueueEvent::Attached { number: 3 }]));
     assert!(fixture.client.attaching.is_none() && fixture.client.next_batch().is_none());
     assert_eq!(fixture.confirmed().await, []);

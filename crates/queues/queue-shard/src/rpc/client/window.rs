@@ -48,7 +48,7 @@ impl QueueClient {
     /// the order within both groups. This renumbers them, so it also updates the number of the
     /// attach, which is the only one stored before its command is sent.
     pub(super) fn move_publishes_last(&mut self) {
-        let first = self.first_unsent.max(self.resend_buffer.first_number());
+        let first = self.first_never_sent.max(self.resend_buffer.first_number());
         let unsent = self.resend_buffer.items_from(first);
         unsent.sort_by_key(|pending| match &pending.command {
             // It would take the queue for empty, and drop the publishes.
@@ -70,19 +70,20 @@ impl QueueClient {
     }
 
     /// Whether some commands have never been sent.
-    pub fn has_unsent_commands(&self) -> bool {
-        self.first_unsent.max(self.resend_buffer.first_number()) < self.resend_buffer.next_number()
+    pub fn has_never_sent_commands(&self) -> bool {
+        self.first_never_sent.max(self.resend_buffer.first_number())
+            < self.resend_buffer.next_number()
     }
 
     /// Whether publishes wait because the send window is 0.
     pub fn is_holding_publishes(&self) -> bool {
-        self.window.limit == Some(0) && self.has_unsent_commands()
+        self.window.limit == Some(0) && self.has_never_sent_commands()
     }
 
     /// Whether a dead letter or a delayed message has never been sent.
     pub fn has_unsent_forwarded_message(&self) -> bool {
         self.resend_buffer.unsent().any(|(number, pending)| {
-            number >= self.first_unsent
+            number >= self.first_never_sent
                 && matches!(&pending.command, QueueCommand::Publish(publish) if publish.is_forwarded)
         })
     }
@@ -93,7 +94,7 @@ impl QueueClient {
         let mut bytes = self.window.bytes;
         let unsent = self.resend_buffer.unsent().take(MAX_BATCH_COMMANDS);
         let sendable = unsent.take_while(|(number, pending)| {
-            if *number < self.first_unsent || !pending.command.is_publish() {
+            if *number < self.first_never_sent || !pending.command.is_publish() {
                 return true;
             }
             let fits = bytes < limit;
