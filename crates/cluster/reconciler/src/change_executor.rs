@@ -549,7 +549,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
                 return Err(MemberError::NotLeader);
             }
             if step == BeforeRemoval::VerifyLeader
-                && self.prompt_health(&view.queue, node).await != Health::Stopped
+                && self.probe_health(&view.queue, node).await != Health::Stopped
             {
                 self.backend.verify_replica(id).await.map_err(|error| {
                     MemberError::Failed(format!(
@@ -630,13 +630,13 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Like [`Self::health`], but waits at most [`HEALTH_PROBE_TIMEOUT`].
-    async fn prompt_health(&self, queue: &Queue, node: NodeId) -> Health {
+    async fn probe_health(&self, queue: &Queue, node: NodeId) -> Health {
         timeout(HEALTH_PROBE_TIMEOUT, self.health(queue, node)).await.unwrap_or(Health::Voting)
     }
 
     /// Counts the `nodes` that are [`Health::Voting`]. Asks them concurrently.
     async fn count_voting(&self, view: &GroupView, nodes: &BTreeSet<NodeId>) -> usize {
-        let probes = nodes.iter().copied().map(|node| self.prompt_health(&view.queue, node));
+        let probes = nodes.iter().copied().map(|node| self.probe_health(&view.queue, node));
         let results = join_all(probes).await;
         results.into_iter().filter(|health| *health == Health::Voting).count()
     }

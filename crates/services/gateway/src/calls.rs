@@ -151,8 +151,8 @@ impl Gateway {
         // message, which must be requeued when the gateway is dropped.
         self.requests_in_doubt += 1;
         let state = self.cx.router.state();
-        let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
-        let replicated = state.queue_by_id(queue).filter(may_wait);
+        let is_replicated = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
+        let replicated = state.queue_by_id(queue).filter(is_replicated);
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
             tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
