@@ -90,6 +90,8 @@ impl Driver {
             }
         };
         self.generation += 1;
+        // It would otherwise end the next session.
+        self.timers.remove(&Timer::Takeover);
         let reset_task = match backup.stage {
             Stage::Registering { .. } | Stage::Accepted | Stage::ResetFailed(_) => None,
             Stage::Resetting(reset_task) => Some(reset_task),

@@ -472,6 +472,18 @@ fn complete_sync(fixture: &mut Fixture) {
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::InSync));
 }
 
+/// After a failback, this node is an in-sync backup again before that timer expires.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn takeover_timer_ends_with_its_session() {
+    let mut fixture = syncing_fixture();
+    fixture.finish_reset().await;
+    complete_sync(&mut fixture);
+    fixture.driver.step(Event::ActiveStopping);
+    assert!(fixture.driver.timers.contains_key(&Timer::Takeover));
+    fixture.driver.step(Event::SwitchedOver);
+    assert!(!fixture.driver.timers.contains_key(&Timer::Takeover));
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_alarm_removes_the_saved_copies_that_a_sync_does_not_need() {
     let (mut unaccepted, now) = (Fixture::new(stale_state()), lease_clock::now());
