@@ -292,6 +292,7 @@ impl ClassicQueues {
             | QueueCommand::Count
             | QueueCommand::Purge
             | QueueCommand::Delete(_) => remote(),
+            // These commands have no reply.
             _ => ReplyTo::None,
         };
         self.on_request(cx, queue, command, reply_to);

@@ -40,9 +40,9 @@
 //!
 //! Test the role to reach the journal or a session, and the phase to learn what is permitted.
 //!
-//! The driver ends a session as a backup with `Event::ActiveLost`, whatever the cause. The state
-//! machine then reads the register again. A copy that was in sync competes for the lock, which it
-//! gets only if the active node has lost it. Any other copy registers again.
+//! A backup that must give up an accepted session reports `Event::ActiveLost`, even if the cause is
+//! its own disk. The state machine then reads the register again. A copy that was in sync competes
+//! for the lock, which it gets only if the active node has lost it. Any other copy registers again.
 //!
 //! Every change of role passes through `Closed`, except from `Loading` to `Active`. A backup that
 //! takes over therefore closes its copy and loads it again. After a failed write, the role stays as
@@ -60,7 +60,8 @@
 //!
 //! # State that outlives a role
 //!
-//! - The lock is acquired before `Loading` and released after the close (`lease`, `watchdog`).
+//! - A paired journal acquires the lock before `Loading`, and releases it after the close unless the
+//!   close hangs or a write has failed (`lease`, `watchdog`).
 //! - A switchover completes after the close (`switchover`).
 //! - An initial sync that failed delays the next session (`disk_space`, `Driver::read_failure`).
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The client does no I/O. The caller takes batches from it and sends them; results reach
-//! connections through the shard's outboxes and the reply channels of the requests.
+//! connections through their event sinks, the shard's outboxes and the reply channels of requests.
 //!
 //! A command stays in `resend_buffer` until the leader reports it as applied. A publish is then
 //! confirmed, or moves to `after_deletion` if the queue was deleted. A request moves to
@@ -30,8 +30,8 @@
 //!
 //! A leader change at any step starts again at step 1, and events of the earlier attach are
 //! ignored. The leader also answers a duplicate `Attach`; the client skips those resent deliveries.
-//! A classic queue resends nothing: in step 2 it removes the node's consumers and requeues their
-//! messages.
+//! Deliveries that the queue does not track are never skipped or resent. A classic queue resends
+//! nothing: in step 2 it removes the node's consumers and requeues their messages.
 
 pub(super) mod failover;
 mod retry;
@@ -148,7 +148,8 @@ pub struct QueueClient {
     local_boot: NodeBoot,
     leader: KnownLeader,
     failover: Failover,
-    /// The leader may not know the commands before this number, and must skip them.
+    /// The leader may not know the commands before this number, and must skip them. It is set when
+    /// the leader asks for commands that were acknowledged, and in every flush of a classic queue.
     skip_to: Option<u64>,
     /// Commands from this number on have never been sent. A rewind does not lower it.
     first_never_sent: u64,

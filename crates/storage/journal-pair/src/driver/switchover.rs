@@ -30,7 +30,8 @@ const FAILBACK_DELAY: Millis = Millis(1000);
 #[derive(Debug, Default)]
 pub(super) struct Switchover {
     /// The backup that takes over, from the start of the close until the lock is released or the
-    /// close hangs.
+    /// close hangs. `active` sets it. `lease` takes it and notifies the backup, and `watchdog` takes
+    /// it if the close hangs.
     pub(super) successor: Option<PairSession>,
     /// The requests that wait for the outcome. A shutdown or failback has none.
     waiters: Vec<oneshot::Sender<SwitchoverResult>>,

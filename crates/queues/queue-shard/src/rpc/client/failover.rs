@@ -5,7 +5,7 @@
 //! | [`Failover`] | Queue | The next leader knows | Pending commands | Consumers |
 //! |---|---|---|---|---|
 //! | `Resend` | Quorum queue, stream | everything | resent | continue |
-//! | `Resubscribe` | In a journal pair | the messages | publishes resent, most others failed | resubscribed |
+//! | `Resubscribe` | In a journal pair | the messages | publishes with confirms resent, most others failed | resubscribed |
 //! | `Fail` | On a home node | there is none | failed | cancelled |
 
 use std::collections::BTreeSet;

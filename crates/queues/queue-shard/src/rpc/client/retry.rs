@@ -1,13 +1,20 @@
 //! The policy for each kind of command whose reply, caller or leader is gone.
 //!
 //! Resending an unacknowledged command is not a retry: it keeps its number, by which the queue
-//! recognizes a duplicate. A duplicate changes nothing. The queue does not store its replies, so it
-//! answers with one that it can reconstruct, or with [`Reply::Lost`] (`apply_duplicate` in
-//! `queue-quorum`). A retry submits an *applied* command under a new number, so that it runs twice.
+//! recognizes a duplicate. A duplicate changes nothing. A classic queue skips it. A quorum queue or
+//! stream does not store its replies, so it reconstructs one or answers [`Reply::Lost`]. A retry
+//! submits an *applied* command under a new number, so that it runs twice.
 //!
-//! A new request needs a row in [`retry_policy`] and a reply in `apply_duplicate`. If its result
-//! depends on earlier publishes or on the consumers of other nodes, also list it in
-//! [`super::QueueClient::move_publishes_last`] or in `failover::depends_on_consumers`.
+//! A request whose caller has timed out is not retried, and is withdrawn where that is cheap. It
+//! may still take effect, so a timeout never means that the queue is unchanged.
+//!
+//! A new request needs:
+//!
+//! - a row in [`retry_policy`];
+//! - a reply in `apply_duplicate` of `queue-quorum`, and an arm in `apply_remote_command` of
+//!   `queue-classic`;
+//! - an entry in `failover::depends_on_consumers`, if the consumers of other nodes affect its result;
+//! - an entry in `move_publishes_last`, if it would destroy held publishes by overtaking them.
 
 use model::id::ConsumerId;
 
@@ -55,8 +62,10 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         C::CancelDelayed { .. } => Fail,
         // The attach has resent the reply to a get that holds a message, so this one holds none.
         C::Get { .. } => Retry,
-        // These are idempotent. A refused deletion has changed nothing, and an accepted one is final.
-        C::Offsets(_) | C::Count | C::Delete(_) => Retry,
+        // Repeating an offset command has the effect of running it late.
+        C::Offsets(_) | C::Count => Retry,
+        // A refused deletion has changed nothing, and an accepted one is final.
+        C::Delete(_) => Retry,
         // The rest have no reply. These are sent on behalf of connections.
         C::Publish(_) | C::Settle { .. } | C::Sent { .. } | C::Touch => Fail,
         C::Limit { .. } | C::Grant { .. } | C::Credit { .. } => Fail,
