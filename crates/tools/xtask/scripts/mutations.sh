@@ -51,7 +51,8 @@ if $check_only; then
   exit
 fi
 
-export SIM_FAIL_FAST=true
+# The same crates are rebuilt for each patch.
+export CARGO_INCREMENTAL=1 SIM_FAIL_FAST=true
 log=$(mktemp)
 applied=
 trap 'rm -f "$log"; [ -z "$applied" ] || git apply --reverse "$applied"' EXIT
