@@ -2,4 +2,5 @@
 //! compile many of them again. With `-p journal -p features` it reuses those of `--workspace`.
 //!
 //! The dependencies of this crate (`amq_protocol`, `broker`, `ctl`, `perf`, `tempfile` and `tokio`)
-//! serve only that purpose. It has no tests, so selecting it compiles nothing.
+//! serve only that purpose. It has no tests, so with `--tests` it compiles nothing. With `--lib`,
+//! or without either, it builds the whole broker.
