@@ -61,6 +61,8 @@ const FORWARDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) enum Preparation {
     /// Nothing is left to wait for.
     Ready,
+    /// No connected node runs the queue.
+    NotRunning,
     /// The queue still forwards dead letters. The removal proceeds, and drops them.
     GaveUp,
     /// The queue has not responded within the request timeout, so the request must not be sent.
@@ -191,7 +193,7 @@ impl Gateway {
         if self.cx.lacks_active_node(queue)
             && self.cx.router.state().effective_queue(queue).dead_letter_exchange.is_none()
         {
-            return Ok(Preparation::Ready);
+            return Ok(Preparation::NotRunning);
         }
         self.flush_all().await;
         let mut deadline = None;
@@ -201,6 +203,7 @@ impl Gateway {
             self.record.check_open()?;
             match self.record.until_closed(request.map(Ok)).await? {
                 Ok(Ok(QueueReply::Counted(counts))) if counts.is_forwarding => {}
+                Ok(Ok(QueueReply::NoQueue)) => return Ok(Preparation::NotRunning),
                 Ok(_) => return Ok(Preparation::Ready),
                 Err(_) => return Ok(Preparation::Unresponsive),
             }

@@ -54,8 +54,13 @@ impl Gateway {
             return self.force_delete(&queue).await;
         }
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let reply = if self.prepare_removal(&queue).await? == Preparation::Unresponsive {
+        let preparation = self.prepare_removal(&queue).await?;
+        // A refusal promises that the queue remains, so it cannot follow a request without a reply.
+        let is_refused = preparation == Preparation::NotRunning && (if_unused || if_empty);
+        let reply = if preparation == Preparation::Unresponsive {
             Err(timeout_error(&queue))
+        } else if is_refused {
+            Ok(QueueReply::NoQueue)
         } else {
             self.check_deletable(&queue).await?;
             let delete = |to| ShardCommand::request(queue.id, QueueCommand::Delete(conditions), to);
@@ -78,11 +83,12 @@ impl Gateway {
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
             _ if !if_unused && !if_empty => self.force_delete(&queue).await,
             Ok(_) if self.cx.router.state().queue_by_id(queue.id).is_none() => Ok(Reply::Count(0)),
-            Ok(_) => Err(refuse(
+            Ok(_) if is_refused => Err(refuse(
                 &queue,
                 "is unavailable, so if-unused and if-empty cannot be checked; try again, or delete \
                  it without conditions",
             )),
+            Ok(_) => Err(timeout_error(&queue)),
             Err(error) => Err(error),
         }
     }
