@@ -380,7 +380,7 @@ impl Driver {
             }
             // The lock was granted to a superseded request.
             Input::LockResponse { event: Event::Acquired(token), .. } => {
-                self.lock_client.release(token)
+                self.lock_client.release(token);
             }
             Input::RenewResponse(token, sent_at, result) => {
                 self.on_renew_response(token, sent_at, result);
