@@ -24,6 +24,7 @@ use client_api::request::{Delivery, Error, Event, FetchedMessage, Reply, Request
 use connection_driver::protocol::Limits;
 use connection_driver::protocol::Protocol as _;
 use connection_driver::session::Session as _;
+use model::flow::FlowReason;
 use model::cancel::CancelReason::QueueDeleted;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -204,7 +205,7 @@ impl ScriptedBroker<'_> {
                 let count = u32::try_from(self.choices.below(5)).unwrap_or(0);
                 Event::GrantUnused { channel, consumer, count }
             }
-            4 => Event::Blocked { reason: "memory".repeat(self.choices.below(60)) },
+            4 => Event::Blocked(FlowReason::MemoryAlarm),
             5 | 6 => Event::Unblocked,
             7 if self.choices.one_in(5) => {
                 Event::CloseChannel { channel, error: Error::precondition("late") }

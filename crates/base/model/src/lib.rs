@@ -9,6 +9,7 @@ pub mod codec;
 pub mod counters;
 pub mod cursor;
 pub mod discards;
+pub mod flow;
 pub mod id;
 pub mod latency;
 pub mod message;

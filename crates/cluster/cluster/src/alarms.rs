@@ -1,25 +1,34 @@
-//! Propagates resource alarms to peers. An alarm on one node blocks publishers on all nodes,
-//! because their messages may be stored on the affected node.
+//! Tells the peers about this node's alarms and marked queues, because any node can accept a publish
+//! that this one would store.
 //!
 //! ```text
-//!  alarms  = flags u8 (1 = memory, 2 = disk, 4 = full journal)
+//!  alarms  = ResourceReport
 //!  storage = map from virtual host to bytes
 //! ```
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::NodeId;
+use model::flow::FlowReason;
+use model::id::{NodeId, QueueId};
+use serde::{Deserialize, Serialize};
 
 use crate::storage_alarms::BytesByVhost;
 use crate::{Cluster, channel};
 
-const MEMORY_FLAG: u8 = 1;
-const DISK_FLAG: u8 = 2;
-const JOURNAL_FULL_FLAG: u8 = 4;
+/// The queues that cause a shortage on a node, each with the resource that it is filling.
+pub type Marks = BTreeMap<QueueId, FlowReason>;
+
+/// What a node reports about its memory and disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ResourceReport {
+    pub(crate) alarms: Alarms,
+    pub(crate) marks: Marks,
+}
 
 /// The state of the memory and disk alarms.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarms {
     /// Resident memory reached its limit.
     pub memory: bool,
@@ -30,49 +39,46 @@ pub struct Alarms {
 }
 
 impl Alarms {
-    /// Returns whether any alarm is raised, which blocks publishers.
+    /// Returns whether any alarm is raised.
     pub fn any(self) -> bool {
         self.memory || self.disk
     }
 
-    /// Returns the reason to send in `connection.blocked`, or `None` if no alarm is raised.
-    pub fn reason(self) -> Option<&'static str> {
-        match (self.memory, self.disk) {
-            (false, false) => None,
-            (true, false) => Some("low on memory"),
-            (false, true) => Some("low on disk"),
-            (true, true) => Some("low on memory & disk"),
-        }
+    /// Returns why publishes wait for this node, or `None` if no alarm is raised.
+    pub fn reason(self) -> Option<FlowReason> {
+        let memory = self.memory.then_some(FlowReason::MemoryAlarm);
+        memory.or(self.disk.then_some(FlowReason::DiskAlarm))
     }
 }
 
 impl Cluster {
-    /// Reports every change of the local alarms to all peers and to the Raft host. Runs until shutdown.
+    /// Reports every change of the local alarms and marks to all peers and to the Raft host. Runs until shutdown.
     pub async fn broadcast_alarms(self: Arc<Self>) {
-        let mut local_alarms = self.alarms.subscribe_local();
+        let mut report = self.alarms.subscribe_local();
         loop {
-            local_alarms.mark_unchanged();
+            report.mark_unchanged();
             self.report_space();
             for peer in self.connected_peers() {
                 self.send_alarms(peer.id);
             }
-            if local_alarms.changed().await.is_err() {
+            if report.changed().await.is_err() {
                 return;
             }
         }
     }
 
     /// Tells the Raft host where disk space is short.
-    pub(super) fn report_space(&self) {
+    pub fn report_space(&self) {
         let _guard = self.alarm_send_lock.lock();
-        self.host.set_space_short(self.alarms.local_alarms().disk, self.alarms.combined().disk);
+        self.host.set_space_short(self.alarms.is_disk_short(), self.alarms.combined().disk);
     }
 
     pub(super) fn send_alarms(&self, to: NodeId) {
         // Read and send under one lock so that the last message carries the latest state.
         let _guard = self.alarm_send_lock.lock();
+        let report = model::codec::encode(&self.alarms.holds().local);
         // A disconnected peer receives the state when it reconnects.
-        self.transport.send_in_flow(to, channel::ALARMS, 0, encode(self.alarms.local_alarms()));
+        self.transport.send_in_flow(to, channel::ALARMS, 0, report);
     }
 
     /// Reports the size of the queues that this node serves. Call it periodically while `limits` is not
@@ -95,30 +101,15 @@ impl Cluster {
     }
 
     pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
-        let Some(alarms) = decode(message) else {
+        let Ok(report) = model::codec::peek(message) else {
             return tracing::warn!(
                 node = %self.peer_name(from),
                 "failed to decode alarm message from peer"
             );
         };
-        self.alarms.set_remote(from, Some(alarms));
+        self.alarms.set_remote(from, Some(report));
         self.report_space();
     }
-}
-
-fn encode(alarms: Alarms) -> Bytes {
-    let memory = if alarms.memory { MEMORY_FLAG } else { 0 };
-    let disk = if alarms.disk { DISK_FLAG } else { 0 };
-    let journal_full = if alarms.journal_full { JOURNAL_FULL_FLAG } else { 0 };
-    Bytes::copy_from_slice(&[memory | disk | journal_full])
-}
-
-/// Ignores the flags and fields of later releases, so that the known alarms still take effect.
-fn decode(message: &[u8]) -> Option<Alarms> {
-    let flags = *message.first()?;
-    let [memory, disk, journal_full] =
-        [MEMORY_FLAG, DISK_FLAG, JOURNAL_FULL_FLAG].map(|flag| flags & flag != 0);
-    Some(Alarms { memory, disk, journal_full })
 }
 
 #[cfg(test)]
@@ -127,22 +118,13 @@ mod tests {
     use crate::golden;
 
     #[test]
-    fn unknown_flags_and_fields_are_ignored() {
-        for flags in 0..=u8::MAX {
-            assert_eq!(*encode(decode(&[flags, 9]).unwrap()), [flags & 7]);
-        }
-        assert_eq!(decode(&[]), None);
-    }
-
-    #[test]
     fn alarms_match_golden() {
-        let samples =
-            [true, false].map(|memory| Alarms { memory, disk: !memory, journal_full: false });
-        golden::assert_values(
-            "alarms",
-            &samples,
-            |alarms| encode(*alarms),
-            |bytes| decode(&bytes).unwrap(),
-        );
+        let samples = [true, false].map(|memory| ResourceReport {
+            alarms: Alarms { memory, disk: !memory, journal_full: false },
+            marks: memory.then_some((QueueId(7), FlowReason::DiskShortage)).into_iter().collect(),
+        });
+        golden::assert_values("alarms", &samples, model::codec::encode, |bytes| {
+            model::codec::peek(&bytes).unwrap()
+        });
     }
 }

@@ -27,7 +27,7 @@ pub const LEADER_ANNOUNCEMENTS: u8 = 6;
 pub(crate) const FORMATION: u8 = 7;
 /// Management operations executed on another node.
 pub const ADMIN_REQUESTS: u8 = 8;
-/// The sender's resource alarm state.
+/// The sender's alarms and marked queues.
 pub(crate) const ALARMS: u8 = 9;
 /// Traffic between the two nodes of a journal pair.
 pub const PAIRS: u8 = 10;

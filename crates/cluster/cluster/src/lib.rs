@@ -20,7 +20,7 @@
 //! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
 //! | The time of queues | [`clock`] |
-//! | Blocking publishers | [`alarms`], [`resource_alarms`] |
+//! | Blocking publishers | [`alarms`], [`resource_alarms`], [`holds`] |
 //!
 //! Nothing here depends on queue implementations or client connections. Those attach through
 //! [`ChannelHandler`] and the traits in [`observer`].
@@ -37,6 +37,7 @@ pub mod discovered_peers;
 mod downtime;
 pub mod feature_levels;
 mod formation;
+pub mod holds;
 pub mod identity;
 pub mod metadata_replica;
 pub mod metadata_store;

@@ -1,41 +1,27 @@
-//! Combines all conditions that block publishers: low memory, low disk space or a full journal, on
-//! this node or any other, and the storage limit of their virtual host.
+//! Collects the conditions from which [`Holds`] decides: the alarms and marked queues of every node,
+//! and the storage limits of the virtual hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use metadata::objects::Name;
 use model::id::NodeId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::alarms::Alarms;
+use crate::alarms::{Alarms, Marks, ResourceReport};
+use crate::holds::Holds;
 use crate::storage_alarms::{BytesByVhost, StorageAlarms};
-
-/// The publishers that are blocked.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Blocked {
-    /// The reason, if a memory or disk alarm blocks all publishers.
-    pub all: Option<&'static str>,
-    /// The virtual hosts that have reached their storage limit.
-    pub vhosts: BTreeSet<Name>,
-    /// See [`ResourceAlarms::pauses_copies`].
-    paused: BTreeSet<Name>,
-}
-
-impl Blocked {
-    /// The reason to send in `connection.blocked`; `None` if the publishers of `vhost` may publish.
-    pub fn reason(&self, vhost: &str) -> Option<&'static str> {
-        self.all.or_else(|| self.vhosts.contains(vhost).then_some("vhost storage limit reached"))
-    }
-}
 
 /// This node's view of the resource alarms in the cluster.
 #[derive(Debug, Default)]
 pub struct ResourceAlarms {
     sources: Mutex<AlarmSources>,
-    blocked: watch::Sender<Blocked>,
-    /// This node's alarms, which are broadcast to its peers.
-    local: watch::Sender<Alarms>,
+    holds: watch::Sender<Holds>,
+    /// See [`Self::may_hold_queues`].
+    may_hold_queues: AtomicBool,
+    /// The report that is broadcast to the peers.
+    local: watch::Sender<ResourceReport>,
 }
 
 #[derive(Debug, Default)]
@@ -44,8 +30,11 @@ struct AlarmSources {
     journal_full: bool,
     /// Number of named journals that are active on this node and full.
     full_named_journals: usize,
-    /// The peers that have an alarm raised.
-    remote: BTreeMap<NodeId, Alarms>,
+    marks: Marks,
+    /// Whether this node has begun to use the last part of its disk.
+    is_disk_short: bool,
+    /// The last report of each connected peer.
+    remote: BTreeMap<NodeId, ResourceReport>,
     /// The peers whose journal was full in their last report, even if they are now disconnected.
     full_peers: BTreeSet<NodeId>,
     /// The number of times that the last disk alarm in the cluster has cleared.
@@ -58,24 +47,30 @@ impl ResourceAlarms {
         Self::default()
     }
 
-    /// Returns whether any node has a memory or disk alarm.
-    pub fn blocks_all(&self) -> bool {
-        self.blocked.borrow().all.is_some()
+    /// Returns the current holds. Changes wait until the result is dropped.
+    pub fn holds(&self) -> watch::Ref<'_, Holds> {
+        self.holds.borrow()
     }
 
-    /// Returns whether the publishers of `vhost` are blocked.
-    pub fn blocks(&self, vhost: &str) -> bool {
-        self.blocked.borrow().reason(vhost).is_some()
+    /// Returns whether any node has an alarm or a marked queue. Takes no lock.
+    #[inline]
+    pub fn may_hold_queues(&self) -> bool {
+        self.may_hold_queues.load(Ordering::Acquire)
+    }
+
+    /// Returns whether any node has a memory or disk alarm.
+    pub fn has_alarm(&self) -> bool {
+        self.may_hold_queues() && self.holds().reports().any(|report| report.alarms.any())
     }
 
     /// Returns whether the storage limit of `vhost` pauses the forwarding that multiplies messages.
     pub fn pauses_copies(&self, vhost: &str) -> bool {
-        self.blocked.borrow().paused.contains(vhost)
+        self.holds().paused_vhosts.contains(vhost)
     }
 
     /// Returns the virtual hosts that have reached their storage limit.
     pub fn full_vhosts(&self) -> BTreeSet<Name> {
-        self.blocked.borrow().vhosts.clone()
+        self.holds().full_vhosts.clone()
     }
 
     pub fn local_alarms(&self) -> Alarms {
@@ -84,7 +79,13 @@ impl ResourceAlarms {
 
     /// Returns the alarms last reported by `node`.
     pub fn remote_alarms(&self, node: NodeId) -> Alarms {
-        self.sources.lock().remote.get(&node).copied().unwrap_or_default()
+        self.sources.lock().remote.get(&node).map(|report| report.alarms).unwrap_or_default()
+    }
+
+    /// Returns whether this node has a shortage of disk space or a disk alarm.
+    pub(crate) fn is_disk_short(&self) -> bool {
+        let sources = self.sources.lock();
+        sources.is_disk_short || sources.local().disk
     }
 
     /// Returns the alarms that are raised on any node.
@@ -104,24 +105,24 @@ impl ResourceAlarms {
         sources.full_peers.iter().copied().chain(sources.journal_full.then_some(local)).collect()
     }
 
-    /// Subscribes to changes of the blocked publishers.
-    pub fn subscribe(&self) -> watch::Receiver<Blocked> {
-        self.blocked.subscribe()
+    /// Subscribes to changes of the holds.
+    pub fn subscribe(&self) -> watch::Receiver<Holds> {
+        self.holds.subscribe()
     }
 
-    /// Subscribes to changes of this node's alarms.
-    pub(crate) fn subscribe_local(&self) -> watch::Receiver<Alarms> {
+    /// Subscribes to changes of this node's report.
+    pub(crate) fn subscribe_local(&self) -> watch::Receiver<ResourceReport> {
         self.local.subscribe()
     }
 
-    /// Records the alarms reported by a peer, or `None` when the peer is lost.
-    pub(crate) fn set_remote(&self, node: NodeId, alarms: Option<Alarms>) {
+    /// Records the report of a peer, or `None` when the peer is lost.
+    pub(crate) fn set_remote(&self, node: NodeId, report: Option<ResourceReport>) {
         self.update(|sources| {
             sources.remote.remove(&node);
-            let Some(alarms) = alarms else { return drop(sources.storage.remote.remove(&node)) };
-            sources.remote.extend(alarms.any().then_some((node, alarms)));
+            let Some(report) = report else { return drop(sources.storage.remote.remove(&node)) };
             sources.full_peers.remove(&node);
-            sources.full_peers.extend(alarms.journal_full.then_some(node));
+            sources.full_peers.extend(report.alarms.journal_full.then_some(node));
+            sources.remote.insert(node, report);
         });
     }
 
@@ -138,6 +139,11 @@ impl ResourceAlarms {
     /// Records the alarms derived from memory and disk samples.
     pub fn set_sampled(&self, alarms: Alarms) {
         self.update(|sources| sources.sampled = alarms);
+    }
+
+    /// Records the queues that cause a shortage on this node, and whether its disk has one.
+    pub fn set_shortage(&self, marks: Marks, is_disk_short: bool) {
+        self.update(|sources| (sources.marks, sources.is_disk_short) = (marks, is_disk_short));
     }
 
     /// Records whether the node's journal is out of space for messages.
@@ -158,11 +164,14 @@ impl ResourceAlarms {
         let had_disk_alarm = sources.combined().disk;
         update(&mut sources);
         sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
-        let (local, all) = (sources.local(), sources.combined().reason());
-        let (vhosts, paused) = sources.storage.update();
-        let new = Blocked { all, vhosts, paused };
-        self.blocked.send_if_modified(|old| std::mem::replace(old, new) != *old);
-        self.local.send_if_modified(|old| std::mem::replace(old, local) != local);
+        let local = ResourceReport { alarms: sources.local(), marks: sources.marks.clone() };
+        let (full_vhosts, paused_vhosts) = sources.storage.update();
+        let peers = sources.remote.clone();
+        let new = Holds { local: local.clone(), peers, full_vhosts, paused_vhosts };
+        let may_hold = new.reports().any(|report| *report != ResourceReport::default());
+        self.may_hold_queues.store(may_hold, Ordering::Release);
+        self.holds.send_if_modified(|old| std::mem::replace(old, new) != *old);
+        self.local.send_if_modified(|old| std::mem::replace(old, local) != *old);
     }
 }
 
@@ -173,81 +182,51 @@ impl AlarmSources {
     }
 
     fn combined(&self) -> Alarms {
-        self.remote.values().fold(self.local(), |combined, remote| Alarms {
-            memory: combined.memory || remote.memory,
-            disk: combined.disk || remote.disk,
-            journal_full: combined.journal_full || remote.journal_full,
+        self.remote.values().fold(self.local(), |combined, ResourceReport { alarms, .. }| Alarms {
+            memory: combined.memory || alarms.memory,
+            disk: combined.disk || alarms.disk,
+            journal_full: combined.journal_full || alarms.journal_full,
         })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use model::flow::FlowReason;
+    use model::id::QueueId;
+
     use super::*;
 
     #[test]
-    fn unblocks_when_last_alarm_clears() {
-        let resource_alarms = ResourceAlarms::new();
-        resource_alarms.set_journal_full(true);
-        resource_alarms.set_sampled(Alarms { memory: true, disk: true, journal_full: false });
-        assert_eq!(resource_alarms.subscribe().borrow().all, Some("low on memory & disk"));
-        resource_alarms.set_sampled(Alarms::default());
-        assert_eq!(resource_alarms.subscribe().borrow().all, Some("low on disk"));
-        assert!(resource_alarms.blocks_all());
-        resource_alarms.set_journal_full(false);
-        assert_eq!(resource_alarms.subscribe().borrow().all, None);
-        assert!(!resource_alarms.blocks_all());
-    }
-
-    #[test]
-    fn unblocks_when_no_journal_is_full() {
-        let resource_alarms = ResourceAlarms::new();
-        for (full, is_blocked) in [(true, true), (true, true), (false, true), (false, false)] {
-            resource_alarms.on_named_journal_full(full);
-            assert_eq!(
-                (resource_alarms.local_alarms().disk, resource_alarms.blocks_all()),
-                (is_blocked, is_blocked)
-            );
+    fn the_disk_alarm_clears_when_no_journal_is_full() {
+        let alarms = ResourceAlarms::new();
+        for (full, is_raised) in [(true, true), (true, true), (false, true), (false, false)] {
+            alarms.on_named_journal_full(full);
+            assert_eq!((alarms.local_alarms().disk, alarms.has_alarm()), (is_raised, is_raised));
         }
-        resource_alarms.on_named_journal_full(true);
-        resource_alarms.set_journal_full(true);
-        resource_alarms.set_journal_full(false);
-        assert_eq!(
-            resource_alarms.subscribe().borrow().all,
-            Some("low on disk"),
-            "journals are tracked separately"
-        );
+        alarms.on_named_journal_full(true);
+        alarms.set_journal_full(true);
+        alarms.set_journal_full(false);
+        alarms.set_sampled(Alarms::default());
+        assert!(alarms.local_alarms().disk, "the sources are tracked separately");
     }
 
     #[test]
-    fn remote_alarms_block_but_are_not_reported_as_local() {
-        let resource_alarms = ResourceAlarms::new();
-        let (mut local, mut reason) =
-            (resource_alarms.subscribe_local(), resource_alarms.subscribe());
-        let [memory, disk] = [(true, false), (false, true)].map(|(memory, disk)| Alarms {
-            memory,
-            disk,
-            journal_full: false,
-        });
-        let (b, c) = (NodeId(2), NodeId(3));
-        resource_alarms.set_remote(b, Some(disk));
-        resource_alarms.set_remote(c, Some(memory));
-        assert_eq!(reason.borrow_and_update().all, Some("low on memory & disk"));
+    fn the_report_of_a_peer_applies_until_it_is_lost_and_is_not_passed_on() {
+        let alarms = ResourceAlarms::new();
+        let (local, holds) = (alarms.subscribe_local(), alarms.subscribe());
+        let (peer, memory) = (NodeId(2), Alarms { memory: true, ..Alarms::default() });
+        alarms.set_remote(peer, Some(ResourceReport { alarms: memory, marks: Marks::new() }));
+        assert!(alarms.has_alarm() && holds.has_changed().unwrap());
         assert_eq!(
-            (resource_alarms.local_alarms(), resource_alarms.remote_alarms(c)),
+            (alarms.local_alarms(), alarms.remote_alarms(peer)),
             (Alarms::default(), memory)
         );
-        assert!(!local.has_changed().expect("sender is alive"), "local alarms are unchanged");
-        // Node c is lost or clears its alarm.
-        resource_alarms.set_remote(c, None);
-        assert_eq!(reason.borrow_and_update().all, Some("low on disk"));
-        resource_alarms.set_sampled(disk);
-        assert!(!reason.has_changed().expect("sender is alive"), "the reason is unchanged");
-        assert_eq!(*local.borrow_and_update(), disk);
-        resource_alarms.set_remote(b, Some(Alarms::default()));
-        assert!(resource_alarms.blocks_all());
-        resource_alarms.set_sampled(Alarms::default());
-        assert_eq!(reason.borrow_and_update().all, None);
-        assert!(!resource_alarms.blocks_all());
+        let marks = Marks::from([(QueueId(7), FlowReason::DiskShortage)]);
+        alarms.set_remote(peer, Some(ResourceReport { alarms: Alarms::default(), marks }));
+        assert!(alarms.may_hold_queues() && !alarms.has_alarm());
+        alarms.set_remote(peer, None);
+        assert!(!alarms.may_hold_queues());
+        assert!(!local.has_changed().unwrap());
     }
 }

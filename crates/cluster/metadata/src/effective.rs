@@ -79,6 +79,7 @@ const TARGET_SIZE_KEY: &str = "target-group-size";
 const DEFAULT_MAX_RETAINED: u64 = 100_000;
 const MAX_LENGTH_KEY: &str = "max-length";
 const MAX_BYTES_KEY: &str = "max-length-bytes";
+pub(crate) const SHORTAGE_ACTION_KEY: &str = "shortage-action";
 pub(crate) const MAX_AGE_KEY: &str = "max-age";
 
 impl State {
@@ -122,6 +123,14 @@ impl State {
             operator_policy,
             argument: argument.and_then(|size| u64::try_from(size).ok()),
         }
+    }
+
+    /// Whether a policy of `queue` prefers a nack to a wait for memory or disk space.
+    pub fn rejects_in_shortage(&self, queue: &Queue) -> bool {
+        let Some(vhost) = self.vhosts.get(&queue.vhost) else { return false };
+        let policies = vhost.policies_of(queue).into_iter().rev().flatten();
+        let mut actions = policies.filter_map(|policy| policy.definition.get(SHORTAGE_ACTION_KEY));
+        actions.next().is_some_and(|action| action == "reject-publish")
     }
 
     /// Returns the compiled pattern of a policy.

@@ -20,7 +20,7 @@ use crate::objects::node::Node;
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::policy::Policy;
-use crate::objects::queue::{Queue, QueueKind};
+use crate::objects::queue::{Location, Queue, QueueKind};
 use crate::objects::register::Register;
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
@@ -368,6 +368,15 @@ impl State {
 
     pub fn journal(&self, name: &str) -> Option<&Arc<Journal>> {
         self.journals.get(name)
+    }
+
+    /// Returns the nodes that keep a copy of the messages of `queue`.
+    pub fn storing_nodes(&self, queue: &Queue) -> Vec<NodeId> {
+        match queue.location() {
+            Location::Node(home) => vec![home],
+            Location::Pair(name) => self.journal(name).iter().flat_map(|it| it.nodes()).collect(),
+            Location::RaftGroup => queue.nodes().collect(),
+        }
     }
 
     pub fn journal_by_uid(&self, uid: &str) -> Option<&Arc<Journal>> {

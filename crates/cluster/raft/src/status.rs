@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use model::id::NodeId;
 
-use crate::api::Role;
+use crate::api::{Role, StateMachine};
 use crate::group::GroupId;
 use crate::host::{Group, Host, HostShared};
 
@@ -36,6 +36,8 @@ pub struct GroupStatus {
     /// Approximate size of the data that a new member needs: the snapshot, live bodies and the log.
     /// Bodies still in the log are counted twice.
     pub catch_up_bytes: u64,
+    /// See [`StateMachine::snapshot_cost`].
+    pub snapshot_cost: u64,
     /// The latest membership, sorted by node ID.
     pub members: Vec<MemberStatus>,
     /// Whether a membership change is incomplete.
@@ -133,6 +135,7 @@ impl HostShared {
             log_bytes: log.bytes,
             body_bytes,
             catch_up_bytes: log.snapshot_bytes + body_bytes + log.bytes,
+            snapshot_cost: group.state_machine.call(StateMachine::snapshot_cost),
             members: view.members,
             is_changing: view.is_changing,
             has_failed: group.state_machine.has_failed(),

@@ -497,7 +497,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// | `TimedOut` | No | The change may still commit. |
     /// | Not [`Member::is_addition`] | No | The queue would be left with fewer members than it had. |
     /// | `is_new` | Yes | A failed request should leave nothing behind. |
-    /// | Its node has a disk alarm | Yes | The copy does not fit, and would block all publishers. |
+    /// | Its node has a disk alarm | Yes | The copy does not fit, and would fill that node. |
     /// | Any other resumed addition | No | The reconciler tries again. |
     fn should_roll_back(&self, error: &MemberError, member: &Member, is_new: bool) -> bool {
         let may_roll_back = *error != MemberError::TimedOut && member.is_addition;
@@ -660,8 +660,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         self.commit_change(id, MembershipChange::Remove(node)).await
     }
 
-    /// Transfers leadership to the reachable voter with the longest log, preferring nodes that are
-    /// not in maintenance mode. A damaged voter would hand leadership back, so it is chosen only
+    /// Transfers leadership to the reachable voter with the longest log, preferring nodes without
+    /// maintenance mode or a disk alarm. A damaged voter would hand leadership back, so it is chosen only
     /// with `force`, and only if there is no other.
     pub(crate) async fn transfer_leadership(&self, view: &GroupView, force: bool) -> StepResult {
         let state = self.backend.state();
@@ -675,7 +675,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         let in_maintenance = |node: NodeId| state.node(node).is_some_and(|node| node.maintenance);
         let successor = candidates.into_iter().max_by_key(|&(member, is_damaged)| {
-            (!is_damaged, !in_maintenance(member.node), member.matched)
+            let has_space = !self.backend.has_disk_alarm(member.node);
+            (!is_damaged, !in_maintenance(member.node), has_space, member.matched)
         });
         let (successor, is_damaged) = successor.ok_or(MemberError::NotStable)?;
         if is_damaged && !force {

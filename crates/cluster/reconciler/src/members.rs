@@ -97,7 +97,7 @@ impl MembershipService {
     }
 
     /// Waits until no other drain is running. Hold the guard around
-    /// [`Self::transfer_all_leadership`], since concurrent calls would report each other's
+    /// [`Self::transfer_leaders`], since concurrent calls would report each other's
     /// transfers as failures.
     pub async fn lock_drain(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.drain_lock.lock().await
@@ -110,7 +110,7 @@ impl MembershipService {
         if state.node(self.cluster.local.node).is_some_and(|node| node.maintenance)
             && !self.eligible_nodes().is_empty()
             && let Ok(_guard) = self.drain_lock.try_lock()
-            && let (moved @ 1.., _) = self.transfer_all_leadership().await
+            && let (moved @ 1.., _) = self.transfer_leaders(|_| true).await
         {
             tracing::info!(
                 moved,
@@ -254,11 +254,15 @@ impl MembershipService {
         self.executor.execute(queue, node, MemberChange::Delete { force }).await
     }
 
-    /// Transfers leadership of all locally led queues. Returns the number of successful transfers
-    /// and the failures.
-    pub async fn transfer_all_leadership(self: &Arc<Self>) -> (usize, Vec<(QueueId, MemberError)>) {
-        let (mut moved, mut failed) = (0, Vec::new());
-        for chunk in self.queues.led_queues().chunks(MAX_CONCURRENT_TRANSFERS) {
+    /// Transfers leadership of the locally led queues that are `selected`. Returns the number of
+    /// successful transfers and the failures.
+    pub async fn transfer_leaders(
+        self: &Arc<Self>,
+        selected: impl Fn(QueueId) -> bool,
+    ) -> (usize, Vec<(QueueId, MemberError)>) {
+        let (mut queues, mut moved, mut failed) = (self.queues.led_queues(), 0, Vec::new());
+        queues.retain(|id| selected(*id));
+        for chunk in queues.chunks(MAX_CONCURRENT_TRANSFERS) {
             let mut transfers = JoinSet::new();
             for id in chunk.iter().copied() {
                 let Ok(view) = self.executor.leader_view(id) else { continue };

@@ -251,9 +251,6 @@ impl admin_api::AdminApi for AdminBackend {
             const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
             /// Bytes of a content header frame besides the properties.
             const HEADER_FRAME_OVERHEAD: usize = 20;
-            if self.node.resource_alarms.blocks(&request.vhost) {
-                return Ok(PublishOutcome::Blocked);
-            }
             let size = request.message.body().len() as u64;
             let size_max = self.node.config.limits.message_size;
             if size > size_max {

@@ -1,10 +1,10 @@
-//! Limits on memory, disk space and file descriptors, and the alarms that block publishers.
+//! Limits on memory, disk space and file descriptors, and the conditions that hold publishes.
 //!
 //! ```text
 //! Config ──┐
-//! cgroup,  ├──▶ ResourceLimits ──┐
-//! host ────┘                     ├──▶ AlarmMonitor ──▶ Alarms ──▶ connection.blocked,
-//! sampled Usage ─────────────────┘                                reads are paused
+//! cgroup,  ├──▶ ResourceLimits ──┐  ┌─▶ AlarmMonitor ──▶ alarms ────────┐
+//! host ────┘                     ├──┤                                   ├──▶ cluster::holds
+//! sampled Usage ─────────────────┘  └─▶ Shortage ──────▶ marked queues ─┘
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -17,7 +17,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 pub mod alarms;
+pub(crate) mod backlogs;
 pub mod memory;
+mod shortage;
 pub(crate) mod storage;
 pub mod usage;
 
@@ -234,8 +236,9 @@ fn log_alarm_change(current: Alarms, sample: Usage, limits: &ResourceLimits) {
     let (limit, free_limit) = (Mebibytes(limits.memory_limit), Mebibytes(limits.disk_free_limit));
     match current.reason() {
         Some(reason) => tracing::warn!(
-            "publishers are blocked, {reason}: resident memory {resident} (limit {limit}), free \
-             disk space {free} (limit {free_limit})"
+            reason = reason.label(),
+            "publishes that need this node are blocked: resident memory {resident} (limit {limit}), \
+             free disk space {free} (limit {free_limit})"
         ),
         None => {
             tracing::info!(
@@ -282,7 +285,7 @@ mod tests {
         let (limits, current_limits) = watch::channel(limits);
         let task = tokio::spawn(run_monitor(sampler, current_limits, alarms, usage));
         let raised = *changed.wait_for(|alarms| alarms.memory).await.expect("the alarm is raised");
-        assert_eq!(raised.reason(), Some("low on memory"));
+        assert!(!raised.disk);
         samples.changed().await.expect("usage is sampled");
         assert!(samples.borrow().resident > 1 << 20 && samples.borrow().disk_free > 0);
         config.memory.limit = MemoryLimit::Bytes(u64::MAX);

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use admin_api::body::cluster::{DrainFailure, DrainReport};
 use metadata::command::Command;
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 
 use crate::node::Node;
@@ -21,17 +22,27 @@ use crate::node::Node;
 const CLOSE_REASON: &str = "Node was put into maintenance mode";
 const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Transfers the leadership of all queues while the node's disk hangs. Runs until it is cancelled.
+/// Transfers the leadership of queues while the node's disk hangs or its journal is full. Runs until it
+/// is cancelled.
 ///
 /// Such a leader still commits with its followers, so Raft would keep it. It cannot read what it
 /// must deliver, though.
 pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
     loop {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
-        if node.journal.is_stalled()
-            && let (moved @ 1.., _) = node.members.transfer_all_leadership().await
+        let (state, is_stalled) = (node.router.state(), node.journal.is_stalled());
+        // Without a majority that has space, the members would only pass the leadership around.
+        let is_useful = |id| {
+            let has_space = |queue: &Arc<Queue>| node.cluster.alarm_hold(&state, queue).is_none();
+            is_stalled || state.queue_by_id(id).is_some_and(has_space)
+        };
+        if (is_stalled || node.resource_alarms.local_alarms().journal_full)
+            && let (moved @ 1.., _) = node.members.transfer_leaders(is_useful).await
         {
-            tracing::warn!(queues = moved, "transferred leadership because the local disk hangs");
+            tracing::warn!(
+                queues = moved,
+                "transferred leadership because the local disk hangs or is full"
+            );
         }
     }
 }
@@ -51,7 +62,7 @@ pub(crate) async fn drain(node: &Node) -> Result<DrainReport, Refusal> {
     // The supervisor follows the metadata. Shovels settle their messages before connections close.
     node.shovels.wait_for_handover().await;
     let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
-    let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
+    let (leaders_moved, failed_transfers) = node.members.transfer_leaders(|_| true).await;
     drop(guard);
     let journals = node.subsystems.pairs.switch_over_all().await;
     node.cluster.transfer_metadata_leadership().await;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use admin_api::view::node::FillingQueue;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
@@ -82,6 +83,8 @@ pub(crate) struct Node {
     pub(crate) journal: Arc<Journal>,
     pub(crate) totals: Arc<Totals>,
     pub(crate) resource_alarms: Arc<ResourceAlarms>,
+    /// The queues that are filling the memory or the disk of this node.
+    pub(crate) filling_queues: parking_lot::Mutex<Vec<FillingQueue>>,
     pub(crate) usage: watch::Receiver<Usage>,
     /// Describes a loss of journal data that no operator has acknowledged.
     pub(crate) journal_loss: watch::Receiver<Option<String>>,

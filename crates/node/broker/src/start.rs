@@ -169,7 +169,9 @@ impl Listener for NodeJournalListener {
 
     fn on_full(&self, full: bool) {
         if full {
-            tracing::warn!("the journal is full; publishers are blocked until disk space is freed");
+            tracing::warn!(
+                "the journal is full; publishes to this node's queues wait until disk space is freed"
+            );
         } else {
             tracing::info!("the journal has free space again");
         }
@@ -564,6 +566,7 @@ impl OpenedStorage {
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
             resource_alarms: Arc::clone(&resource_alarms),
+            filling_queues: parking_lot::Mutex::default(),
             usage,
             journal_loss,
             listeners: parking_lot::Mutex::default(),
@@ -667,6 +670,11 @@ impl OpenedStorage {
                 "storage monitor",
                 failed,
                 crate::limits::storage::run(Arc::clone(&node)),
+            ),
+            spawn_critical(
+                "backlog monitor",
+                failed,
+                crate::limits::backlogs::run(Arc::clone(&node)),
             ),
             spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
             spawn_critical("alarm forwarder", failed, alarm_forwarder),

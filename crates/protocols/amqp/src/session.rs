@@ -23,6 +23,7 @@ use bytes::{Buf, BytesMut};
 use client_api::request::{ChannelId, Delivery, Error, Event, MethodFailure, Publish, Reply};
 use client_api::status::SessionStatus;
 use connection_driver::protocol::{self, CloseResponder, Core, InputUsage, Protocol, Step};
+use model::flow::FlowCause;
 use model::id::ConsumerId;
 use model::refusal::code;
 
@@ -277,8 +278,8 @@ impl Protocol for Session {
         self.fail(MethodFailure { channel, ids: amqp_codec::publish::IDS, error });
     }
 
-    fn on_blocked(&mut self, reason: Option<&str>) {
-        self.notify_blocked(reason);
+    fn on_blocked(&mut self, cause: Option<&FlowCause>) {
+        self.notify_blocked(cause.map(ToString::to_string).as_deref());
     }
 
     fn flush(&mut self) {

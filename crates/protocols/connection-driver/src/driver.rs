@@ -314,8 +314,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Performs a publish that may have to wait, or blocks the connection until the broker accepts it.
     async fn publish_or_hold(&mut self, publish: Publish, batch_started_at: u64) {
-        let hold = self.broker.hold(&publish);
-        self.session.set_blocked(hold.as_ref().map(|hold| hold.reason));
+        let hold = self.broker.hold(&publish).await;
+        self.session.set_blocked(hold.as_ref().map(|hold| hold.cause.clone()));
         if let Some(hold) = hold {
             self.held = Some(Box::new((publish, hold)));
             return;
@@ -369,6 +369,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let room = MAX_READ_BYTES.saturating_sub(input.len()).max(MIN_READ_BYTES);
         let (mut call, mut completed) = (broker.call(request), Vec::new());
         let called_at = Millis::from(started_at.elapsed()).0;
+        let mut was_held = false;
         let reply = loop {
             let reply = poll_fn(|cx| {
                 if is_logged_in
@@ -382,6 +383,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             match tokio::time::timeout(KEEP_ALIVE_INTERVAL, reply).await {
                 Ok(reply) => break reply,
                 Err(_) if may_write => {
+                    let hold = mailbox.request_hold();
+                    was_held |= hold.is_some();
+                    if was_held {
+                        session.set_blocked(hold);
+                    }
                     session.keep_alive(called_at, Millis::from(started_at.elapsed()).0);
                     let report = |written| completed.push(written);
                     // The write after the call meets any error again.
@@ -395,6 +401,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             }
         };
         drop(call);
+        if was_held {
+            session.set_blocked(None);
+        }
         for written in completed {
             broker.on_written(written);
         }

@@ -6,6 +6,7 @@ use client_api::request::{
     ChannelId, Delivery, Error, Event, MethodFailure, Publish, Reply, Request,
 };
 use client_api::status::SessionStatus;
+use model::flow::{FlowCause, FlowReason};
 use model::id::ConsumerId;
 use model::message::Message;
 
@@ -78,7 +79,7 @@ pub trait Protocol: Send {
     fn on_publish_refused(&mut self, channel: ChannelId, error: Error);
 
     /// An alarm or a held publish has stopped the reading of this connection, or has ended (`None`).
-    fn on_blocked(&mut self, _reason: Option<&str>) {}
+    fn on_blocked(&mut self, _cause: Option<&FlowCause>) {}
 
     // Output.
 
@@ -275,10 +276,10 @@ pub struct Core {
     /// Channel errors that the driver has not collected for the log yet.
     pub channel_failures: Vec<MethodFailure>,
     pub(crate) is_awaiting_reply: bool,
-    /// The reason of the active resource alarm.
-    pub(crate) alarm: Option<String>,
-    /// The client has published during the alarm, or the broker holds its last publish.
-    pub(crate) has_blocked_publish: bool,
+    /// Why the connection may publish nothing.
+    pub(crate) alarm: Option<FlowReason>,
+    /// Set if the client has published during the alarm, or the broker holds its last publish.
+    pub(crate) blocked_by: Option<FlowCause>,
     /// The capacity of the node's pool for incoming messages.
     pub(crate) incoming_capacity: u64,
     rng_state: u64,
@@ -300,7 +301,7 @@ impl Core {
             channel_failures: Vec::new(),
             is_awaiting_reply: false,
             alarm: None,
-            has_blocked_publish: false,
+            blocked_by: None,
             incoming_capacity: u64::MAX,
             rng_state: seed,
         }

@@ -17,6 +17,7 @@ use amqp_codec::output::OutputBuffer;
 use bytes::BytesMut;
 use client_api::request::{Error, Event, Reply, Request, WrittenDeliveries};
 use client_api::status::SessionStatus;
+use model::flow::FlowCause;
 use model::refusal::code;
 
 use crate::protocol::{Core, Phase, Protocol, Step};
@@ -47,9 +48,11 @@ pub trait Session: Protocol {
                 return self.queued_request();
             }
             // The frame stays in `input`. Otherwise each new connection could add one message.
-            if self.core().alarm.is_some() && self.is_running() && self.starts_with_publish(input) {
-                let reason = self.core().alarm.clone();
-                self.set_blocked(reason.as_deref());
+            if let Some(reason) = self.core().alarm
+                && self.is_running()
+                && self.starts_with_publish(input)
+            {
+                self.set_blocked(Some(reason.into()));
                 return self.queued_request();
             }
             match self.step(input) {
@@ -89,16 +92,15 @@ pub trait Session: Protocol {
     /// Whether an alarm or a held publish keeps the socket from being read. A closing connection is
     /// read again, so that the client's answer is received.
     fn is_blocked(&self) -> bool {
-        self.core().has_blocked_publish && self.is_running()
+        self.core().blocked_by.is_some() && self.is_running()
     }
 
-    /// Stops reading for `reason`, or resumes it. Tells the client of a change.
-    fn set_blocked(&mut self, reason: Option<&str>) {
-        let was_blocked =
-            std::mem::replace(&mut self.core_mut().has_blocked_publish, reason.is_some());
-        if was_blocked != reason.is_some() && self.is_running() {
-            self.on_blocked(reason);
+    /// Stops reading for `cause`, or resumes it. Tells the client when either happens.
+    fn set_blocked(&mut self, cause: Option<FlowCause>) {
+        if self.core().blocked_by.is_some() != cause.is_some() && self.is_running() {
+            self.on_blocked(cause.as_ref());
         }
+        self.core_mut().blocked_by = cause;
     }
 
     /// Whether the handshake has completed and the connection is not closing.
@@ -122,7 +124,7 @@ pub trait Session: Protocol {
         match event {
             Event::Deliver(delivery) => _ = self.on_delivery(&delivery),
             Event::CreditRequest(_) => {}
-            Event::Blocked { reason } => self.core_mut().alarm = Some(reason),
+            Event::Blocked(reason) => self.core_mut().alarm = Some(reason),
             Event::Unblocked => {
                 self.core_mut().alarm = None;
                 self.set_blocked(None);
@@ -225,7 +227,7 @@ pub trait Session: Protocol {
         let mut status = SessionStatus {
             state: match self.phase() {
                 Phase::Opening => "starting",
-                Phase::Running if core.has_blocked_publish => "blocked",
+                Phase::Running if core.blocked_by.is_some() => "blocked",
                 Phase::Running if core.alarm.is_some() => "blocking",
                 Phase::Running => "running",
                 Phase::Closing | Phase::Lingering => "closing",

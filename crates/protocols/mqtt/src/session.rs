@@ -339,7 +339,9 @@ impl Protocol for Session {
     }
 
     fn starts_with_publish(&mut self, input: &[u8]) -> bool {
-        input.first().is_some_and(|byte| byte >> 4 == PUBLISH)
+        // A short retained message may delete another. The broker holds it if it does not.
+        let is_long = input.get(1..3).is_some_and(|length| length[0] & length[1] & 0x80 != 0);
+        input.first().is_some_and(|byte| byte >> 4 == PUBLISH && (byte & 1 == 0 || is_long))
     }
 
     fn has_response_backlog(&self) -> bool {

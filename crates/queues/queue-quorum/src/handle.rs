@@ -17,6 +17,7 @@ use journal_activation::file::JournalUid;
 use metadata::access::Right;
 use metadata::objects::user::User;
 use model::codec;
+use model::flow::FlowReason;
 use model::id::{KeyspaceId, NodeId, QueueId, Seq};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -81,7 +82,13 @@ impl fmt::Debug for NodeClusterHandle {
 
 impl ClusterStatus for NodeClusterHandle {
     fn has_alarm(&self) -> bool {
-        self.cluster.alarms.blocks_all()
+        self.cluster.alarms.has_alarm()
+    }
+
+    fn hold_of(&self, queue: QueueId) -> Option<FlowReason> {
+        let metadata = &self.cluster.metadata_group.replica.metadata;
+        let state = self.cluster.alarms.may_hold_queues().then(|| metadata.state())?;
+        self.cluster.queue_hold(&state, state.queue_by_id(queue)?).map(|cause| cause.reason)
     }
 
     fn pauses_copies(&self, vhost: &str) -> bool {

@@ -2,12 +2,20 @@
 
 use std::fmt;
 
+use model::flow::FlowReason;
+use model::id::QueueId;
+
 use crate::spec::QueueSpec;
 
 /// Alarms and permissions as known to this node. No method blocks.
 pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool;
+
+    /// Why publishes to `queue` wait for memory or disk space, if they do.
+    fn hold_of(&self, _queue: QueueId) -> Option<FlowReason> {
+        None
+    }
 
     /// Whether the storage limit of `vhost` pauses the forwarding that multiplies messages.
     fn pauses_copies(&self, _vhost: &str) -> bool {

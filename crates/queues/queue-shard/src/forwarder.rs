@@ -36,7 +36,7 @@ use tokio::sync::oneshot;
 
 use self::lane::Lane;
 pub use self::pacer::Pacer;
-use self::route::{Restrictions, RoutedLetter, RoutingVersion};
+use self::route::{RoutedLetter, RoutingVersion, needs_pacing};
 use crate::body_cache::BodyCache;
 use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
@@ -74,7 +74,7 @@ const WARN_AFTER: Millis = Millis(3_000);
 const WARN_INTERVAL: Millis = Millis(60_000);
 
 const WAITS_FOR_CONSUMERS: &str =
-    "during a resource alarm, forwarding waits for the consumers of the targets";
+    "for lack of memory or disk space, forwarding waits for the consumers of the targets";
 
 /// Why a message is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -486,9 +486,7 @@ impl Forwarder {
     /// Works through the backlogs of the lanes, then through the unrouted dead letters.
     fn run_pass(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, mut pass: SendPass) {
         let now = cx.now;
-        let (has_alarm, pauses_copies) =
-            (cx.cluster.has_alarm(), cx.cluster.pauses_copies(&source.spec.vhost));
-        let restrictions = Restrictions { has_alarm, pauses_copies };
+        let pauses_copies = cx.cluster.pauses_copies(&source.spec.vhost);
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
             while let Some(letter) = self.lanes[&target].peek_sendable(now) {
@@ -506,8 +504,10 @@ impl Forwarder {
                 let lane = self.lanes.get_mut(&target).expect("lanes outlive a pass");
                 // The last copy replaces the message in the source, and so needs no more space.
                 let is_copy = self.fanouts.get(&letter.seq).is_some_and(|it| it.unsettled > 1);
-                if let Some(routed) = routed.filter(|it| is_copy && it.targets.contains(&target))
-                    && (pauses_copies || has_alarm && !lane.try_acquire(cx, target, routed.bytes()))
+                if let Some(routed) = routed.filter(|it| it.targets.contains(&target))
+                    && (is_copy && pauses_copies
+                        || needs_pacing(cx, source.spec, target, is_copy)
+                            && !lane.try_acquire(cx, target, routed.bytes()))
                 {
                     self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                     break;
@@ -522,8 +522,8 @@ impl Forwarder {
                 }
             }
         }
-        if has_alarm || pauses_copies {
-            self.send_held(cx, source, restrictions, &mut pass);
+        if pauses_copies || cx.cluster.has_alarm() {
+            self.send_held(cx, source, pauses_copies, &mut pass);
         } else if !self.held.is_empty() {
             self.held.append(&mut self.unrouted);
             (self.unrouted, self.pacer) = (std::mem::take(&mut self.held), None);
@@ -532,7 +532,7 @@ impl Forwarder {
             && !self.lanes.values().any(|lane| lane.is_congested(now))
         {
             match self.route(cx, source, letter, &mut pass) {
-                Ok(Some(routed)) if routed.is_restricted(restrictions) => {
+                Ok(Some(routed)) if routed.is_restricted(cx, pauses_copies) => {
                     self.held.extend(self.unrouted.pop_front());
                 }
                 Ok(routed) => {
@@ -552,7 +552,7 @@ impl Forwarder {
         &mut self,
         cx: &mut ShardContext,
         source: SourceQueue<'_>,
-        restrictions: Restrictions,
+        pauses_copies: bool,
         pass: &mut SendPass,
     ) {
         while let Some(&letter) = self.held.front() {
@@ -563,8 +563,8 @@ impl Forwarder {
                     return add_missing(&mut self.missing_bodies, self.held.iter());
                 }
             };
-            if let Some(routed) = routed.filter(|routed| routed.is_restricted(restrictions)) {
-                if restrictions.pauses_copies {
+            if let Some(routed) = routed.filter(|routed| routed.is_restricted(cx, pauses_copies)) {
+                if pauses_copies {
                     return self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                 }
                 let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
@@ -634,6 +634,7 @@ impl Forwarder {
                 let lane = self.lanes.entry(target).or_insert_with(|| Lane::new(cx.now, window));
                 if lane.backlog.is_empty()
                     && lane.can_send(cx.now)
+                    && !needs_pacing(cx, source.spec, target, false)
                     && cx.reserve(PoolKind::DeadLetters, source.spec.id, 0).is_some()
                 {
                     publish(cx, source, lane, target, letter, routed);

@@ -6,6 +6,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use model::flow::FlowCause;
 use tokio::sync::oneshot;
 
 use crate::request::Event;
@@ -23,6 +24,7 @@ struct Inner {
     /// Set when the connection has closed; later events are dropped.
     closed: bool,
     is_client_gone: bool,
+    request_hold: Option<FlowCause>,
 }
 
 impl Mailbox {
@@ -114,6 +116,17 @@ impl Mailbox {
     /// Whether [`Self::set_client_gone`] has been called.
     pub fn is_client_gone(&self) -> bool {
         self.lock().is_client_gone
+    }
+
+    /// Records why the running request, such as a commit, waits. The connection takes no events until
+    /// that request has ended.
+    pub fn set_request_hold(&self, cause: Option<FlowCause>) {
+        self.lock().request_hold = cause;
+    }
+
+    /// See [`Self::set_request_hold`].
+    pub fn request_hold(&self) -> Option<FlowCause> {
+        self.lock().request_hold.clone()
     }
 
     /// Drops all queued and future events.

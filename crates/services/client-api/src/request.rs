@@ -6,6 +6,7 @@
 
 use amq_protocol::types::FieldTable;
 use model::cancel::CancelReason;
+use model::flow::{FlowCause, FlowReason};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use model::mqtt::TopicCursor;
@@ -288,6 +289,11 @@ impl Publish {
     pub fn is_retained(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.retain)
     }
+
+    /// Whether the publish deletes the retained message of its topic.
+    pub fn deletes_retained(&self) -> bool {
+        self.is_retained() && self.message.body().is_empty()
+    }
 }
 
 /// Options of other protocols that `basic.publish` lacks.
@@ -445,12 +451,9 @@ pub enum Event {
     CreditRequest(CreditRequest),
     /// The queue returned granted slots that it could not use.
     GrantUnused { channel: ChannelId, consumer: ConsumerId, count: u32 },
-    /// A resource alarm was raised.
-    Blocked {
-        /// The text for `connection.blocked`, such as `low on memory`.
-        reason: String,
-    },
-    /// All resource alarms have cleared.
+    /// The connection may publish nothing, so its next publish is not read.
+    Blocked(FlowReason),
+    /// The reason for [`Event::Blocked`] has ended.
     Unblocked,
     /// The broker closes a channel (permission revoked).
     CloseChannel { channel: ChannelId, error: Error },
@@ -533,7 +536,7 @@ impl MethodFailure {
 }
 
 /// The result of a publish that waits for its confirm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PublishOutcome {
     /// At least one queue accepted the message, durably if it is persistent.
     Routed,
@@ -543,6 +546,6 @@ pub enum PublishOutcome {
     Rejected,
     /// The confirm did not arrive in time.
     TimedOut,
-    /// Publishers are blocked by a resource alarm.
-    Blocked,
+    /// The message was not published, because it would have to wait for memory or disk space.
+    Blocked(FlowCause),
 }

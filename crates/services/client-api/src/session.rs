@@ -3,6 +3,7 @@
 use std::pin::Pin;
 
 use model::cancel::CancelReason;
+use model::flow::FlowCause;
 use model::id::ConsumerId;
 
 use crate::request::{
@@ -15,8 +16,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Why a publish must wait, and until when; see [`ClientSession::hold`].
 pub struct Hold {
-    /// Sent in `connection.blocked`.
-    pub reason: &'static str,
+    pub cause: FlowCause,
     /// Completes when the publish may be offered again.
     pub release: BoxFuture<'static, ()>,
 }
@@ -49,8 +49,8 @@ pub trait ClientSession: Send {
     /// [`ClientSession::authorize_and_publish`].
     fn can_publish_at_once(&mut self) -> bool;
 
-    /// Whether `publish` must wait. Its connection is blocked meanwhile, as during an alarm.
-    fn hold(&mut self, publish: &Publish) -> Option<Hold>;
+    /// Whether `publish` must wait. Its connection is blocked meanwhile.
+    fn hold<'a>(&'a mut self, publish: &'a Publish) -> BoxFuture<'a, Option<Hold>>;
 
     /// Like [`ClientSession::publish`], after waiting for current metadata, asking an external service for
     /// permission, or creating the store for a retained message. The connection neither reads nor writes

@@ -9,9 +9,10 @@ use auth::Principal;
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event};
 use client_api::status::{AMQP_PROTOCOL, ClientProtocol, ConnectionStatus, SessionStatus};
-use cluster::resource_alarms::Blocked;
+use cluster::holds::Holds;
 use metadata::access::Access;
 use metadata::state::State;
+use model::flow::FlowReason;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use parking_lot::Mutex;
@@ -146,12 +147,8 @@ impl ConnectionRecord {
         self.consumers.lock().remove(&id)
     }
 
-    fn alarm_reason(&self, blocked: &Blocked) -> Option<&'static str> {
-        self.login
-            .lock()
-            .access
-            .as_ref()
-            .map_or(blocked.all, |access| blocked.reason(&access.vhost))
+    fn alarm_reason(&self, holds: &Holds) -> Option<FlowReason> {
+        holds.of_connection(self.login.lock().access.as_ref().map(|access| &*access.vhost))
     }
 
     /// Reloads the permissions and returns whether they may have changed.
@@ -224,7 +221,7 @@ struct OpenConnections {
     records: BTreeMap<ConnectionId, Arc<ConnectionRecord>>,
     /// The alarms last sent to the connections. Shares a lock with `records`, so that a new
     /// connection sees each change exactly once.
-    blocked: Blocked,
+    holds: Holds,
 }
 
 impl Connections {
@@ -247,8 +244,8 @@ impl Connections {
         let handle = make_handle(self.next_id());
         let record = Arc::new(ConnectionRecord::new(name, peer, handle, clock::system_time_ms()));
         let mut open = self.open.lock();
-        if open.blocked.all.is_some() {
-            record.handle.sink.post_one(alarm_event(open.blocked.all));
+        if let Some(reason) = open.holds.of_connection(None) {
+            record.handle.sink.post_one(Event::Blocked(reason));
         }
         open.records.insert(record.id, Arc::clone(&record));
         record
@@ -257,8 +254,8 @@ impl Connections {
     /// Records the virtual host of a connection, and posts `Blocked` if that has an alarm.
     pub(crate) fn set_access(&self, record: &ConnectionRecord, access: Access) {
         let open = self.open.lock();
-        let reason = open.blocked.reason(&access.vhost);
-        if reason != record.alarm_reason(&open.blocked) {
+        let reason = open.holds.of_connection(Some(&access.vhost));
+        if reason != record.alarm_reason(&open.holds) {
             record.handle.sink.post_one(alarm_event(reason));
         }
         record.login.lock().access = Some(access);
@@ -295,10 +292,6 @@ impl Connections {
         self.open.lock().records.values().map(Arc::clone).collect()
     }
 
-    pub(crate) fn has_alarm(&self, vhost: &str) -> bool {
-        self.open.lock().blocked.reason(vhost).is_some()
-    }
-
     pub fn count(&self) -> usize {
         self.open.lock().records.len()
     }
@@ -316,21 +309,18 @@ impl Connections {
     }
 
     /// Notifies the connections whose alarm has changed.
-    pub(crate) fn notify_alarms(&self, blocked: Blocked) {
+    pub(crate) fn notify_alarms(&self, holds: Holds) {
         let mut open = self.open.lock();
         for record in open.records.values() {
-            let reason = record.alarm_reason(&blocked);
-            if reason != record.alarm_reason(&open.blocked) {
+            let reason = record.alarm_reason(&holds);
+            if reason != record.alarm_reason(&open.holds) {
                 record.handle.sink.post_one(alarm_event(reason));
             }
         }
-        open.blocked = blocked;
+        open.holds = holds;
     }
 }
 
-fn alarm_event(reason: Option<&'static str>) -> Event {
-    match reason {
-        Some(reason) => Event::Blocked { reason: reason.to_owned() },
-        None => Event::Unblocked,
-    }
+fn alarm_event(reason: Option<FlowReason>) -> Event {
+    reason.map_or(Event::Unblocked, Event::Blocked)
 }

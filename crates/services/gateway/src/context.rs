@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::flow::FlowCause;
 use model::id::ConsumerId;
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
@@ -129,14 +130,21 @@ impl GatewayContext {
         Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))
     }
 
+    /// Why nothing may be added to `queue` through this node.
+    pub fn hold_of(&self, queue: &Queue) -> Option<FlowCause> {
+        let for_connection = self.cluster.alarms.holds().of_connection(Some(&queue.vhost));
+        let for_queue = || self.cluster.queue_hold(&self.router.state(), queue);
+        for_connection.map(FlowCause::from).or_else(for_queue)
+    }
+
     /// Notifies all connections whenever an alarm is raised or cleared. Runs for the lifetime of
     /// the node.
     pub async fn notify_connections_of_alarms(self: Arc<Self>, alarms: Arc<ResourceAlarms>) {
-        let mut blocked = alarms.subscribe();
+        let mut holds = alarms.subscribe();
         loop {
-            let current = blocked.borrow_and_update().clone();
+            let current = holds.borrow_and_update().clone();
             self.connections.notify_alarms(current);
-            if blocked.changed().await.is_err() {
+            if holds.changed().await.is_err() {
                 return;
             }
         }

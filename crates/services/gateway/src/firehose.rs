@@ -86,9 +86,10 @@ impl Gateway {
         }
         let (budget, content) = (&self.cx.routing_time, MessageContent::new(&properties));
         let (_, targets) = self.routing.route(budget, session, exchange, &[key], &content);
+        let targets = &targets.to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.
-        if self.cx.connections.has_alarm(&session.vhost)
+        if self.connection_hold().or_else(|| self.queue_hold(targets, false)).is_some()
             || self.outbox.add_copies(session, copy.encoded_len() * targets.len()).is_err()
         {
             return;

@@ -38,8 +38,8 @@ pub enum LocalLogin<'a> {
 /// A connection without a socket, with one open channel.
 ///
 /// The client must handle the events of [`Self::wait`] as an AMQP session does: drop the connection
-/// on `Close` and `CloseChannel`, stop consuming on `ConsumerRevoked`, and stop publishing on
-/// `Blocked`. Messages of consumers that it has not ended count as failed deliveries on drop.
+/// on `Close` and `CloseChannel`, and stop consuming on `ConsumerRevoked`. It must ask for
+/// [`Gateway::resource_hold`] before each publish. Messages of consumers that it has not ended count as failed deliveries on drop.
 #[derive(Debug)]
 pub struct LocalConnection {
     pub gateway: Box<Gateway>,

@@ -46,6 +46,7 @@ mod declare;
 pub mod deletion;
 pub mod exchange_counts;
 mod firehose;
+mod holds;
 pub mod id_generator;
 pub mod in_process;
 pub mod interceptors;
@@ -83,6 +84,7 @@ use journal::op::Lsn;
 use metadata::objects::limit::VhostLimit;
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
+use model::flow::FlowReason;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::rpc::command::{QueueCommand, to_ranges};
@@ -375,23 +377,27 @@ impl ClientSession for Gateway {
     }
 
     fn can_publish_at_once(&mut self) -> bool {
-        self.check_lease() && !self.has_remote_permissions()
+        self.check_lease()
+            && !self.has_remote_permissions()
+            && !self.cx.cluster.alarms.may_hold_queues()
     }
 
     /// Without a lease, a publish could miss a new binding or use a revoked permission. One without a
     /// confirm cannot be nacked, so it waits for as long as that takes.
-    fn hold(&mut self, publish: &Publish) -> Option<Hold> {
-        if self.check_lease() {
-            return None;
-        }
-        let store = Arc::clone(&self.cx.metadata_store);
-        let release: BoxFuture<'_, ()> = if publish.confirm.is_some() {
-            store.read_lease.time_left()?;
-            Box::pin(async move { _ = store.read_lease.wait_valid().await })
-        } else {
-            Box::pin(async move { store.read_lease.wait_renewed().await })
-        };
-        Some(Hold { reason: "waiting for a majority of the cluster", release })
+    fn hold<'a>(&'a mut self, publish: &'a Publish) -> BoxFuture<'a, Option<Hold>> {
+        Box::pin(async move {
+            if self.check_lease() {
+                return self.resource_hold(publish).await;
+            }
+            let store = Arc::clone(&self.cx.metadata_store);
+            let release: BoxFuture<'_, ()> = if publish.confirm.is_some() {
+                store.read_lease.time_left()?;
+                Box::pin(async move { _ = store.read_lease.wait_valid().await })
+            } else {
+                Box::pin(async move { store.read_lease.wait_renewed().await })
+            };
+            Some(Hold { cause: FlowReason::NoMajority.into(), release })
+        })
     }
 
     fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
@@ -522,7 +528,7 @@ impl ClientSession for Gateway {
         self.outbox.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
-    /// Resource alarms are handled by the session, which notifies the client when it stops reading.
+    /// Holds are separate, because the client is told about those.
     fn has_capacity(&self) -> bool {
         self.outbox.has_room(self.record.handle.in_flight.bytes())
             && self.routing.has_capacity()

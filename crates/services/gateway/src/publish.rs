@@ -36,8 +36,8 @@ pub(crate) enum ConfirmMode {
     Confirm { channel: ChannelId, number: u64 },
     /// Through one receiver per routed message, which yields whether all target queues accepted it.
     Transaction(Vec<oneshot::Receiver<bool>>),
-    /// The message is only validated and routed, which has no effect.
-    DryRun,
+    /// The message is only validated and routed, which has no effect. Receives its targets.
+    DryRun(Vec<Target>),
 }
 
 impl ConfirmMode {
@@ -109,7 +109,10 @@ impl Gateway {
 
     /// Obtains the decisions of the HTTP backend for a publish; `None` for users of other backends.
     /// Every message is checked, because the route cache outlives the cached decisions.
-    async fn authorize_remotely(&mut self, message: &Message) -> Result<Option<Access>, Error> {
+    pub(super) async fn authorize_remotely(
+        &mut self,
+        message: &Message,
+    ) -> Result<Option<Access>, Error> {
         self.refresh_metadata();
         let session = self.phase.session()?;
         if !session.principal.has_remote_permissions() {
@@ -157,7 +160,7 @@ impl Gateway {
         if self.kind != Kind::Admin {
             self.meters.count_publisher(&self.cx, publish.channel);
         }
-        if !matches!(mode, ConfirmMode::DryRun) {
+        if !matches!(mode, ConfirmMode::DryRun(_)) {
             self.meters.count_received(&publish);
         }
         let is_in_process = matches!(self.kind, Kind::InProcess { .. });
@@ -230,7 +233,7 @@ impl Gateway {
 
         let options = delivery_options(&properties, ttl);
         if name.is_empty() && message.routing_key().starts_with(reply_to::ADDRESS_PREFIX) {
-            if !matches!(mode, ConfirmMode::DryRun) {
+            if !matches!(mode, ConfirmMode::DryRun(_)) {
                 self.send_direct_reply(&publish, mode);
             }
             return Ok(());
@@ -273,8 +276,8 @@ impl Gateway {
                 targets.sort_unstable();
                 targets.dedup();
             }
-            let store = state.queue(vhost, mqtt::RETAINED_QUEUE).filter(|_| extra.retain);
-            targets.extend(store.map(|store| Target { id: store.id, durable: true }));
+            let store = self.retained_store().filter(|_| extra.retain);
+            targets.extend(store.map(|id| Target { id, durable: true }));
         }
         self.dispatch_routed(publish, &options, &targets, mode)
     }
@@ -363,8 +366,18 @@ impl Gateway {
             let bytes = publish.message.encoded_len() * (targets.len() - 1);
             self.outbox.add_copies(self.phase.session()?, bytes)?;
         }
-        if matches!(mode, ConfirmMode::DryRun) {
+        if let ConfirmMode::DryRun(found) = mode {
+            found.extend_from_slice(targets);
             return Ok(());
+        }
+        if let Some((_, others)) = self.shortage_refusal(&publish, targets) {
+            // As with a full queue, the other targets still get the message.
+            self.nack(&publish, DiscardReason::PublishRefused);
+            let publish = Publish { confirm: None, mandatory: false, ..publish };
+            if others.is_empty() {
+                return Ok(());
+            }
+            return self.dispatch_routed(publish, options, &others, &mut ConfirmMode::Disabled);
         }
         // The proxies of these queues would skip them too, but cannot return the message. A shovel
         // would take that for a deleted queue.
@@ -402,11 +415,15 @@ impl Gateway {
     /// Refuses a publish that has waited in vain for the lease. Without confirms, only an error can
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
-        let number = publish.confirm.ok_or_else(|| self.outdated_error())?;
-        self.cx.totals.discards.add(DiscardReason::NoMajority, 1);
-        let event = Event::Confirmed { channel: publish.channel, number, accepted: false };
-        self.outbox.stage_event(event);
+        publish.confirm.ok_or_else(|| self.outdated_error())?;
+        self.nack(publish, DiscardReason::NoMajority);
         Ok(())
+    }
+
+    fn nack(&mut self, publish: &Publish, reason: DiscardReason) {
+        let (channel, Some(number)) = (publish.channel, publish.confirm) else { return };
+        self.cx.totals.discards.add(reason, 1);
+        self.outbox.stage_event(Event::Confirmed { channel, number, accepted: false });
     }
 
     pub(super) fn outdated_error(&self) -> Error {
@@ -424,7 +441,7 @@ impl Gateway {
         requires_queue: bool,
     ) -> ConfirmTarget {
         let on_complete = match *mode {
-            ConfirmMode::Disabled | ConfirmMode::DryRun => return ConfirmTarget::None,
+            ConfirmMode::Disabled | ConfirmMode::DryRun(_) => return ConfirmTarget::None,
             ConfirmMode::Confirm { channel, number } => {
                 if targets == 1 {
                     return ConfirmTarget::Confirm { channel, number, requires_queue };
@@ -463,7 +480,11 @@ impl Gateway {
         let publish =
             Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
         self.cx.routing_time.wait(&self.phase.session()?.vhost).await;
-        self.complete_publish(publish).await
+        self.wait_for_lease().await;
+        match self.resource_hold(&publish).await {
+            Some(hold) => Ok(PublishOutcome::Blocked(hold.cause)),
+            None => self.complete_publish(publish).await,
+        }
     }
 
     /// Like [`Self::publish_and_wait`]. A message that is not mandatory always counts as routed.
@@ -509,6 +530,7 @@ impl Gateway {
     /// A transaction that exceeds the publish window is posted in parts, because all its copies
     /// could exhaust the memory. Nothing is posted before every message has been validated.
     async fn commit_publishes(&mut self, publishes: Vec<Publish>) -> Result<(), Error> {
+        self.wait_out_holds(&publishes).await?;
         let mut mode = ConfirmMode::Transaction(Vec::new());
         let (mut publishes, mut is_validated) = (publishes.into_iter(), false);
         while let Some(publish) = publishes.next() {
@@ -518,8 +540,8 @@ impl Gateway {
                 let copied_bytes = self.outbox.copied_bytes;
                 if !std::mem::replace(&mut is_validated, true) {
                     for publish in publishes.as_slice() {
-                        self.publish_in_transaction(publish.clone(), &mut ConfirmMode::DryRun)
-                            .await?;
+                        let mut dry_run = ConfirmMode::DryRun(Vec::new());
+                        self.publish_in_transaction(publish.clone(), &mut dry_run).await?;
                     }
                 }
                 self.flush_all().await;

@@ -63,7 +63,7 @@ impl Gateway {
     /// Refuses to track a new tag during an alarm, with 406. Like messages, tracked offsets outlast
     /// their connection, so only the alarms bound their total size.
     pub(crate) async fn check_trackable(&mut self, queue: &Queue, tag: &str) -> Result<(), Error> {
-        if !self.cx.connections.has_alarm(&queue.vhost) {
+        if self.cx.hold_of(queue).is_none_or(|cause| cause.reason.is_shortage()) {
             return Ok(());
         }
         let find = QueueCommand::Offsets(OffsetCommand::Find { name: tag.to_owned() });

@@ -27,8 +27,10 @@ use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use auth::Principal;
 use metadata::access::Access;
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::flow::FlowCause;
 use model::id::{ConnectionId, QueueId};
 use parking_lot::Mutex;
 use queue_shard::command::Command;
@@ -53,8 +55,8 @@ pub trait MoveHost: Send + Sync + 'static {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
-    /// Whether a resource alarm blocks the publishers of `vhost`.
-    fn has_alarm(&self, vhost: &str) -> bool;
+    /// Why messages from `source` must wait before they are added to `target`.
+    fn hold(&self, source: &Queue, target: &Queue) -> Option<FlowCause>;
 
     /// The pool that the messages of all moves on this node are charged to.
     fn memory_pool(&self) -> Pool;

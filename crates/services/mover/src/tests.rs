@@ -9,6 +9,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::user::{HashingAlgorithm, User};
 use model::cursor::{Cursor, SeqRange};
+use model::flow::FlowReason;
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
@@ -83,8 +84,8 @@ impl MoveHost for Mutex<Queues> {
         Arc::new(self.lock().state.clone())
     }
 
-    fn has_alarm(&self, _: &str) -> bool {
-        self.lock().has_alarm
+    fn hold(&self, _: &Queue, _: &Queue) -> Option<FlowCause> {
+        self.lock().has_alarm.then(|| FlowReason::DiskAlarm.into())
     }
 
     fn memory_pool(&self) -> Pool {

@@ -273,7 +273,8 @@ impl<H: MoveHost> Transfer<H> {
         while let Some(range) = rest.and_then(|rest| self.plan.next_range(rest))
             && self.room() > 0
         {
-            self.wait_until_allowed(&mut backoff).await?;
+            let destination = self.plan.destination.clone();
+            self.wait_until_allowed(destination.as_slice(), &mut backoff).await?;
             let mut memory = self.reserve_memory().await?;
             // After a failure the page is read again, because a queue that has lost its newest
             // messages may give their sequence numbers to others.
@@ -378,7 +379,9 @@ impl<H: MoveHost> Transfer<H> {
     async fn deliver(&mut self, copies: VecDeque<MessageCopy>) -> Result<(), Stop> {
         let (mut window, mut backoff) = (SendWindow::new(copies), Backoff::new());
         while window.len() > 0 {
-            let state = self.wait_until_allowed(&mut backoff).await?;
+            let mut targets: Vec<_> = window.iter().map(|copy| Arc::clone(&copy.target)).collect();
+            targets.dedup_by_key(|target| target.id);
+            let state = self.wait_until_allowed(&targets, &mut backoff).await?;
             let count = window.len();
             window.backlog_mut().retain(|copy| state.queue_by_id(copy.target.id).is_some());
             let queue_deleted = (count - window.len()) as u64;
@@ -541,19 +544,22 @@ impl<H: MoveHost> Transfer<H> {
         });
     }
 
-    /// Checks that the move may continue, and waits for as long as a resource alarm lasts. Returns
+    /// Checks that the move may continue, and waits for as long as one of `targets` is held. Returns
     /// the state that was checked.
-    async fn wait_until_allowed(&mut self, backoff: &mut Backoff) -> Result<Arc<State>, Stop> {
+    async fn wait_until_allowed(
+        &mut self,
+        targets: &[Arc<Queue>],
+        backoff: &mut Backoff,
+    ) -> Result<Arc<State>, Stop> {
         loop {
             if self.status.borrow().state != MoveState::Running {
                 return Err(Stop::Cancelled);
             }
             let state = self.host.state();
             self.plan.check(&state).await?;
-            if !self.host.has_alarm(&self.plan.source.vhost) {
-                return Ok(state);
-            }
-            let reason = "a resource alarm is in effect".to_owned();
+            let hold = targets.iter().find_map(|target| self.host.hold(&self.plan.source, target));
+            let Some(cause) = hold else { return Ok(state) };
+            let reason = format!("publishes are blocked: {cause}");
             self.pause(backoff, Stall { reason, timeout: Duration::MAX }).await?;
             backoff.since = Instant::now();
         }

@@ -8,6 +8,7 @@ use std::task::{Poll, ready};
 
 use bytes::Bytes;
 use journal_activation::file::JournalUid;
+use model::flow::FlowReason;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
@@ -67,6 +68,10 @@ impl PairClusterHandle {
 impl ClusterStatus for PairClusterHandle {
     fn has_alarm(&self) -> bool {
         self.inner.has_alarm()
+    }
+
+    fn hold_of(&self, queue: QueueId) -> Option<FlowReason> {
+        self.inner.hold_of(queue)
     }
 
     fn pauses_copies(&self, vhost: &str) -> bool {

@@ -177,6 +177,6 @@ mod tests {
         copy.on_full(true);
         assert!(copy.is_full() && !alarms.local_alarms().disk);
         drop(copy);
-        assert!(!alarms.blocks_all());
+        assert!(!alarms.has_alarm());
     }
 }

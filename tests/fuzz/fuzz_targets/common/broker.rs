@@ -8,6 +8,7 @@ use bytes::Bytes;
 use client_api::mqtt::{StoredSession, StoredSubscription};
 use client_api::request::{Binding, Delivery, Error, Event, Reply, Request, Unsettled};
 use connection_driver::protocol::CHANNEL;
+use model::flow::FlowReason;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -186,7 +187,7 @@ impl<'a> Broker<'a> {
                     _ => Event::Confirmed { channel, number, accepted: kind != 17 },
                 });
             }
-            24 => return Some(Event::Blocked { reason: "low on memory".into() }),
+            24 => return Some(Event::Blocked(FlowReason::MemoryAlarm)),
             25 | 26 => return Some(Event::Unblocked),
             27 => return Some(Event::Close(self.error())),
             28 => return Some(Event::CloseChannel { channel, error: self.error() }),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use model::counters::{AuthCounters, ByteCounters, JournalStats};
+use model::flow::FlowReason;
 use serde::{Deserialize, Serialize};
 
 /// The current resource usage, limits and listeners of a node.
@@ -49,6 +50,9 @@ pub struct NodeStats {
     /// The virtual hosts that have reached their storage limit. Not sent to other nodes.
     #[serde(skip)]
     pub full_vhosts: Vec<String>,
+    /// The queues that take most of the memory or disk space, once 80 % of that is in use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filling_queues: Vec<FillingQueue>,
     /// Open file descriptors, sockets included.
     pub fd_used: u64,
     /// The file descriptor limit.
@@ -98,6 +102,19 @@ pub struct NodeStats {
     /// HTTP logins.
     pub http_auth: AuthCounters,
     pub journal: JournalStats,
+}
+
+/// A queue that is filling the memory or the disk of a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FillingQueue {
+    pub vhost: String,
+    pub name: String,
+    /// [`FlowReason::MemoryShortage`] or [`FlowReason::DiskShortage`].
+    pub reason: FlowReason,
+    /// What the queue takes of that resource.
+    pub bytes: u64,
+    /// Whether publishes to the queue wait already.
+    pub is_held: bool,
 }
 
 /// Another cluster node, as seen from the local node.

@@ -119,8 +119,8 @@ async fn publish(cx: RequestContext) -> ApiResult {
         PublishOutcome::TimedOut => Err(ApiError::bad_request(
             "confirm_timeout: Timed out waiting for the confirmation of the message.",
         )),
-        PublishOutcome::Blocked => {
-            Err(ApiError::unavailable("publishers are blocked: a resource alarm is in effect"))
+        PublishOutcome::Blocked(cause) => {
+            Err(ApiError::unavailable(format!("publishers are blocked: {cause}")))
         }
     }
 }

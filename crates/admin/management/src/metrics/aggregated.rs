@@ -94,6 +94,14 @@ pub fn write_node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) 
     families.gauge("rabbitmq_alarms_memory_used_watermark", help, u64::from(node.memory_alarm));
     let help = "is 1 if free disk space watermark alarm is in effect";
     families.gauge("rabbitmq_alarms_free_disk_space_watermark", help, u64::from(node.disk_alarm));
+    let filling = node.filling_queues.iter().map(|queue| {
+        let state = if queue.is_held { "blocked" } else { "filling" };
+        let (vhost, name, reason) = (&*queue.vhost, &*queue.name, queue.reason.label());
+        let labels = vec![("vhost", vhost), ("queue", name), ("reason", reason), ("state", state)];
+        (labels, to_f64(queue.bytes))
+    });
+    let help = "Memory or disk space taken by a queue that is filling this node";
+    families.gauges("leveret_shortage_queue_bytes", help, filling);
     let help = "is 1 once recovery is complete and clients are served";
     families.gauge("leveret_node_serving", help, u64::from(node.serving));
     let help = "1 if the node can confirm that its metadata is current";

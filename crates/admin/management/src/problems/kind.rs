@@ -14,6 +14,8 @@ pub(super) enum ProblemKind {
     MemoryAlarm,
     DiskAlarm,
     StorageAlarm,
+    QueueBlocked,
+    QueueFillingNode,
     DiskStalled,
     FileDescriptorsExhausted,
     FileDescriptorsLow,
@@ -77,8 +79,11 @@ pub(super) struct KindDescription {
 
 const QUORUM_STATUS: &str = "quorum_status --vhost={vhost} {name}";
 const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
+const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages message_bytes";
 const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
+const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or limit its length with a \
+    policy. For a stream, lower its retention. Otherwise give the node more disk space or memory.";
 const DESCRIPTORS_REMEDY: &str =
     "Close unused connections, or raise the hard limit on open files and restart the node.";
 const CERTIFICATE_REMEDY: &str =
@@ -93,6 +98,7 @@ impl ProblemKind {
             Self::PublishersBlocked | Self::MemoryAlarm | Self::DiskAlarm => {
                 "troubleshooting.html#unblock-publishers"
             }
+            Self::QueueBlocked | Self::QueueFillingNode => "limits.html#when-a-queue-fills-a-node",
             Self::StorageAlarm => "limits.html#limit-a-virtual-host",
             Self::FileDescriptorsExhausted | Self::FileDescriptorsLow => {
                 "input-limits.html#sockets-and-file-descriptors"
@@ -142,7 +148,7 @@ impl ProblemKind {
             Self::PublishersBlocked => (
                 Critical,
                 Cluster,
-                "Publishers are blocked in",
+                "Some publishers are blocked in",
                 "Consume or purge messages, or contact an administrator.",
                 "",
             ),
@@ -172,6 +178,12 @@ impl ProblemKind {
                 "Consume or purge messages, lower the retention of streams, or raise the limit.",
                 "list_queues --vhost={name} name messages message_bytes",
             ),
+            Self::QueueBlocked => {
+                (Critical, Queue, "Publishers are blocked for", FILLING_REMEDY, QUEUE_SIZES)
+            }
+            Self::QueueFillingNode => {
+                (Warning, Queue, "A node is being filled by", FILLING_REMEDY, QUEUE_SIZES)
+            }
             Self::DiskStalled => (
                 Critical,
                 Node,

@@ -11,13 +11,14 @@ use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, Que
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
-use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
+use admin_api::view::node::{FillingQueue, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::{QueueState, QueueStats};
 use journal_activation::status::NodeCopies;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
-use model::id::{NodeId, QueueId};
+use model::flow::FlowReason;
+use model::id::QueueId;
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
@@ -89,14 +90,7 @@ impl Facts {
 
     /// Like [`Self::failure_of`], for the nodes that store a queue.
     fn failure_of_queue_nodes(&self, queue: &Queue) -> Option<ProblemKind> {
-        let nodes: Vec<NodeId> = match queue.location() {
-            Location::Node(home) => vec![home],
-            Location::Pair(journal) => {
-                let journal = self.state.journal(journal)?;
-                journal.peer_of(journal.node).into_iter().chain([journal.node]).collect()
-            }
-            Location::RaftGroup => queue.nodes().collect(),
-        };
+        let nodes = self.state.storing_nodes(queue);
         self.failure_of(nodes.into_iter().map(|node| self.names.name_of(node)))
     }
 }
@@ -168,7 +162,7 @@ fn check_alarms(facts: &Facts, findings: &mut Findings) {
             ),
         };
         let kind = alarm_kind(resource);
-        let cause = format!("Publishers on all nodes are blocked: {node} is low on {resource}.");
+        let cause = format!("Publishes that need {node} are blocked: it is low on {resource}.");
         let held = if is_memory {
             String::new()
         } else {
@@ -252,6 +246,17 @@ fn clock_difference(ahead_ms: i64) -> Option<String> {
 /// Every cause names the node, so that each node gets its own problem and command.
 pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Findings) {
     let name = stats.name.as_str();
+    for FillingQueue { vhost, name: queue, reason, bytes, is_held } in &stats.filling_queues {
+        let resource = if *reason == FlowReason::MemoryShortage { "memory" } else { "disk space" };
+        let (kind, effect) = if *is_held {
+            (ProblemKind::QueueBlocked, "The rest is kept for other queues.")
+        } else {
+            (ProblemKind::QueueFillingNode, "Publishers of growing queues will soon be blocked.")
+        };
+        let example = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(queue) };
+        let example = example.with_detail(format!("takes {} MiB", bytes.div_ceil(1 << 20)));
+        findings.add(kind, format!("{name} is running out of {resource}. {effect}"), example);
+    }
     let mut add =
         |kind: ProblemKind, cause: String| findings.add(kind, cause, ProblemExample::named(name));
     if stats.draining {

@@ -44,6 +44,7 @@ use metadata::state::State;
 use model::address::ClientAddress;
 use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
 use model::cursor::DelayedPosition;
+use model::flow::FlowReason;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
 use model::stream::{OffsetCommand, OffsetReply};
@@ -547,7 +548,7 @@ impl AdminApi for FakeNode {
             };
             let mut inner = self.inner.lock();
             if inner.alarm {
-                return Ok(PublishOutcome::Blocked);
+                return Ok(PublishOutcome::Blocked(FlowReason::MemoryAlarm.into()));
             }
             if inner.reject {
                 return Ok(PublishOutcome::Rejected);

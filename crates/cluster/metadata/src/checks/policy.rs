@@ -5,6 +5,7 @@ use serde_json::{Map, Value};
 use self::Constraint::{
     Age, AtLeast, Boolean, HeaderName, Integer, Locator, OneOf, Positive, Text, UpTo,
 };
+use crate::effective::SHORTAGE_ACTION_KEY;
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
@@ -138,6 +139,8 @@ const SETTINGS: &[Setting] = &[
     setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL")
         .for_operators(),
     setting("deduplication-header", HeaderName, "deduplication header name").not_classic(),
+    setting(SHORTAGE_ACTION_KEY, OneOf(&["wait", "reject-publish"]), "shortage action")
+        .for_operators(),
     setting("x-journal", Text, "journal name").not_quorum().not_stream(),
 ];
 

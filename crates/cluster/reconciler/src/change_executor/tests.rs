@@ -181,6 +181,7 @@ impl MembershipBackend for FakeBackend {
             body_bytes: 0,
             log_bytes: 0,
             catch_up_bytes: 0,
+            snapshot_cost: 0,
             members: group.iter().map(member).collect(),
             is_changing: false,
             has_failed: false,

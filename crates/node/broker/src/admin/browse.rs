@@ -261,8 +261,10 @@ pub(super) async fn restore(
         return Ok(());
     }
     // A backup must restore even if it exceeds the storage limit of its virtual host.
-    if node.resource_alarms.blocks_all() {
-        return Err(Refusal::unavailable("a memory or disk alarm is in effect"));
+    let state = node.router.state();
+    if let Some(cause) = state.queue_by_id(queue).and_then(|it| node.cluster.alarm_hold(&state, it))
+    {
+        return Err(Refusal::unavailable(format!("a memory or disk alarm is in effect: {cause}")));
     }
     probe(node, queue).await.ok_or_else(|| Refusal::unavailable("the queue is unavailable"))?;
     let count = u32::try_from(messages.len()).map_err(|_| Refusal::invalid("too many messages"))?;

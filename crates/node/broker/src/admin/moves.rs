@@ -7,9 +7,11 @@ use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{Move, NodesExt as _};
 use auth::Principal;
 use metadata::access::Access;
+use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
+use model::flow::FlowCause;
 use model::id::{ConnectionId, QueueId};
 use mover::MoveHost;
 use queue_shard::command::{Batch, Command};
@@ -23,8 +25,10 @@ impl MoveHost for Node {
         self.router.state()
     }
 
-    fn has_alarm(&self, vhost: &str) -> bool {
-        self.resource_alarms.blocks(vhost)
+    fn hold(&self, source: &Queue, target: &Queue) -> Option<FlowCause> {
+        let for_connection = self.resource_alarms.holds().of_connection(Some(&source.vhost));
+        let for_target = || self.cluster.move_hold(&self.router.state(), source, target);
+        for_connection.map(FlowCause::from).or_else(for_target)
     }
 
     fn memory_pool(&self) -> Pool {

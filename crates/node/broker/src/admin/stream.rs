@@ -38,7 +38,7 @@ pub(super) async fn offsets(
             return Err(Refusal::invalid(format!("an offset must not exceed {}", i64::MAX)));
         }
         OffsetCommand::Set { name, .. }
-            if node.resource_alarms.blocks(&queue.vhost)
+            if node.gateway.hold_of(&queue).is_some_and(|cause| !cause.reason.is_shortage())
                 && call(OffsetCommand::Find { name: name.clone() }).await?
                     == OffsetReply::NotFound =>
         {

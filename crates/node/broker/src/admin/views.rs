@@ -345,6 +345,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         disk_free_limit: resources.disk_free_limit,
         disk_alarm: alarms.disk,
         full_vhosts: node.resource_alarms.full_vhosts().iter().map(ToString::to_string).collect(),
+        filling_queues: node.filling_queues.lock().clone(),
         fd_used: usage::open_files(),
         fd_total: resources.open_files,
         sockets_used: node.sockets.used(runtime::sockets::Protocol::Client) as u64,

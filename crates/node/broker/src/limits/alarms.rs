@@ -106,7 +106,12 @@ mod tests {
             let before = reason;
             match monitor.update(Usage { resident, disk_free }) {
                 Some(alarms) => {
-                    reason = alarms.reason();
+                    reason = match (alarms.memory, alarms.disk) {
+                        (false, false) => None,
+                        (true, false) => Some("low on memory"),
+                        (false, true) => Some("low on disk"),
+                        (true, true) => Some("low on memory & disk"),
+                    };
                     assert_ne!(reason, before, "only changes are reported");
                 }
                 None => assert_eq!(reason, before),

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use cluster::storage_alarms::BytesByVhost;
 use gateway::context::GatewayContext;
-use journal::size::{PageSizes, SizeReader};
+use journal::size::PageSizes;
 use metadata::objects::Name;
 use metadata::objects::limit::VhostLimit;
-use model::id::KeyspaceId;
+use model::id::{KeyspaceId, QueueId};
 use queue_shard::view::{QueueView, ShardView};
 use tokio::task::JoinSet;
 
@@ -28,19 +28,50 @@ const MEMORY_DIVISOR: u64 = 8;
 /// A smaller log is not compacted.
 const MIN_LOG_BYTES: u64 = 16 << 10;
 
-/// A queue that this node serves, and that is not empty.
-struct ServedQueue {
-    vhost: Name,
-    keyspace: KeyspaceId,
-    /// Transient messages, and the overhead.
-    unstored_bytes: u64,
-    /// At least this much of the Raft log is consumed. The logs have a budget of their own.
-    consumed_bytes: u64,
+/// Measures what queues take in the journals of this node. Keeps the sizes of unchanged pages.
+#[derive(Debug, Default)]
+pub(super) struct JournalMeter(BTreeMap<KeyspaceId, PageSizes>);
+
+impl JournalMeter {
+    /// Returns the bytes of each queue, without the consumed part of a Raft log, which has a budget of
+    /// its own. Returns `None` during shutdown.
+    pub(super) async fn measure(
+        &mut self,
+        node: &Node,
+        queues: Vec<(QueueId, KeyspaceId)>,
+    ) -> Option<BTreeMap<QueueId, u64>> {
+        let with_consumed = |(id, keyspace): (QueueId, KeyspaceId)| {
+            let log = node.cluster.host.status(id.into());
+            (id, keyspace, log.map_or(0, |log| log.log_bytes.saturating_sub(log.body_bytes)))
+        };
+        let queues: Vec<_> = queues.into_iter().map(with_consumed).collect();
+        let mut known = std::mem::take(&mut self.0);
+        if queues.is_empty() {
+            return Some(BTreeMap::new());
+        }
+        let mut readers = node.subsystems.pairs.journals.size_readers();
+        readers.push(node.journal.size_reader());
+        let task = runtime::task::spawn_blocking(move || {
+            let (mut sizes, mut meter) = (BTreeMap::new(), Self::default());
+            for (id, keyspace, consumed_bytes) in queues {
+                let pages =
+                    meter.0.entry(keyspace).or_insert(known.remove(&keyspace).unwrap_or_default());
+                let reader = readers.iter().find(|reader| reader.contains(keyspace));
+                // The scrub and the queue itself report a journal that cannot be read.
+                let stored = reader.and_then(|reader| reader.measure(keyspace, pages).ok());
+                sizes.insert(id, stored.unwrap_or(0).saturating_sub(consumed_bytes));
+            }
+            (sizes, meter)
+        });
+        let (sizes, meter) = task.await.ok()?;
+        *self = meter;
+        Some(sizes)
+    }
 }
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<Node>) {
-    let (mut sizes, mut full, mut had_limits) = (BTreeMap::new(), BTreeSet::new(), false);
+    let (mut meter, mut full, mut had_limits) = (JournalMeter::default(), BTreeSet::new(), false);
     let mut compaction = JoinSet::new();
     loop {
         let state = node.router.state();
@@ -53,17 +84,19 @@ pub(crate) async fn run(node: Arc<Node>) {
             let ShardView { queues: views, deleted } = node.local_view(Some(ids.collect())).await;
             let existing = views.iter().filter_map(|view| {
                 let queue = state.queue_by_id(view.id)?;
-                served_queue(&node, &queue.vhost, queue.keyspace(node.cluster.local.node)?, view)
+                Some((&queue.vhost, queue.keyspace(node.cluster.local.node)?, view))
             });
-            let deleted = deleted
-                .iter()
-                .filter_map(|(vhost, view)| served_queue(&node, vhost, view.id.into(), view));
-            let queues = existing.chain(deleted).collect();
-            let mut readers = node.subsystems.pairs.journals.size_readers();
-            readers.push(node.journal.size_reader());
-            let task = runtime::task::spawn_blocking(move || measure(queues, &readers, sizes));
-            let Ok((mut used, new_sizes)) = task.await else { return };
-            sizes = new_sizes;
+            let deleted = deleted.iter().map(|(vhost, view)| (vhost, view.id.into(), view));
+            let queues: Vec<_> =
+                existing.chain(deleted).filter(|(.., view)| is_counted(view)).collect();
+            let keyspaces: Vec<_> =
+                queues.iter().map(|(_, keyspace, view)| (view.id, *keyspace)).collect();
+            let Some(stored) = meter.measure(&node, keyspaces).await else { return };
+            let mut used = BytesByVhost::new();
+            for (vhost, _, view) in queues {
+                let unstored = view.memory_only_bytes + items(view) * OVERHEAD_BYTES;
+                *used.entry(Name::clone(vhost)).or_default() += stored[&view.id] + unstored;
+            }
             add_in_flight(&node.gateway, &limits, &mut used);
             node.cluster.report_storage(limits, used);
             let before = std::mem::replace(&mut full, node.resource_alarms.full_vhosts());
@@ -111,34 +144,12 @@ async fn compact_logs(node: Arc<Node>, views: Vec<QueueView>) {
     }
 }
 
-fn served_queue(
-    node: &Node,
-    vhost: &Name,
-    keyspace: KeyspaceId,
-    view: &QueueView,
-) -> Option<ServedQueue> {
-    let items = view.stream.map_or(view.messages(), |stream| stream.tracked_offsets);
-    let log = node.cluster.host.status(view.id.into());
-    (view.messages() + items > 0 && !view.is_leaderless).then(|| ServedQueue {
-        vhost: Name::clone(vhost),
-        keyspace,
-        unstored_bytes: view.memory_only_bytes + items * OVERHEAD_BYTES,
-        consumed_bytes: log.map_or(0, |log| log.log_bytes.saturating_sub(log.body_bytes)),
-    })
+/// The messages or tracked offsets that count [`OVERHEAD_BYTES`] each.
+fn items(view: &QueueView) -> u64 {
+    view.stream.map_or(view.messages(), |stream| stream.tracked_offsets)
 }
 
-fn measure(
-    queues: Vec<ServedQueue>,
-    readers: &[SizeReader],
-    mut known: BTreeMap<KeyspaceId, PageSizes>,
-) -> (BytesByVhost, BTreeMap<KeyspaceId, PageSizes>) {
-    let (mut used, mut sizes) = (BytesByVhost::new(), BTreeMap::new());
-    for ServedQueue { vhost, keyspace, unstored_bytes, consumed_bytes } in queues {
-        let pages = sizes.entry(keyspace).or_insert(known.remove(&keyspace).unwrap_or_default());
-        let reader = readers.iter().find(|reader| reader.contains(keyspace));
-        // The scrub and the queue itself report a journal that cannot be read.
-        let stored = reader.and_then(|reader| reader.measure(keyspace, pages).ok()).unwrap_or(0);
-        *used.entry(vhost).or_default() += stored.saturating_sub(consumed_bytes) + unstored_bytes;
-    }
-    (used, sizes)
+/// Whether this node serves the queue, and it is not empty.
+fn is_counted(view: &QueueView) -> bool {
+    view.messages() + items(view) > 0 && !view.is_leaderless
 }

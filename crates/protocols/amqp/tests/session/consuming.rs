@@ -8,6 +8,7 @@ use connection_driver::protocol::Limits;
 use connection_driver::protocol::Protocol as _;
 use connection_driver::session::Session as _;
 use model::cancel::CancelReason::QueueDeleted;
+use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
@@ -658,7 +659,7 @@ fn heartbeats_are_sent_and_monitored() {
 #[test]
 fn blocked_connection_has_no_heartbeat_timeout() {
     let mut harness = Harness::open();
-    harness.event(Event::Blocked { reason: String::new() });
+    harness.event(Event::Blocked(FlowReason::MemoryAlarm));
     harness.publish(1, "", "q", b"x");
     for now in 1..20 {
         harness.tick(now * 30_000);

@@ -5,6 +5,7 @@ use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, Outcome, Publish, Reply, Request};
 use connection_driver::session::Session as _;
+use model::flow::FlowReason;
 use model::message::Message;
 
 use crate::harness::{Harness, ReceivedFrame, ack, confirm_select, nack};
@@ -284,7 +285,7 @@ fn message_with_uncommitted_ack_is_requeued_on_close() {
 fn with_alarm() -> (Harness, AMQPClass) {
     let mut harness = Harness::open();
     harness.take_frames();
-    harness.event(Event::Blocked { reason: "low on memory".to_owned() });
+    harness.event(Event::Blocked(FlowReason::MemoryAlarm));
     let blocked = connection::Blocked { reason: "low on memory".into() };
     (harness, AMQPClass::Connection(connection::AMQPMethod::Blocked(blocked)))
 }
@@ -324,7 +325,7 @@ fn alarm_blocks_the_commit_of_earlier_publishes() {
     harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
     harness.publish(1, "", "q", b"one");
     harness.take_frames();
-    harness.event(Event::Blocked { reason: "low on memory".to_owned() });
+    harness.event(Event::Blocked(FlowReason::MemoryAlarm));
     harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {})));
     assert_eq!(harness.take_method(0), blocked);
     assert!(!harness.session.wants_read());
@@ -334,7 +335,7 @@ fn alarm_blocks_the_commit_of_earlier_publishes() {
 fn blocked_notification_requires_capability() {
     let mut harness = Harness::open_with(SessionConfig::default(), &FieldTable::default());
     harness.take_frames();
-    harness.event(Event::Blocked { reason: "low on disk".to_owned() });
+    harness.event(Event::Blocked(FlowReason::StorageLimit));
     harness.publish(1, "", "q", b"one");
     assert!(!harness.session.wants_read());
     harness.event(Event::Unblocked);
@@ -364,7 +365,7 @@ fn alarm_blocks_within_multi_frame_publish() {
     amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[1; 9000], 4096);
     harness.feed(&bytes[..5000]);
     assert_eq!(harness.take_frames(), []);
-    harness.event(Event::Blocked { reason: "low on memory".to_owned() });
+    harness.event(Event::Blocked(FlowReason::MemoryAlarm));
     harness.feed(&bytes[5000..]);
     assert_eq!(harness.take_method(0), blocked);
     assert!(harness.requests.is_empty() && !harness.session.wants_read());

@@ -11,6 +11,7 @@ use client_api::request::{
 };
 use client_api::session::{BoxFuture, ClientSession, Hold};
 use model::cancel::CancelReason;
+use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
@@ -101,8 +102,9 @@ impl ClientSession for EchoBroker {
         self.shared.outage().is_none() && !self.has_remote_permissions()
     }
 
-    fn hold(&mut self, _: &Publish) -> Option<Hold> {
-        self.shared.outage().map(|release| Hold { reason: "outage", release })
+    fn hold<'a>(&'a mut self, _: &'a Publish) -> BoxFuture<'a, Option<Hold>> {
+        let cause = FlowReason::NoMajority.into();
+        Box::pin(std::future::ready(self.shared.outage().map(|release| Hold { cause, release })))
     }
 
     fn has_storage_limit(&self) -> bool {

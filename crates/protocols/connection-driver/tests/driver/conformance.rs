@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use client_api::request::{Delivery, Error, Event};
 use client_api::status::ConnectionStatus;
+use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use runtime::memory::{MemoryBudget, Pool};
@@ -29,7 +30,7 @@ impl ServerHandle {
     }
 
     async fn raise_alarm(&self) {
-        self.mailbox.post_one(Event::Blocked { reason: "low on memory".into() });
+        self.mailbox.post_one(Event::Blocked(FlowReason::MemoryAlarm));
         assert_eq!(self.status().await.session.state, "blocking");
     }
 

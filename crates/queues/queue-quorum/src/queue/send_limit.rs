@@ -19,7 +19,7 @@ const FULL_JOURNAL_WINDOW_DIVISOR: u64 = 8;
 pub(super) struct SendLimit {
     /// This queue's part of the send budget.
     in_flight: Reservation,
-    /// Paces forwarded messages while a member has a full journal.
+    /// Paces forwarded messages while a majority lacks space.
     pacer: Option<Box<Pacer>>,
 }
 
@@ -81,13 +81,10 @@ pub(super) fn restart_publish_timeout(
     }
 }
 
-/// Whether a member that a publish would reach, or that it needs for a majority, has a full
-/// journal.
+/// Whether a majority cannot store a publish without a member whose journal is full.
 fn lacks_space(host: &dyn ReplicaHost, members: &[Member]) -> bool {
     let full = host.full_journals();
-    let is_connected = |member: &&Member| host.boot_of(member.node).is_some();
-    let mut full_members = members.iter().filter(|member| full.contains(&member.node));
-    full_members.clone().next().is_some()
-        && (full_members.any(|member| is_connected(&member))
-            || members.iter().filter(is_connected).count() * 2 <= members.len())
+    let has_space = |it: &&Member| !full.contains(&it.node) && host.boot_of(it.node).is_some();
+    members.iter().any(|member| full.contains(&member.node))
+        && members.iter().filter(has_space).count() * 2 <= members.len()
 }

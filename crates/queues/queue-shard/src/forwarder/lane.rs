@@ -83,7 +83,7 @@ impl Lane {
         self.backlog.front().copied().filter(|_| self.can_send(now))
     }
 
-    /// Returns whether a copy of `bytes` may be sent during an alarm. If not, the lane pauses.
+    /// Returns whether a copy of `bytes` may be sent to a held target. If not, the lane pauses.
     pub(super) fn try_acquire(&mut self, cx: &ShardContext, target: QueueId, bytes: u64) -> bool {
         let result = self.pacer.try_acquire(cx, &[target], bytes, !self.in_flight.is_empty());
         result.map_err(|at| self.retry_at = at).is_ok()

@@ -1,8 +1,7 @@
-//! Decides whether a message may be forwarded during a resource alarm.
+//! Decides whether a message may be forwarded to a queue whose publishes are held.
 //!
-//! Forwarding to one queue moves a message, and forwarding to none removes it. A fan-out multiplies
-//! it, so it proceeds only as fast as the consumers of its targets remove the copies. They can then
-//! end an alarm that the source's backlog has caused.
+//! Such forwarding proceeds only as fast as the consumers of its targets remove the messages. They can
+//! then end a shortage that the source's backlog has caused, and a retry loop cannot deadlock.
 
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};

@@ -18,13 +18,17 @@ use crate::spec::{DeadLetterTarget, QueueSpec};
 /// Maximum copies of one message in one round of a fan-out loop; see [`exceeds_loop_copy_limit`].
 const MAX_LOOP_COPIES: usize = 1_000;
 
-/// The conditions that restrict forwarding which takes more space.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Restrictions {
-    /// During a memory or disk alarm, a fan-out waits for a [`Pacer`](super::pacer::Pacer).
-    pub(super) has_alarm: bool,
-    /// The storage limit of its virtual host makes it wait.
-    pub(super) pauses_copies: bool,
+/// Whether a letter from `source` may reach `target` only as fast as the consumers of that queue take
+/// it. An alarm does not stop a letter that needs no further space on the nodes that have one.
+pub(super) fn needs_pacing(
+    cx: &ShardContext,
+    source: &QueueSpec,
+    target: QueueId,
+    is_copy: bool,
+) -> bool {
+    cx.cluster.hold_of(target).is_some_and(|reason| {
+        is_copy || reason.is_shortage() || cx.cluster.hold_of(source.id).is_none()
+    })
 }
 
 /// A dead letter that is ready to be published.
@@ -83,11 +87,9 @@ impl RoutedLetter {
         }
     }
 
-    /// Whether forwarding must wait or be paced.
-    pub(super) fn is_restricted(
-        &self,
-        Restrictions { has_alarm, pauses_copies }: Restrictions,
-    ) -> bool {
+    /// Whether the letter multiplies, and must therefore wait: for the storage limit of its virtual
+    /// host if that `pauses_copies`, or for the consumers of its targets if one of them has an alarm.
+    pub(super) fn is_restricted(&self, cx: &ShardContext, pauses_copies: bool) -> bool {
         /// Room for a retry loop of about a dozen queues.
         const FREE_DEATH_BYTES: usize = 2048;
         let message = self.content.message();
@@ -98,7 +100,11 @@ impl RoutedLetter {
                 pauses_copies
                     && dead_letter::death_bytes(message) > FREE_DEATH_BYTES + message.body().len()
             }
-            _ => pauses_copies || has_alarm,
+            _ => {
+                let has_alarm =
+                    |id: &QueueId| cx.cluster.hold_of(*id).is_some_and(|it| !it.is_shortage());
+                pauses_copies || self.targets.iter().any(has_alarm)
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use crate::mqtt::client_ids::HeldClientId;
 
 /// Estimated memory of the task, the claim and the connection's record.
 const OVERHEAD_BYTES: usize = 8 << 10;
-/// How often a will that is due is tried again during an alarm or without current metadata.
+/// How often a will that is due is tried again while it is held, or without current metadata.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the next connection waits for the will. It is still delivered afterwards.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -87,11 +87,11 @@ impl ClosedSession {
         }
     }
 
-    /// Publishes with the current permissions of the user. Does nothing during an alarm.
+    /// Publishes with the current permissions of the user. Does nothing while the will is held.
     async fn publish_will(&mut self) {
         let cx = Arc::clone(&self.client_id.cx);
-        let has_alarm = cx.connections.has_alarm(&self.client_id.claim.vhost);
-        let Some(Will { publish, .. }) = self.will.take_if(|_| !has_alarm) else {
+        let is_held = Box::pin(self.is_will_held()).await;
+        let Some(Will { publish, .. }) = self.will.take_if(|_| !is_held) else {
             return;
         };
         let (user, claim) = (self.user.clone(), self.client_id.claim.clone());
@@ -118,6 +118,19 @@ impl ClosedSession {
             }
         });
         drop(timeout(CONFIRM_TIMEOUT, task).await);
+    }
+
+    async fn is_will_held(&mut self) -> bool {
+        let (cx, vhost) = (&self.client_id.cx, &self.client_id.claim.vhost);
+        let alarms = &cx.cluster.alarms;
+        let may_be_held =
+            alarms.may_hold_queues() || alarms.holds().of_connection(Some(vhost)).is_some();
+        let Some(will) = self.will.as_ref().filter(|_| may_be_held) else { return false };
+        let Ok(mut gateway) = Gateway::for_admin(Arc::clone(cx), &self.user, vhost).await else {
+            return false;
+        };
+        gateway.batch_has_lease = true;
+        gateway.resource_hold(&will.publish).await.is_some()
     }
 }
 

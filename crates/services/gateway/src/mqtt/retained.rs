@@ -9,6 +9,7 @@ use metadata::access::{Access, Right};
 use metadata::command::{Command, DeclareQueue};
 use metadata::state::State;
 use model::id::QueueId;
+use model::message::Message;
 use model::mqtt::{self, RETAINED_QUEUE, TopicCursor};
 
 use crate::{Gateway, VhostSession};
@@ -52,6 +53,19 @@ impl Gateway {
         let VhostSession { state, vhost, .. } = self.phase.session()?;
         // The declaration is refused if another connection has been faster.
         if state.queue(vhost, RETAINED_QUEUE).is_some() { Ok(()) } else { result.map(drop) }
+    }
+
+    /// The store of the connection's virtual host, once it exists.
+    pub(crate) fn retained_store(&self) -> Option<QueueId> {
+        let VhostSession { state, vhost, .. } = self.phase.as_open()?;
+        state.queue(vhost, RETAINED_QUEUE).map(|store| store.id)
+    }
+
+    /// Whether `store` has a message for the topic of `message`.
+    pub(crate) async fn has_retained(&mut self, store: Option<QueueId>, message: &Message) -> bool {
+        let Some(store) = store else { return false };
+        let cursor = TopicCursor { filter: amqp_codec::mqtt::topic(message), after: String::new() };
+        matches!(self.cx.retained_reader.read(store, cursor, 0).await, Ok(Reply::TooLarge(_)))
     }
 
     pub(crate) async fn read_retained(

@@ -92,7 +92,7 @@ pub(super) enum DestinationEvent {
     /// The result of the [`Publish`] with this number. `Ok` means that the message was routed, and
     /// that all its queues have confirmed it.
     Settled(u64, Result<(), PublishRefusal>),
-    /// A resource alarm has started, with this description, or has ended.
+    /// The destination makes publishes wait, for this reason, or accepts them again.
     Blocked(Option<String>),
 }
 

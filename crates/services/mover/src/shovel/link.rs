@@ -636,7 +636,7 @@ impl Link {
 
     fn blocked_reason(&self) -> Option<String> {
         if let Some(alarm) = &self.alarm {
-            return Some(format!("the destination is blocked by a resource alarm: {alarm}"));
+            return Some(format!("the destination is blocked: {alarm}"));
         }
         let reason = match self.refusal {
             Some(PublishRefusal::Unroutable) => {

@@ -10,6 +10,7 @@ use journal::op::{Lsn, Op};
 use metadata::boot::{self, DefaultUser};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
+use model::flow::FlowReason;
 use model::id::{KeyspaceId, Seq};
 use model::time::{Millis, Timestamp};
 
@@ -51,11 +52,17 @@ impl ShardStorage for NoopBackend {
 #[derive(Debug, Default)]
 pub(super) struct StubCluster {
     pub(super) has_alarm: bool,
+    pub(super) marked: Option<QueueId>,
 }
 
 impl ClusterStatus for StubCluster {
     fn has_alarm(&self) -> bool {
         self.has_alarm
+    }
+
+    fn hold_of(&self, queue: QueueId) -> Option<FlowReason> {
+        let mark = (self.marked == Some(queue)).then_some(FlowReason::DiskShortage);
+        mark.or(self.has_alarm.then_some(FlowReason::DiskAlarm))
     }
 
     fn has_current_metadata(&self) -> bool {

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 
 use admin_api::shovels::{EndpointUri, QueueTarget, ShovelSpec, Target};
 use client_api::request::{self, Event, ExchangeDeclare, Request};
-use client_api::session::ClientSession;
+use client_api::session::{ClientSession, Hold};
+use futures_util::future::OptionFuture;
 use model::message::Message;
 
 use super::{CHANNEL, Connection, ShovelContext, connect, ensure_queue, failure};
@@ -30,22 +31,34 @@ pub(in crate::shovel) async fn run_destination(
     channels.emit(DestinationEvent::Opened);
 
     connection.channel.confirm = true;
-    let (mut received, mut backlog, mut is_blocked) = (Vec::new(), VecDeque::new(), false);
-    let mut confirms = PendingConfirms::default();
+    let (mut received, mut backlog) = (Vec::new(), VecDeque::<Publish>::new());
+    let (mut confirms, mut hold) = (PendingConfirms::default(), None::<Hold>);
+    let mut blocked_by = None;
     loop {
         backlog.extend(received.drain(..));
         let mut bytes = 0;
-        while !is_blocked
+        while hold.is_none()
             && bytes < YIELD_BYTES
             && connection.gateway.has_capacity()
-            && let Some(Publish { number, held }) = backlog.pop_front()
+            && let Some(Publish { number, held }) = backlog.front()
         {
+            let number = *number;
             bytes += held.message.encoded_len();
             match publish(cx, &mut connection, number, &held.message).await? {
-                Some(refusal) => channels.emit(DestinationEvent::Settled(number, Err(refusal))),
-                None => confirms.count += 1,
+                Attempt::Sent => confirms.count += 1,
+                Attempt::Refused(why) => channels.emit(DestinationEvent::Settled(number, Err(why))),
+                Attempt::Held(new) => {
+                    hold = Some(new);
+                    break;
+                }
             }
+            backlog.pop_front();
             connection.channel.counts.published += 1;
+        }
+        let cause = hold.as_ref().map(|hold| hold.cause.clone());
+        if cause != blocked_by {
+            channels.emit(DestinationEvent::Blocked(cause.as_ref().map(ToString::to_string)));
+            blocked_by = cause;
         }
         connection.channel.unconfirmed = confirms.count as u64;
         connection.gateway.end_of_batch();
@@ -55,21 +68,20 @@ pub(in crate::shovel) async fn run_destination(
         }
         tokio::select! {
             biased;
-            events = connection.wait(!is_blocked && !backlog.is_empty()) => {
+            events = connection.wait(blocked_by.is_none() && !backlog.is_empty()) => {
                 for event in &events {
                     if let Event::Close(error) | Event::CloseChannel { error, .. } = event {
                         return Err(failure("publish in vhost", &uri.vhost, error));
                     }
                     let Some(result) = confirms.on_event(event) else { continue };
-                    if let DestinationEvent::Blocked(alarm) = &result {
-                        is_blocked = alarm.is_some();
-                    } else if matches!(result, DestinationEvent::Settled(_, Ok(()))) {
+                    if matches!(result, DestinationEvent::Settled(_, Ok(()))) {
                         connection.gateway.on_confirm_sent();
                         connection.channel.counts.confirmed += 1;
                     }
                     channels.emit(result);
                 }
             }
+            Some(()) = OptionFuture::from(hold.as_mut().map(|it| &mut it.release)) => hold = None,
             count = channels.commands.recv_many(&mut received, MAX_COMMANDS_PER_BATCH) => {
                 if count == 0 {
                     connection.close().await;
@@ -101,18 +113,28 @@ async fn ensure_target(connection: &mut Connection, target: &Target) -> Endpoint
     Ok(())
 }
 
-/// Returns a refusal if the message itself is at fault, and an error if the destination is.
+enum Attempt {
+    Sent,
+    /// The message must be offered again.
+    Held(Hold),
+    /// The message itself is at fault.
+    Refused(PublishRefusal),
+}
+
+/// Returns an error if the destination is at fault.
 async fn publish(
     cx: &ShovelContext,
     connection: &mut Connection,
     number: u64,
     message: &Message,
-) -> Result<Option<PublishRefusal>, String> {
+) -> Result<Attempt, String> {
     if let Err(reason) = cx.budget.check_size(message.body().len() as u64) {
-        return Ok(Some(PublishRefusal::Invalid(reason)));
+        return Ok(Attempt::Refused(PublishRefusal::Invalid(reason)));
     }
     if !message.has_utf8_route() {
-        return Ok(Some(PublishRefusal::Invalid("its routing key is not UTF-8".to_owned())));
+        return Ok(Attempt::Refused(PublishRefusal::Invalid(
+            "its routing key is not UTF-8".to_owned(),
+        )));
     }
     let publish = request::Publish {
         options: None,
@@ -123,6 +145,13 @@ async fn publish(
     };
     let target = &cx.spec.destination.target;
     let (gateway, exchange) = (&mut connection.gateway, message.exchange());
+    let hold = match target {
+        Target::Queue { queue, .. } => gateway.resource_hold_of_queue(&queue.name),
+        Target::Exchange { .. } => gateway.resource_hold(&publish).await,
+    };
+    if let Some(hold) = hold {
+        return Ok(Attempt::Held(hold));
+    }
     let (action, name, result) = match target {
         Target::Queue { queue: QueueTarget { name, .. }, .. } => {
             ("publish to queue", name.as_str(), gateway.publish_to_queue(name, publish).await)
@@ -131,12 +160,12 @@ async fn publish(
             ("publish to exchange", exchange, gateway.authorize_and_publish(publish).await)
         }
     };
-    let Err(error) = result else { return Ok(None) };
+    let Err(error) = result else { return Ok(Attempt::Sent) };
     let refusal = PublishRefusal::for_error(target, error.code, &error.text);
-    refusal.map(Some).ok_or_else(|| failure(action, name, &error))
+    refusal.map(Attempt::Refused).ok_or_else(|| failure(action, name, &error))
 }
 
-/// Turns the events of the gateway into one result per publish, and into changes of the alarm.
+/// Turns the events of the gateway into one result per publish.
 #[derive(Debug, Default)]
 struct PendingConfirms {
     /// Publishes without a result.
@@ -160,10 +189,6 @@ impl PendingConfirms {
             Event::Confirmed { number, accepted, .. } => {
                 (number, if accepted { Ok(()) } else { Err(PublishRefusal::Nacked) })
             }
-            Event::Blocked { ref reason } => {
-                return Some(DestinationEvent::Blocked(Some(reason.clone())));
-            }
-            Event::Unblocked => return Some(DestinationEvent::Blocked(None)),
             _ => return None,
         };
         self.count = self.count.saturating_sub(1);

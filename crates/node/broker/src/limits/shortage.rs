@@ -1,0 +1,191 @@
+//! Decides which queues cause a shortage of one resource on this node. Performs no I/O.
+//!
+//! ```text
+//!  used ─────────────────────┬─────────────────────┬──────────────────────┤ alarm
+//!                            │ queues are measured │ reserve: the queues  │
+//!                           80 %   and named       │ that grow are marked │
+//! ```
+//!
+//! A queue is judged by its *growth*: its size minus its lowest size since measuring began. A stream
+//! at its retention limit, or a backlog that is being consumed, is therefore not marked however large
+//! it is. The unmarked queues together may grow by a quarter of what is left, so that each further
+//! cause leaves room for the others.
+
+use std::collections::BTreeMap;
+
+use model::id::QueueId;
+
+/// The reserve is a tenth of the capacity, but no more than this.
+const MAX_RESERVE_BYTES: u64 = 4 << 30;
+/// The largest queues that are named before any is marked.
+const NAMED_QUEUES: usize = 3;
+
+/// The state of a resource, in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Space {
+    /// What the node uses, plus `headroom`.
+    pub(super) capacity: u64,
+    /// What is left until the alarm.
+    pub(super) headroom: u64,
+    /// The lowest useful reserve.
+    pub(super) min_reserve: u64,
+}
+
+impl Space {
+    fn reserve(self) -> u64 {
+        (self.capacity / 10).min(MAX_RESERVE_BYTES).max(self.min_reserve.min(self.capacity / 2))
+    }
+
+    /// Whether the queues must be measured.
+    pub(super) fn is_low(self) -> bool {
+        self.headroom < (self.capacity / 5).max(2 * self.reserve())
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Backlog {
+    bytes: u64,
+    lowest_bytes: u64,
+    is_marked: bool,
+}
+
+impl Backlog {
+    fn growth(self) -> u64 {
+        self.bytes - self.lowest_bytes
+    }
+}
+
+/// The queues of this node while a resource [is low](Space::is_low).
+#[derive(Debug, Default)]
+pub(super) struct Shortage {
+    queues: BTreeMap<QueueId, Backlog>,
+    /// Whether the node has begun to use its reserve.
+    pub(super) is_short: bool,
+}
+
+impl Shortage {
+    /// Takes the sizes of all queues on this node, including the empty ones. Marks no further queue
+    /// unless `may_mark`.
+    pub(super) fn update(&mut self, space: Space, sizes: BTreeMap<QueueId, u64>, may_mark: bool) {
+        let reserve = space.reserve();
+        self.is_short =
+            space.headroom < if self.is_short { reserve + reserve / 2 } else { reserve };
+        let track = |(id, bytes): (QueueId, u64)| {
+            let old = self.queues.get(&id);
+            let lowest_bytes = old.map_or(bytes, |old| old.lowest_bytes.min(bytes));
+            let is_marked = self.is_short && old.is_some_and(|old| old.is_marked);
+            (id, Backlog { bytes, lowest_bytes, is_marked })
+        };
+        self.queues = sizes.into_iter().map(track).collect();
+        if !self.is_short {
+            return;
+        }
+        let allowance = (space.headroom / 4).max(reserve / 8);
+        let mut queues: Vec<_> = self.queues.values_mut().collect();
+        queues.sort_by_key(|queue| queue.growth());
+        let mut unmarked: u64 =
+            queues.iter().filter(|it| !it.is_marked).map(|it| it.growth()).sum();
+        // A mark ends only well below the growth that causes one, so that it does not flap.
+        for queue in queues.iter_mut().filter(|queue| queue.is_marked) {
+            if queue.growth() == 0 || unmarked + queue.growth() <= allowance / 2 {
+                (queue.is_marked, unmarked) = (false, unmarked + queue.growth());
+            }
+        }
+        for queue in queues.iter_mut().rev().filter(|queue| may_mark && !queue.is_marked) {
+            if unmarked > allowance {
+                (queue.is_marked, unmarked) = (true, unmarked - queue.growth());
+            }
+        }
+    }
+
+    /// The queues to report, largest first, each with its size and whether it is marked. Without
+    /// a marked queue, these are the largest ones, unless all queues together are small.
+    pub(super) fn causes(&self, space: Space) -> Vec<(QueueId, u64, bool)> {
+        let mut queues: Vec<_> =
+            self.queues.iter().map(|(id, it)| (*id, it.bytes, it.is_marked)).collect();
+        queues.sort_by_key(|(_, bytes, _)| std::cmp::Reverse(*bytes));
+        if queues.iter().any(|(.., is_marked)| *is_marked) {
+            queues.retain(|(.., is_marked)| *is_marked);
+            return queues;
+        }
+        let total: u64 = queues.iter().map(|(_, bytes, _)| bytes).sum();
+        let largest = queues.first().map_or(0, |(_, bytes, _)| *bytes);
+        queues.truncate(if total > space.reserve() / 16 { NAMED_QUEUES } else { 0 });
+        queues.retain(|(_, bytes, _)| *bytes > largest / 4);
+        queues
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A resource of 10,000 bytes, whose reserve is 1,000.
+    fn space(headroom: u64) -> Space {
+        Space { capacity: 10_000, headroom, min_reserve: 0 }
+    }
+
+    /// Returns the positions of the marked queues.
+    fn step(shortage: &mut Shortage, headroom: u64, sizes: &[u64]) -> Vec<u64> {
+        shortage.update(space(headroom), (0..).map(QueueId).zip(sizes.to_vec()).collect(), true);
+        shortage.queues.iter().filter(|(_, queue)| queue.is_marked).map(|(id, _)| id.0).collect()
+    }
+
+    #[test]
+    fn the_cause_is_named_at_80_percent_and_marked_at_90() {
+        assert!(!space(2000).is_low() && space(1999).is_low());
+        let mut shortage = Shortage::default();
+        assert_eq!(step(&mut shortage, 1999, &[10, 7000]), []);
+        assert_eq!(shortage.causes(space(1999)), [(QueueId(1), 7000, false)]);
+        assert_eq!(step(&mut shortage, 1000, &[20, 7990]), []);
+        assert_eq!(step(&mut shortage, 999, &[20, 7991]), [1]);
+        assert_eq!(shortage.causes(space(999)), [(QueueId(1), 7991, true)]);
+    }
+
+    #[test]
+    fn small_queues_are_not_blamed_for_other_users_of_the_resource() {
+        let mut shortage = Shortage::default();
+        step(&mut shortage, 1900, &[0, 0]);
+        assert_eq!(step(&mut shortage, 1, &[30, 30]), []);
+        assert_eq!(shortage.causes(space(1)), []);
+    }
+
+    #[test]
+    fn a_large_queue_that_does_not_grow_is_not_marked() {
+        let mut shortage = Shortage::default();
+        step(&mut shortage, 1900, &[7000, 0]);
+        step(&mut shortage, 1500, &[6950, 450]);
+        assert_eq!(step(&mut shortage, 900, &[7000, 1000]), [1]);
+    }
+
+    #[test]
+    fn a_mark_lasts_until_the_shortage_or_the_growth_has_clearly_ended() {
+        for (headroom, size) in [(1500, 1000), (900, 112)] {
+            let mut shortage = Shortage::default();
+            step(&mut shortage, 1900, &[0]);
+            assert_eq!(step(&mut shortage, 900, &[1000]), [0]);
+            assert_eq!(step(&mut shortage, 1499, &[1000]), [0]);
+            assert_eq!(step(&mut shortage, 900, &[113]), [0]);
+            assert_eq!(step(&mut shortage, headroom, &[size]), []);
+        }
+    }
+
+    #[test]
+    fn many_growing_queues_are_all_marked_before_the_alarm() {
+        let (mut shortage, mut sizes, mut headroom) = (Shortage::default(), [0; 50], 1999);
+        for _ in 0..1000 {
+            let marked = step(&mut shortage, headroom, &sizes);
+            for (_, size) in (0..).zip(&mut sizes).filter(|(id, _)| !marked.contains(id)) {
+                (*size, headroom) = (*size + 1, headroom - 1);
+            }
+        }
+        assert_eq!(step(&mut shortage, headroom, &sizes).len(), 50);
+        assert!(headroom > 250, "{headroom}");
+    }
+
+    #[test]
+    fn the_reserve_suits_small_and_large_disks() {
+        let reserve = |capacity| Space { capacity, headroom: 0, min_reserve: 100 << 20 }.reserve();
+        assert_eq!([80 << 20, 500 << 20, 1 << 40].map(reserve), [40 << 20, 100 << 20, 4 << 30]);
+    }
+}
