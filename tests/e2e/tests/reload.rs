@@ -78,7 +78,7 @@ fn sighup_changes_the_limits_of_clients() {
 #[test]
 fn memory_limit_resizes_the_pools() {
     let (mut node, api) = start("memory.limit = \"800MiB\"");
-    for (limit, pool_mib) in [("1600MiB", 200), ("0", 200), ("400MiB", 50)] {
+    for (limit, pool_mib) in [("1600MiB", 100), ("0", 100), ("400MiB", 25)] {
         reload(&mut node, &format!("memory.limit = \"{limit}\""));
         let metrics = Api::new(node.metrics).request("GET", "/metrics", None).unwrap().text();
         let line =

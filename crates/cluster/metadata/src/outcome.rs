@@ -41,8 +41,8 @@ pub struct Outcome {
     pub exchanges_deleted: Vec<Arc<Exchange>>,
     pub bindings_created: Vec<Arc<Binding>>,
     pub bindings_deleted: Vec<Arc<Binding>>,
-    /// A user, vhost or permission was deleted, or a permission was set. The driver must
-    /// reauthorize open connections.
+    /// A user, vhost or permission was deleted, a permission was set, or a limit of a vhost has
+    /// changed. The driver must apply this to open connections.
     pub access_changed: bool,
     /// The writes that persist the changes; see [`crate::store::save`].
     pub records: Vec<WriteOp>,

@@ -13,6 +13,7 @@ use std::{fmt, io};
 
 use config::value::DisplaySize;
 use config::{Config, MemoryLimit};
+use runtime::memory::Sizes;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -55,27 +56,20 @@ impl ResourceLimits {
         Self::new(config, available, usage::raise_open_file_limit(), processors)
     }
 
-    /// The memory that a node has beyond what it needs for itself and its buffers. A limit of 0 only
-    /// blocks publishers, so it is replaced by the available memory.
-    fn spare_memory(&self) -> u64 {
-        const BASE_BYTES: u64 = 128 << 20;
-        let memory = if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit };
-        memory.saturating_sub(BASE_BYTES).max(memory / 4)
+    /// The sizes for objects. A limit of 0 only blocks publishers, so it is replaced by the
+    /// available memory.
+    pub(crate) fn sizes(&self) -> Sizes {
+        Sizes::new(if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit })
     }
 
     /// Bytes for queues, and as many for other declared objects.
     pub fn metadata_capacity(&self) -> usize {
-        usize::try_from(self.spare_memory() / 4).unwrap_or(usize::MAX)
-    }
-
-    /// Bytes for awake Raft groups, beyond which they hibernate early.
-    pub fn awake_groups(&self) -> u64 {
-        self.spare_memory() / 8
+        usize::try_from(self.sizes().metadata / 2).unwrap_or(usize::MAX)
     }
 
     /// Bytes for applied Raft entries that lagging members may still need.
     pub fn entry_cache(&self) -> usize {
-        usize::try_from((self.memory_limit / 16).min(64 << 20)).unwrap_or(usize::MAX)
+        usize::try_from(Sizes::new(self.memory_limit).entry_cache).unwrap_or(usize::MAX)
     }
 
     /// Applies the configured limits to the given resources.
@@ -86,7 +80,7 @@ impl ResourceLimits {
         processors: usize,
     ) -> Self {
         let memory_limit = resolve_memory_limit(config, available.bytes);
-        let message_cache = config.memory.message_cache.min(memory_limit / 8);
+        let message_cache = config.memory.message_cache.min(Sizes::new(memory_limit).message_cache);
         let disk_free_limit = config.disk.free_limit;
         Self { available, memory_limit, message_cache, disk_free_limit, open_files, processors }
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use metadata::store::{KvStore, ScanVisitor, StoreError, WriteOp};
 use parking_lot::Mutex;
+use runtime::memory::ROCKSDB_BUFFER_BYTES;
 
 /// Opening for writing flushes the write-ahead log and preallocates a new one. With less free space
 /// than this, it would fail halfway or take what the other files need.
@@ -95,7 +96,7 @@ impl RocksDbStore {
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
         // The metadata is small: 10,000 queues take a few megabytes.
-        options.set_write_buffer_size(1 << 20);
+        options.set_write_buffer_size(ROCKSDB_BUFFER_BYTES);
         options.set_max_write_buffer_number(2);
         options.set_manifest_preallocation_size(64 << 10);
         options.set_max_open_files(64);
@@ -103,7 +104,7 @@ impl RocksDbStore {
         options.set_max_total_wal_size(16 << 20);
         // The state stays in memory after loading, so a larger block cache would be wasted.
         let mut block_options = rocksdb::BlockBasedOptions::default();
-        block_options.set_block_cache(&rocksdb::Cache::new_lru_cache(1 << 20));
+        block_options.set_block_cache(&rocksdb::Cache::new_lru_cache(ROCKSDB_BUFFER_BYTES));
         // The default depends on the library's version. Every supported version can read this one.
         block_options.set_format_version(5);
         options.set_block_based_table_factory(&block_options);

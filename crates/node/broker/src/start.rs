@@ -69,6 +69,7 @@ use raft::watermark::Watermark;
 use reconciler::Reconciler;
 use reconciler::members::MembershipService;
 use runtime::critical_task::spawn_critical;
+use runtime::memory::Sizes;
 use runtime::sockets::SocketBudget;
 use runtime::{clock, disk};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -85,9 +86,6 @@ use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
 use crate::{queue_types, subsystem_config};
 
-/// Bodies that exist only in memory (queued transient messages) may use the memory limit divided by
-/// this number. The excess is spilled to the journal.
-const TRANSIENT_MEMORY_DIVISOR: u64 = 8;
 /// How long shutdown waits for other tasks to drop their handles to the journal.
 const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for its links and Raft groups.
@@ -440,7 +438,7 @@ impl OpenedStorage {
                     .awake_max
                     .and_then(|count| count.try_into().ok())
                     .unwrap_or(usize::MAX),
-                max_bytes: self.resource_limits.awake_groups(),
+                max_bytes: self.resource_limits.sizes().awake_groups,
             },
             alarms: Arc::clone(&self.resource_alarms),
             clock: Arc::clone(&self.clock),
@@ -532,8 +530,6 @@ impl OpenedStorage {
             login_throttle: gateway::login::Throttle::default(),
             connections: gateway::connections::Connections::default(),
             consumer_ids: gateway::id_generator::IdGenerator::default(),
-            routing_time: gateway::routing_time::RoutingTime::default(),
-            in_flight: queue_shard::connection_handle::InFlightTotals::default(),
             sizes: gateway::message_sizes::SizeHistogram::default(),
             publishers: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
@@ -597,7 +593,7 @@ impl OpenedStorage {
         let shard_count = shards.len() as u64;
         let body_budget = MemoryUsage {
             cached: resource_limits.message_cache / shard_count,
-            memory_only: resource_limits.memory_limit / TRANSIENT_MEMORY_DIVISOR / shard_count,
+            memory_only: Sizes::new(resource_limits.memory_limit).transient_bodies / shard_count,
         };
         shards.accept_peers();
         let mut shard_tasks = Vec::new();

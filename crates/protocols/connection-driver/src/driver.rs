@@ -304,7 +304,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         }
         if !self.was_open && self.session.is_running() {
             self.was_open = true;
-            self.memory.on_open(&self.session.core().vhost, self.broker.has_storage_limit());
+            self.memory.on_open(&self.session.core().vhost);
         }
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.

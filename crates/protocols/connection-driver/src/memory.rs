@@ -4,7 +4,7 @@
 //! transactions is reserved. Output: credit requests of queues and large replies to a get wait
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
 //! memory of a full pool without making progress is closed. Meanwhile, a small spare pool, the
-//! *overflow pool*, serves the newest requests. No virtual host can use all of it.
+//! *overflow pool*, serves the newest requests.
 //! Unacknowledged deliveries are charged to a third pool.
 //!
 //! In this file, a grant is reserved credit, not prefetch slots, and a get is any request whose
@@ -62,6 +62,7 @@ enum PendingGet {
 /// The reservations of one connection. Times are milliseconds since it was accepted.
 #[derive(Debug)]
 pub(crate) struct ConnectionMemory {
+    budget: MemoryBudget,
     input: MemoryAccount,
     output: MemoryAccount,
     unsettled: UnsettledAccount,
@@ -85,9 +86,10 @@ pub(crate) struct ConnectionMemory {
 impl ConnectionMemory {
     pub(crate) fn new(budget: &MemoryBudget, max_message_size: u64) -> Self {
         Self {
+            budget: budget.clone(),
             input: MemoryAccount::new(&budget.incoming, &budget.overflow),
             output: MemoryAccount::new(&budget.deliveries, &budget.overflow),
-            unsettled: UnsettledAccount::new(&budget.unacknowledged, &budget.unacknowledged),
+            unsettled: UnsettledAccount::new(&budget.unacknowledged),
             input_released: 0,
             waiting: BTreeMap::new(),
             order: VecDeque::new(),
@@ -101,24 +103,12 @@ impl ConnectionMemory {
         }
     }
 
-    /// Confines the connection to its virtual host's shares of the pools. Call it once,
-    /// before anything is reserved.
-    pub(crate) fn on_open(&mut self, vhost: &str, has_storage_limit: bool) {
-        if has_storage_limit {
-            // Forwarding and replication copy a message several times, so a whole pool of large
-            // messages could raise the memory alarm that the limit is meant to prevent.
-            self.input.pool = self.input.pool.share(vhost);
-            // The node of a queue buffers what the consumers of all other nodes have reserved.
-            self.output.pool = self.output.pool.share(vhost);
-        }
-        let pool = &self.unsettled.pool;
-        self.unsettled = UnsettledAccount::new(pool, &pool.share(vhost));
-        for account in [&mut self.input, &mut self.output] {
-            let share = account.overflow_pool.share(vhost);
-            let max_overflow_request = account.overflow_pool.capacity() - share.capacity();
-            *account =
-                MemoryAccount { max_overflow_request, ..MemoryAccount::new(&account.pool, &share) };
-        }
+    /// Charges the connection to its virtual host. Call it once, before anything is reserved.
+    pub(crate) fn on_open(&mut self, vhost: &str) {
+        let account = self.budget.account(vhost);
+        self.input = MemoryAccount::new(&account.incoming, &self.budget.overflow);
+        self.output = MemoryAccount::new(&account.deliveries, &self.budget.overflow);
+        self.unsettled = UnsettledAccount::new(&account.unacknowledged);
     }
 
     /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
@@ -273,11 +263,13 @@ impl ConnectionMemory {
         let unread = session.core().outbox.retained_bytes() + withheld;
         let capacity = self.output.pool.capacity();
         let stalled_ms = self.output.stalled_ms(self.now, unread, io.written_total);
+        let is_overrun = |pool: &Pool| {
+            pool.used().saturating_sub(self.max_message_size) > pool.capacity() / 2 * 3
+        };
         let should_evict = unread > capacity.saturating_add(self.max_message_size)
             || (stalled_ms >= STALL_TIMEOUT_MS && self.output.pool.is_full())
             || (stalled_ms >= OVERRUN_STALL_TIMEOUT_MS
-                && self.output.pool.used().saturating_sub(self.max_message_size)
-                    > capacity / 2 * 3);
+                && self.output.pool.with_ancestors().any(is_overrun));
         if should_evict {
             return Err(format!(
                 "the node's memory for deliveries is exhausted and this connection has not read \
@@ -329,18 +321,14 @@ impl ConnectionMemory {
 /// stream can hold all of its messages.
 #[derive(Debug)]
 struct UnsettledAccount {
-    pool: Pool,
-    /// The virtual host's share of `pool`.
-    share: Pool,
     charge: Reservation,
     /// The total of output frames at which to count again.
     count_at: u64,
 }
 
 impl UnsettledAccount {
-    fn new(pool: &Pool, share: &Pool) -> Self {
-        let (pool, share, charge) = (pool.clone(), share.clone(), share.charge(0));
-        Self { pool, share, charge, count_at: UNRESERVED_DELIVERIES }
+    fn new(pool: &Pool) -> Self {
+        Self { charge: pool.charge(0), count_at: UNRESERVED_DELIVERIES }
     }
 
     /// Counts the deliveries, and closes the connection if they have grown beyond the pool.
@@ -350,10 +338,12 @@ impl UnsettledAccount {
         let bytes = (count as u64).saturating_sub(UNRESERVED_DELIVERIES) * UNSETTLED_BYTES;
         let has_grown = bytes > self.charge.bytes();
         self.charge.resize(bytes);
-        // Small holders are closed last, and those within their virtual host's share never.
-        let capacity = self.pool.capacity();
-        let limit = if bytes >= capacity / 16 { capacity } else { 2 * capacity };
-        if has_grown && self.share.available() == 0 && self.pool.used() > limit {
+        // The largest holders are closed first: those of a sixteenth of the pool when it is full,
+        // and ever smaller ones until it is filled twice.
+        let is_excess = |pool: &Pool| {
+            pool.used() > pool.capacity() && pool.used() + 16 * bytes > 2 * pool.capacity()
+        };
+        if has_grown && self.charge.pool().with_ancestors().any(is_excess) {
             session.evict(&format!(
                 "the node's memory for unacknowledged messages is exhausted and this connection \
                  holds {count}; acknowledge sooner, lower the prefetch count or raise memory.limit"
@@ -371,8 +361,6 @@ impl UnsettledAccount {
 struct MemoryAccount {
     pool: Pool,
     overflow_pool: Pool,
-    /// A share can be exceeded by one request. A larger one could fill the whole overflow pool.
-    max_overflow_request: u64,
     main: Reservation,
     overflow: Reservation,
     request: Option<PendingReservation>,
@@ -393,7 +381,6 @@ impl MemoryAccount {
         Self {
             pool: pool.clone(),
             overflow_pool: overflow_pool.clone(),
-            max_overflow_request: 0,
             main: pool.charge(0),
             overflow: overflow_pool.charge(0),
             request: None,
@@ -418,8 +405,7 @@ impl MemoryAccount {
             bytes,
             since: now,
             main: self.pool.reserve(bytes),
-            overflow: (bytes <= self.max_overflow_request)
-                .then(|| self.overflow_pool.reserve(bytes).with_priority()),
+            overflow: Some(self.overflow_pool.reserve(bytes).with_priority()),
         });
         if let Poll::Ready(reservation) = Pin::new(&mut request.main).poll(cx) {
             self.main.merge(reservation);

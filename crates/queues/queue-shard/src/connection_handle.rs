@@ -1,12 +1,12 @@
 //! The handle through which shards confirm a connection's publishes and apply backpressure.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Event};
 use model::id::ConnectionId;
+use runtime::account::VhostAccount;
 use tokio::sync::{Notify, oneshot};
 
 use crate::command::Enqueue;
@@ -63,37 +63,9 @@ pub struct InFlightBytes {
     bytes: AtomicUsize,
     /// The part of `bytes` that is assumed to wait for an unavailable queue.
     stalled: AtomicUsize,
-    vhost: OnceLock<Arc<VhostBytes>>,
+    vhost: OnceLock<Arc<VhostAccount>>,
     waiting: AtomicBool,
     released: Notify,
-}
-
-/// The sums over the [`InFlightBytes`] of a virtual host.
-#[derive(Debug, Default)]
-struct VhostBytes {
-    total: AtomicUsize,
-    stalled: AtomicUsize,
-}
-
-/// The total of the [`InFlightBytes`] of each virtual host on a node.
-#[derive(Debug, Default)]
-pub struct InFlightTotals(Mutex<BTreeMap<String, Arc<VhostBytes>>>);
-
-impl InFlightTotals {
-    /// The bytes that are in flight, including those of closed connections.
-    pub fn bytes(&self, vhost: &str) -> usize {
-        let totals = self.0.lock().expect("totals lock poisoned");
-        totals.get(vhost).map_or(0, |vhost| vhost.total.load(Ordering::Relaxed))
-    }
-
-    /// Counts a connection, which must not have published yet.
-    pub fn join(&self, vhost: &str, connection: &InFlightBytes) {
-        let mut totals = self.0.lock().expect("totals lock poisoned");
-        if !totals.contains_key(vhost) {
-            totals.retain(|_, total| Arc::strong_count(total) > 1);
-        }
-        connection.vhost.get_or_init(|| Arc::clone(totals.entry(vhost.into()).or_default()));
-    }
 }
 
 impl Drop for InFlightBytes {
@@ -104,13 +76,18 @@ impl Drop for InFlightBytes {
 }
 
 impl InFlightBytes {
+    /// Counts the connection, which must not have published yet, towards its virtual host.
+    pub fn join(&self, account: &Arc<VhostAccount>) {
+        self.vhost.get_or_init(|| Arc::clone(account));
+    }
+
     /// The current publish window. It is small while the virtual host has much in flight, so that
     /// many connections cannot multiply the `configured` one. Stalled bytes count only against the
     /// connections that have some.
     #[inline]
     pub fn window(&self, configured: usize) -> usize {
         let Some(vhost) = self.vhost.get() else { return configured };
-        let mut total = vhost.total.load(Ordering::Relaxed);
+        let mut total = vhost.in_flight.load(Ordering::Relaxed);
         if self.stalled.load(Ordering::Relaxed) == 0 {
             total = total.saturating_sub(vhost.stalled.load(Ordering::Relaxed));
         }
@@ -129,7 +106,7 @@ impl InFlightBytes {
     pub fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Ordering::AcqRel);
         if let Some(vhost) = self.vhost.get() {
-            vhost.total.fetch_add(bytes, Ordering::Relaxed);
+            vhost.in_flight.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
@@ -137,7 +114,7 @@ impl InFlightBytes {
     pub fn release(&self, bytes: usize) {
         let left = self.bytes.fetch_sub(bytes, Ordering::SeqCst) - bytes;
         if let Some(vhost) = self.vhost.get() {
-            vhost.total.fetch_sub(bytes, Ordering::Relaxed);
+            vhost.in_flight.fetch_sub(bytes, Ordering::Relaxed);
             if self.stalled.load(Ordering::Relaxed) > left {
                 let before = self.stalled.fetch_min(left, Ordering::Relaxed);
                 vhost.stalled.fetch_sub(before.saturating_sub(left), Ordering::Relaxed);
@@ -227,14 +204,16 @@ impl FanoutConfirm {
 
 #[cfg(test)]
 mod tests {
+    use runtime::memory::MemoryBudget;
+
     use super::*;
 
     #[test]
     fn the_connections_of_a_virtual_host_share_a_few_windows() {
-        let (totals, window) = (InFlightTotals::default(), 1 << 20);
+        let (node, window) = (MemoryBudget::default(), 1 << 20);
         let [busy, idle, other] = ["a", "a", "b"].map(|vhost| {
             let connection = InFlightBytes::default();
-            totals.join(vhost, &connection);
+            connection.join(&node.account(vhost));
             connection
         });
         let windows = || [idle.window(window), other.window(window)];
@@ -249,10 +228,10 @@ mod tests {
 
     #[test]
     fn an_unavailable_queue_reduces_only_the_windows_of_its_publishers() {
-        let (totals, window) = (InFlightTotals::default(), 1 << 20);
+        let (node, window) = (MemoryBudget::default(), 1 << 20);
         let [stalled, healthy] = [(); 2].map(|()| {
             let connection = InFlightBytes::default();
-            totals.join("a", &connection);
+            connection.join(&node.account("a"));
             connection
         });
         let windows = || [stalled.window(window), healthy.window(window)];

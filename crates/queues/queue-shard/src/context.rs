@@ -8,6 +8,7 @@ use journal::op::{Lsn, Op};
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::Effect;
+use runtime::account::BackgroundBudget;
 use runtime::memory::MemoryBudget;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -15,7 +16,6 @@ use crate::body_cache::{self, MemoryUsage};
 use crate::cluster_status::ClusterStatus;
 use crate::confirms::PendingConfirms;
 use crate::discards::{DiscardLog, Discards};
-use crate::forwarder::PostedLetters;
 use crate::inbox::Inbox;
 use crate::memory::ShardMemory;
 use crate::outboxes::Outboxes;
@@ -24,7 +24,6 @@ use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::Reply;
 use crate::shards::Shards;
 use crate::storage::ShardStorage;
-use crate::time_budget::TimeBudget;
 use crate::totals::{Counters, Totals};
 
 /// Number of read buffers that may stay pinned regardless of the cache budget, so that short-lived
@@ -88,9 +87,8 @@ pub struct ShardContext {
     pub durable_lsn: Lsn,
     /// Whether bodies were read from the journal, which may have overfilled the cache.
     pub bodies_loaded: bool,
-    /// Limits forwarding and the search for retained messages.
-    pub time_budget: TimeBudget,
-    pub(super) posted_letters: PostedLetters,
+    /// Shared by the virtual hosts without limits.
+    background: Arc<BackgroundBudget>,
     /// The queues to flush at the end of the batch.
     pub(super) dirty: Vec<QueueId>,
     pub(super) deadlines: BTreeSet<(Timestamp, QueueId)>,
@@ -144,11 +142,15 @@ impl ShardContext {
             batch_replies: Vec::new(),
             durable_lsn: Lsn::default(),
             bodies_loaded: false,
-            time_budget: TimeBudget::default(),
-            posted_letters: PostedLetters::default(),
+            background: Arc::default(),
             dirty: Vec::new(),
             deadlines: BTreeSet::new(),
         }
+    }
+
+    /// The budget to which the queues of `vhost` charge their background work.
+    pub fn background(&self, vhost: &str) -> Arc<BackgroundBudget> {
+        Arc::clone(self.memory.budget.account(vhost).background().unwrap_or(&self.background))
     }
 
     /// Schedules a queue for flushing, unless `is_dirty` is set. The queue clears the flag when it

@@ -23,14 +23,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use metadata::objects::Name;
 use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
+use runtime::account::BackgroundBudget;
 use runtime::memory::Reservation;
+use runtime::time_budget::LARGE_DEBT;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -45,13 +46,12 @@ use crate::inbox::Inbox;
 use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
-use crate::time_budget::LARGE_DEBT;
 use crate::view::MessageTotals;
 
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
 const MAX_BATCH_MESSAGES: usize = 512;
-/// Maximum number of copies that one virtual host sends from one shard and that wait in inboxes. The
+/// Maximum number of copies of one [`BackgroundBudget`] that wait in inboxes. The
 /// memory pool alone would admit millions of small ones, and many seconds of work.
 const MAX_POSTED_LETTERS: usize = 8192;
 /// The time after which a pump starts no further message.
@@ -231,22 +231,8 @@ impl Drop for ForwardReceipt {
     }
 }
 
-/// Counts the copies of each virtual host that wait in inboxes, by the references that they hold.
-#[derive(Debug, Default)]
-pub(crate) struct PostedLetters(BTreeMap<Name, Arc<()>>);
-
-impl PostedLetters {
-    fn add(&mut self, vhost: &Name) -> Arc<()> {
-        if let Some(counter) = self.0.get(vhost) {
-            return Arc::clone(counter);
-        }
-        self.0.retain(|_, counter| Arc::strong_count(counter) > 1);
-        Arc::clone(self.0.entry(Arc::clone(vhost)).or_default())
-    }
-
-    fn is_full(&self, vhost: &str) -> bool {
-        self.0.get(vhost).is_some_and(|counter| Arc::strong_count(counter) > MAX_POSTED_LETTERS)
-    }
+fn fills_inboxes(budget: &BackgroundBudget) -> bool {
+    Arc::strong_count(&budget.posted_letters) > MAX_POSTED_LETTERS
 }
 
 /// The progress of a dead letter with several targets.
@@ -258,8 +244,9 @@ struct Fanout {
 }
 
 /// The state of one call to [`Forwarder::send`].
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct SendPass {
+    budget: Arc<BackgroundBudget>,
     ends_at: Timestamp,
     /// Whether a purge or deletion follows, which drops the remaining messages.
     is_last: bool,
@@ -293,7 +280,7 @@ pub struct Forwarder {
     /// No newer than the routing table under which any of `unroutable` was tried.
     routing: RoutingVersion,
     reroute_at: Timestamp,
-    /// The end of the pause that the [time budget](crate::time_budget) has demanded.
+    /// The end of the pause that the [time budget](runtime::time_budget) has demanded.
     paused_until: Timestamp,
     missing_bodies: Vec<Seq>,
     progress: ForwardProgress,
@@ -444,7 +431,7 @@ impl Forwarder {
         source: SourceQueue<'_>,
         reason: DiscardReason,
     ) -> u64 {
-        if cx.time_budget.pause(&source.spec.vhost, cx.now + LARGE_DEBT).is_none() {
+        if cx.background(&source.spec.vhost).time.pause(cx.now + LARGE_DEBT).is_none() {
             self.send(cx, source, true);
         }
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
@@ -460,9 +447,10 @@ impl Forwarder {
     /// Whether the virtual host has time left and room in the inboxes. Sets the deadline for the end
     /// of a pause.
     fn has_turn(&mut self, cx: &ShardContext, vhost: &str) -> bool {
+        let budget = cx.background(vhost);
         if cx.now >= self.paused_until
-            && let Some(pause) = (cx.time_budget.pause(vhost, cx.now))
-                .or_else(|| cx.posted_letters.is_full(vhost).then_some(Duration::ZERO))
+            && let Some(pause) = (budget.time.pause(cx.now))
+                .or_else(|| fills_inboxes(&budget).then_some(Duration::ZERO))
         {
             let jitter = Millis(rand::random_range(1..=MAX_JITTER.0));
             self.paused_until = cx.now + Millis::from(pause) + jitter;
@@ -475,11 +463,14 @@ impl Forwarder {
     fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, is_last: bool) {
         let started_at = cx.journal.now();
         let ends_at = started_at + if is_last { LAST_TIME_SLICE } else { TIME_SLICE };
-        self.run_pass(cx, source, SendPass { ends_at, is_last, ..SendPass::default() });
+        let budget = cx.background(&source.spec.vhost);
+        let pass =
+            SendPass { ends_at, is_last, budget: Arc::clone(&budget), steps: 0, routed: None };
+        self.run_pass(cx, source, pass);
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
         if !spent.is_zero() {
-            cx.time_budget.charge(&source.spec.vhost, now, spent, ORDINARY_PASS);
+            budget.time.charge(now, spent, ORDINARY_PASS);
         }
     }
 
@@ -590,7 +581,7 @@ impl Forwarder {
         pass: &'p mut SendPass,
     ) -> Result<Option<&'p RoutedLetter>, SendBlocked> {
         let is_late = pass.steps > 0 && cx.journal.now() >= pass.ends_at;
-        let is_full = !pass.is_last && cx.posted_letters.is_full(&source.spec.vhost);
+        let is_full = !pass.is_last && fills_inboxes(&pass.budget);
         if is_late || is_full || pass.steps >= MAX_BATCH_MESSAGES {
             self.deadline = Some(cx.now + Millis(1));
             return Err(SendBlocked::Throttled);
@@ -796,7 +787,7 @@ fn publish(
             inbox: Arc::clone(&cx.inbox),
             source: source.spec.id,
             _memory: cx.memory.budget.dead_letters.charge(bytes),
-            posted: Some(cx.posted_letters.add(&source.spec.vhost)),
+            posted: Some(Arc::clone(&cx.background(&source.spec.vhost).posted_letters)),
         },
         result: ForwardResult { seq: letter.seq, target, accepted: None },
     };

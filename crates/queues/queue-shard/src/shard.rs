@@ -21,7 +21,6 @@ use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::Reply;
-use crate::scheduler::Scheduler;
 use crate::spec::QueueSpec;
 use crate::view::ShardView;
 
@@ -83,16 +82,10 @@ impl Shard {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
         let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
-        let mut scheduler = Scheduler::default();
-        self.wait_until_current(&mut scheduler.input).await;
+        self.wait_until_current(&mut batches).await;
         loop {
             if self.stop_reply.is_none() {
-                inbox.drain_into(&mut scheduler.input);
-                if batches.is_empty() {
-                    let router = &self.cx.router;
-                    let vhost_of = |id| Some(Arc::clone(&router.state().queue_by_id(id)?.vhost));
-                    scheduler.schedule(MAX_BATCH_COMMANDS, vhost_of, &mut batches);
-                }
+                inbox.drain_into(&mut batches);
                 processed += self.process_batch(&mut batches);
             }
             if let Some(reply_tx) = self.stop_reply.take() {
@@ -110,7 +103,7 @@ impl Shard {
             } else {
                 tokio::task::consume_budget().await;
             }
-            if !batches.is_empty() || !scheduler.is_empty() {
+            if !batches.is_empty() {
                 continue;
             }
             if !self.confirms.is_empty() || !self.replies.is_empty() || self.cx.should_evict() {

@@ -39,9 +39,6 @@ pub trait ClientSession: Send {
     /// connection is closed.
     fn publish(&mut self, publish: Publish) -> Result<(), Error>;
 
-    /// Whether the operator limits the storage of the connection's virtual host.
-    fn has_storage_limit(&self) -> bool;
-
     /// Whether an external service authorises the requests.
     fn has_remote_permissions(&self) -> bool;
 

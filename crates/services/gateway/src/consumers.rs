@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use client_api::request::{ChannelId, Consume, Error, Flow, Reply, Unsettled};
 use metadata::access::Access;
-use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
 use queue_core::command::Detach;
 use queue_shard::credit::BaseCredit;
 use queue_shard::rpc::command::QueueCommand;
-use runtime::memory::{Pool, Reservation};
+use runtime::memory::Pool;
 
 use crate::connections::{ConnectionRecord, ConsumerRecord};
 use crate::context::GatewayContext;
@@ -21,24 +20,11 @@ use crate::reply_to;
 
 /// Estimated memory of a consumer without arguments in its connection and its queue.
 const CONSUMER_BYTES: u64 = 1024;
-/// A virtual host with `max-storage-bytes` gets this fraction of the pool for consumers and channels.
-/// Each listing copies those of all nodes several times, so a whole share could raise the alarm.
-const LIMITED_SHARE_DIVISOR: u64 = 64;
-const MIN_LIMITED_BYTES: u64 = 4 << 20;
+/// The consumers of a connection that a leak on other connections cannot deny it, unless they have
+/// large arguments.
+const GUARANTEED_CONSUMERS: u64 = 16;
 /// Limits the consumers of a connection, and with them the time for which their removal occupies a shard.
 const MAX_CONSUMERS: u64 = 32_768;
-
-/// Reserves memory for a consumer or channel. Returns `None` if the virtual host has no more.
-pub(crate) fn reserve_memory(
-    pool: &Pool,
-    session: &VhostSession,
-    bytes: u64,
-) -> Option<Reservation> {
-    let share = pool.share(&session.vhost);
-    let limit = (session.state.vhost_limit(&session.vhost, VhostLimit::MaxStorageBytes))
-        .map(|_| (pool.capacity() / LIMITED_SHARE_DIVISOR).max(MIN_LIMITED_BYTES));
-    share.try_reserve(bytes).filter(|_| limit.is_none_or(|limit| share.used() <= limit))
-}
 
 #[derive(Debug)]
 pub(crate) struct Consumers {
@@ -64,7 +50,7 @@ impl Consumers {
         Self {
             credit: Pool::new(cx.memory.consumer_credit.capacity() / 4),
             slots: Pool::new(
-                (cx.memory.consumers.capacity() / 8 / CONSUMER_BYTES).min(MAX_CONSUMERS),
+                (cx.memory.consumers.capacity() / 2 / CONSUMER_BYTES).min(MAX_CONSUMERS),
             ),
             cx,
             record,
@@ -92,7 +78,9 @@ impl Consumers {
             BaseCredit::reserve(&pools.consumer_credit, &self.credit, window, is_large);
         // The session and the queue each keep the arguments and the tag.
         let bytes = CONSUMER_BYTES + 2 * (argument_bytes + consume.tag.len()) as u64;
-        let memory = reserve_memory(&pools.consumers, session, bytes);
+        let is_guaranteed = self.slots.used() < GUARANTEED_CONSUMERS && bytes <= 4 * CONSUMER_BYTES;
+        let pool = &session.account.consumers;
+        let memory = if is_guaranteed { Some(pool.charge(bytes)) } else { pool.try_reserve(bytes) };
         let slots = self.slots.try_reserve(1).zip(memory).ok_or_else(|| {
             Error::limit_reached(format!(
                 "cannot consume from queue '{}' in vhost '{}': this connection, virtual host or \

@@ -10,6 +10,7 @@ use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
 use futures_util::future::BoxFuture;
+use metadata::objects::limit::VhostLimit;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -30,7 +31,6 @@ use crate::message_sizes::SizeHistogram;
 use crate::mqtt::client_ids::ClientIds;
 use crate::mqtt::retained::RetainedReader;
 use crate::reply_to::ReplyToRegistry;
-use crate::routing_time::RoutingTime;
 
 /// The limits of a node that can change at runtime. `None` means unlimited.
 #[derive(Debug, Clone, Copy)]
@@ -89,8 +89,6 @@ pub struct GatewayContext {
     pub login_throttle: Throttle,
     pub connections: Connections,
     pub consumer_ids: IdGenerator,
-    pub routing_time: RoutingTime,
-    pub in_flight: queue_shard::connection_handle::InFlightTotals,
     pub sizes: SizeHistogram,
     /// Number of channels that have published.
     pub publishers: AtomicU64,
@@ -115,6 +113,15 @@ impl GatewayContext {
             self.connections.set_node_boot(number, boot);
             self.consumer_ids.set_node(number, boot);
         }
+    }
+
+    /// Confines the virtual hosts that now have a storage limit to their shares, and no others.
+    pub(crate) fn update_accounts(&self) {
+        let state = self.router.state();
+        let names = state.vhosts().map(|vhost| Arc::clone(&vhost.name));
+        let limited =
+            names.filter(|name| state.vhost_limit(name, VhostLimit::MaxStorageBytes).is_some());
+        self.memory.set_limited_vhosts(&limited.collect());
     }
 
     pub fn node_limits(&self) -> NodeLimits {

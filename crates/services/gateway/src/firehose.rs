@@ -84,9 +84,8 @@ impl Gateway {
         if self.routing.is_paused() {
             return;
         }
-        let (budget, content) = (&self.cx.routing_time, MessageContent::new(&properties));
-        let (_, targets) = self.routing.route(budget, session, exchange, &[key], &content);
-        let targets = &targets.to_vec();
+        let content = MessageContent::new(&properties);
+        let targets = &self.routing.route(session, exchange, &[key], &content).1.to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.
         if self.connection_hold().or_else(|| self.queue_hold(targets, false)).is_some()

@@ -63,7 +63,6 @@ mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
 mod routing;
-pub mod routing_time;
 mod stream;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -81,7 +80,6 @@ use client_api::status::{ClientProtocol, TlsPeer};
 use cluster::metadata_store::LocalNode;
 use futures_util::FutureExt as _;
 use journal::op::Lsn;
-use metadata::objects::limit::VhostLimit;
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
 use model::flow::FlowReason;
@@ -210,9 +208,10 @@ impl Gateway {
         let access = user.access(&state, vhost).await?;
         let mut gateway = Self::new(cx, record);
         gateway.meters.traffic.open(&gateway.cx.totals.traffic, vhost);
-        gateway.cx.in_flight.join(vhost, &gateway.record.handle.in_flight);
+        let account = gateway.cx.memory.account(vhost);
+        gateway.record.handle.in_flight.join(&account);
         gateway.kind = Kind::Admin;
-        gateway.phase.open(user.clone(), access, state, Vec::new());
+        gateway.phase.open(user.clone(), access, state, account, Vec::new());
         Ok(gateway)
     }
 
@@ -230,7 +229,7 @@ impl Gateway {
     }
 
     fn vhost_pause(&self) -> Option<Duration> {
-        self.cx.routing_time.pause_of_all(&self.phase.as_open()?.vhost)
+        self.phase.as_open()?.account.routing_pause()
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
@@ -364,12 +363,6 @@ impl ClientSession for Gateway {
         self.consumers.stage_detached(&mut self.outbox);
         let mut mode = ConfirmMode::of(&publish);
         self.handle_publish(publish, None, &mut mode)
-    }
-
-    fn has_storage_limit(&self) -> bool {
-        let limit =
-            |it: &VhostSession| it.state.vhost_limit(&it.vhost, VhostLimit::MaxStorageBytes);
-        self.phase.as_open().and_then(limit).is_some()
     }
 
     fn has_remote_permissions(&self) -> bool {

@@ -15,7 +15,6 @@ use model::address::ClientAddress;
 use model::refusal::{RefusalKind, code};
 
 use crate::connection_limits::{Counter, Permit};
-use crate::consumers::reserve_memory;
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
 use crate::phase::Phase;
@@ -135,8 +134,9 @@ impl Gateway {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
         let permits = [node_permit, vhost_permit].into_iter().chain(user_permit);
-        self.phase.open(principal, access, state, permits.map(Permit::commit).collect());
-        self.cx.in_flight.join(vhost, &self.record.handle.in_flight);
+        let account = self.cx.memory.account(vhost);
+        self.record.handle.in_flight.join(&account);
+        self.phase.open(principal, access, state, account, permits.map(Permit::commit).collect());
         self.meters.counters.connections_opened += 1;
         self.meters.traffic.open(&self.cx.totals.traffic, vhost);
         tracing::info!(
@@ -154,8 +154,8 @@ impl Gateway {
         let principal = self.phase.user()?;
         let mut memory = None;
         if self.channel_permits.len() >= UNRESERVED_CHANNELS {
-            let (pool, session) = (&self.cx.memory.consumers, self.phase.session()?);
-            memory = Some(reserve_memory(pool, session, CHANNEL_BYTES).ok_or_else(|| {
+            let pool = &self.phase.session()?.account.consumers;
+            memory = Some(pool.try_reserve(CHANNEL_BYTES).ok_or_else(|| {
                 limit_reached(Error::not_allowed(
                     "this virtual host or node has as many channels and consumers as its memory \
                      allows; close some or raise memory.limit",

@@ -18,6 +18,7 @@ use metadata::state::State;
 use model::id::QueueId;
 use model::refusal::code;
 use model::time::Millis;
+use runtime::account::VhostAccount;
 use runtime::task::AbortOnDrop;
 
 use crate::connection_limits::Permit;
@@ -72,6 +73,7 @@ impl Phase {
         principal: Principal,
         access: Access,
         state: Arc<State>,
+        account: Arc<VhostAccount>,
         permits: Vec<Permit>,
     ) {
         let vhost = Arc::clone(&access.vhost);
@@ -86,6 +88,7 @@ impl Phase {
             principal,
             access,
             state,
+            account,
             permits,
             last_timeout: None,
             timers,
@@ -97,6 +100,7 @@ impl Phase {
 #[derive(Debug)]
 pub(crate) struct VhostSession {
     pub(crate) vhost: Name,
+    pub(crate) account: Arc<VhostAccount>,
     pub(crate) principal: Principal,
     pub(crate) access: Access,
     /// The metadata snapshot that `access`, `routes`, `is_traced` and `last_timeout` are derived from.

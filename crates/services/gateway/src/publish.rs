@@ -240,12 +240,11 @@ impl Gateway {
         }
         let content =
             MessageContent::new(&properties).published_on(self.cx.cluster.local.node, state);
-        let budget = &self.cx.routing_time;
         let (routed, found) = if extra_keys.is_empty() {
-            self.routing.route(budget, session, &exchange, &[message.routing_key()], &content)
+            self.routing.route(session, &exchange, &[message.routing_key()], &content)
         } else {
             let keys: Vec<&str> = routing_keys(&message, &extra_keys).collect();
-            self.routing.route(budget, session, &exchange, &keys, &content)
+            self.routing.route(session, &exchange, &keys, &content)
         };
         check_complete(routed, name)?;
         let mut targets = found.to_vec();
@@ -265,8 +264,7 @@ impl Gateway {
             }
             if !extra.alternative_keys.is_empty() {
                 let keys: Vec<&str> = extra.alternative_keys.iter().map(String::as_str).collect();
-                let (routed, found) =
-                    self.routing.route(budget, session, &exchange, &keys, &content);
+                let (routed, found) = self.routing.route(session, &exchange, &keys, &content);
                 check_complete(routed, name)?;
                 targets.extend(found.iter().filter(|target| {
                     state
@@ -479,7 +477,7 @@ impl Gateway {
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<PublishOutcome, Error> {
         let publish =
             Publish { channel: 0, confirm: None, mandatory: true, message, options: None };
-        self.cx.routing_time.wait(&self.phase.session()?.vhost).await;
+        self.phase.session()?.account.wait_for_routing().await;
         self.wait_for_lease().await;
         match self.resource_hold(&publish).await {
             Some(hold) => Ok(PublishOutcome::Blocked(hold.cause)),

@@ -1,5 +1,5 @@
-//! Applies deleted users, deleted vhosts, revoked permissions and expired tokens to open
-//! connections.
+//! Applies deleted users, deleted vhosts, revoked permissions, expired tokens and storage limits to
+//! open connections.
 //!
 //! A gateway checks each request against the current state. This task covers what needs no request:
 //! idle connections and running consumers. It compares connections with the state instead of
@@ -35,6 +35,7 @@ const MAX_CONCURRENT_CHECKS: usize = 16;
 /// Runs for the lifetime of the node.
 pub async fn run(cx: Arc<GatewayContext>) {
     loop {
+        cx.update_accounts();
         cx.metadata_store.access_changed().await;
         for record in cx.connections.all() {
             if let Some(reason) = close_reason(&cx, &record) {

@@ -10,7 +10,6 @@ use queue_shard::router::MessageContent;
 use tokio::time::Instant;
 
 use crate::phase::VhostSession;
-use crate::routing_time::RoutingTime;
 
 /// Routing work after which a connection yields its worker thread; about a millisecond.
 const MAX_STEPS_PER_BATCH: usize = 100_000;
@@ -26,15 +25,14 @@ pub(crate) struct Routing {
     cached_targets: Vec<Target>,
     /// Routing work since the end of the last batch.
     steps: usize,
-    /// The end of the pause that the [`RoutingTime`] budget has demanded.
+    /// The end of the pause that the account of the virtual host has demanded.
     paused_until: Option<Instant>,
 }
 
 impl Routing {
-    /// Finds the queues for `keys`, and charges the work to the batch and to `budget`.
+    /// Finds the queues for `keys`, and charges the work to the batch and to the virtual host.
     pub(crate) fn route(
         &mut self,
-        budget: &RoutingTime,
         session: &VhostSession,
         exchange: &ExchangeRoutes,
         keys: &[&str],
@@ -45,7 +43,7 @@ impl Routing {
         let routed = session.routes.route_keys(exchange, keys, content, &mut self.found);
         self.steps += routed.steps;
         if routed.steps > FREE_STEPS {
-            self.set_pause(budget.charge(&session.vhost, started.elapsed()));
+            self.set_pause(session.account.charge_routing(started.elapsed()));
         }
         (routed, self.found.targets())
     }

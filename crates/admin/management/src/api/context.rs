@@ -142,7 +142,9 @@ impl RequestContext {
         let pool = &self.memory.pool;
         let (max, max_structure) = match options.body {
             BodyKind::Definitions => {
-                (MAX_BODY_BYTES, usize::try_from(pool.capacity()).unwrap_or(usize::MAX))
+                // An import of a whole cluster may exceed the pool, as any single request may.
+                let factor = if self.user.is_administrator() { 2 } else { 1 };
+                (MAX_BODY_BYTES, usize::try_from(factor * pool.capacity()).unwrap_or(usize::MAX))
             }
             BodyKind::Backup => {
                 let upload = Upload::read(body, MAX_BACKUP_BYTES, Some(pool)).await?;

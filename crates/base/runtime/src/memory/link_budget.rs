@@ -4,7 +4,7 @@ use super::Pool;
 
 /// The largest message of each size class, and the budget of the class. With one budget for all, a
 /// small message would wait until the link has carried the large ones of all other queues.
-const SIZE_CLASSES: [(u64, u64); 6] = [
+pub(super) const SIZE_CLASSES: [(u64, u64); 6] = [
     (16 << 10, 2 << 20),
     (64 << 10, 2 << 20),
     (256 << 10, 4 << 20),

@@ -54,7 +54,7 @@ impl Pool {
         }))
     }
 
-    /// Returns the share of `owner`, such as a virtual host or a user: a pool with a quarter of the
+    /// Returns the share of `owner`, such as a user: a pool with a quarter of the
     /// capacity, whose reservations also count towards this pool. An owner that has filled its
     /// share waits there, and not in front of others. Its first 1/64 of this pool is granted until
     /// twice the capacity is in use, so that a few owners together cannot stop the rest.
@@ -68,6 +68,11 @@ impl Pool {
         let share = Self::with_parent(self.capacity() / SHARE_DIVISOR, Some(self.clone()));
         shares.insert(owner.into(), Arc::downgrade(&share.0));
         share
+    }
+
+    /// Like [`Self::share`], but with the whole capacity, which the caller must keep up to date.
+    pub(crate) fn child(&self) -> Self {
+        Self::with_parent(self.capacity(), Some(self.clone()))
     }
 
     /// The capacity in bytes.
@@ -133,7 +138,8 @@ impl Pool {
         reservation
     }
 
-    fn with_ancestors(&self) -> impl Iterator<Item = &Self> {
+    /// This pool, and the pool of which it is a share.
+    pub fn with_ancestors(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |pool| pool.0.parent.as_ref())
     }
 

@@ -94,6 +94,7 @@ impl State {
         let vhost = self.require_vhost_mut(name)?;
         out.created = vhost.limits.insert(limit, value).is_none();
         out.put_record(Record::VhostLimit(name, limit, value));
+        out.access_changed = true;
         Ok(())
     }
 
@@ -111,6 +112,7 @@ impl State {
         for limit in to_delete {
             if let Some(value) = vhost.limits.remove(&limit) {
                 out.deleted = true;
+                out.access_changed = true;
                 out.delete_record(Record::VhostLimit(name, limit, value));
             }
         }

@@ -116,8 +116,8 @@ pub(super) async fn call(node: &Node, queue: QueueId, command: QueueCommand) -> 
 /// Reserves memory for a page of `queue`, and at least `min_bytes`. One virtual host can take only its
 /// share of the pool for reads. Returns `None` after [`MEMORY_TIMEOUT`].
 pub(super) async fn reserve(node: &Node, queue: &Queue, min_bytes: u64) -> Option<Reservation> {
-    let share = node.memory.reads.share(&queue.vhost);
-    timeout(MEMORY_TIMEOUT, share.reserve(READ_BYTES.max(min_bytes))).await.ok()
+    let account = node.memory.account(&queue.vhost);
+    timeout(MEMORY_TIMEOUT, account.reads.reserve(READ_BYTES.max(min_bytes))).await.ok()
 }
 
 /// A page, and the memory that was reserved for it.

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use cluster::storage_alarms::BytesByVhost;
@@ -125,7 +126,8 @@ pub(crate) async fn run(node: Arc<Node>) {
 fn add_in_flight(cx: &GatewayContext, limits: &BytesByVhost, used: &mut BytesByVhost) {
     let free = cx.config.publish_window.saturating_mul(FREE_WINDOWS);
     for vhost in limits.keys() {
-        if let Some(excess) = cx.in_flight.bytes(vhost).checked_sub(free) {
+        let in_flight = cx.memory.account(vhost).in_flight.load(Ordering::Relaxed);
+        if let Some(excess) = in_flight.checked_sub(free) {
             *used.entry(Name::clone(vhost)).or_default() += excess as u64 * MEMORY_DIVISOR;
         }
     }

@@ -18,8 +18,8 @@ async fn read_times_out_while_its_virtual_host_has_no_memory() {
     // Any local queue can stand in for the store, because the read never reaches it.
     fixture.client().await.declare(queue("q")).await;
     let (node, store) = (&fixture.running.node, fixture.queue_id("q").unwrap());
-    let share = node.memory.reads.share("/");
-    let _reservation = share.charge(share.capacity());
+    let account = node.memory.account("/");
+    let _reservation = account.reads.charge(account.reads.capacity());
     let reader = LeaderReader(Arc::new(OnceLock::from(Arc::downgrade(node))));
     // A continued read skips the read barrier, whose timeout could expire early in paused time.
     let cursor = TopicCursor { filter: "#".into(), after: "a".into() };

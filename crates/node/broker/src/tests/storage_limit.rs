@@ -5,7 +5,7 @@ use std::sync::Arc;
 use admin_api::AdminApi;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::properties::Properties;
-use client_api::request::{Outcome, Publish};
+use client_api::request::{Consume, Flow, Outcome, Publish, Reply, Request};
 use client_api::session::ClientSession;
 use metadata::command::Command;
 use metadata::objects::limit::VhostLimit;
@@ -69,5 +69,38 @@ async fn a_fan_out_that_exceeds_the_limit_is_refused() {
         let keys: Vec<_> = others.iter().map(|key| AMQPValue::LongString((*key).into())).collect();
         let publish = publish("CC", AMQPValue::FieldArray(keys.into()), &vec![0; 5 << 20]);
         assert_eq!(client.gateway.publish(publish).is_ok(), is_accepted);
+    }
+}
+
+#[tokio::test]
+async fn the_shares_of_a_virtual_host_end_with_its_limit() {
+    let fixture = start_with_limit(1 << 20).await;
+    let node = &fixture.running.node;
+    let (account, capacity) = (node.memory.account("/"), node.memory.incoming.capacity());
+    assert!(until(async || account.incoming.capacity() == capacity / 4).await);
+    let command = Command::DeleteVhostLimit { vhost: "/".into(), limit: None };
+    AdminBackend::new(Arc::clone(node)).submit(command, "test").await.unwrap();
+    assert!(until(async || account.incoming.capacity() == capacity).await);
+}
+
+#[tokio::test]
+async fn a_connection_gets_a_few_consumers_although_others_have_filled_the_pool() {
+    let fixture = Fixture::start().await;
+    let account = fixture.running.node.memory.account("/");
+    let _leaked = account.consumers.charge(account.consumers.capacity());
+    let mut client = fixture.client().await;
+    client.declare(queue("q")).await;
+    for number in 1..=17 {
+        let consume = Consume {
+            channel: 1,
+            queue: "q".into(),
+            tag: format!("t{number}"),
+            no_ack: false,
+            exclusive: false,
+            arguments: FieldTable::default(),
+            flow: Flow::Prefetch(1),
+        };
+        let reply = client.gateway.call(Request::Consume(consume)).await;
+        assert_eq!(matches!(reply, Reply::Refused(_)), number == 17, "{reply:?}");
     }
 }

@@ -35,7 +35,6 @@ pub(crate) struct BrokerState {
     pub(crate) withholds_confirms: AtomicBool,
     /// Until this time, logins and requests wait and publishes are held.
     pub(crate) outage_ends_at: Mutex<Option<Instant>>,
-    pub(crate) has_storage_limit: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -105,10 +104,6 @@ impl ClientSession for EchoBroker {
     fn hold<'a>(&'a mut self, _: &'a Publish) -> BoxFuture<'a, Option<Hold>> {
         let cause = FlowReason::NoMajority.into();
         Box::pin(std::future::ready(self.shared.outage().map(|release| Hold { cause, release })))
-    }
-
-    fn has_storage_limit(&self) -> bool {
-        self.shared.has_storage_limit.load(Ordering::SeqCst)
     }
 
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {

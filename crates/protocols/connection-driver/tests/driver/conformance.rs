@@ -104,15 +104,15 @@ async fn unacknowledged_deliveries_beyond_the_pool_close_their_connection() {
     for variant in variants().filter(|it| matches!(it.protocol, Protocol::Amqp | Protocol::Stomp)) {
         let pool = Pool::new(MIB as u64);
         let memory = MemoryBudget { unacknowledged: pool.clone(), ..MemoryBudget::default() };
-        let _neighbour = pool.share("other").charge(MIB as u64);
+        let _neighbour = pool.charge(MIB as u64);
         let (mut peer, server) = variant.connect_with(&memory).await;
         peer.call(&variant.protocol.subscribe()).await;
-        // The first 256 are free, and the share of the virtual host has room for 2,048.
-        for seq in 1..2300 {
+        // The first 256 are free, and a seventeenth of the pool has room for 481.
+        for seq in 1..730 {
             server.deliver("q", seq, 0);
             assert_eq!(peer.next().await, Received::Delivery(0));
         }
-        (2300..3000).for_each(|seq| server.deliver("q", seq, 0));
+        (730..1400).for_each(|seq| server.deliver("q", seq, 0));
         server.wait_for("channel closed").await;
         drop(peer);
         assert!(server.closed_within(1).await.contains("memory for unacknowledged messages"));

@@ -86,8 +86,9 @@ async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_consumers_do_not_delay_another_vhost() {
+async fn stalled_consumers_of_a_limited_vhost_do_not_delay_another() {
     let memory = budget();
+    memory.set_limited_vhosts(&["hostile".into()].into());
     let mut stalled = Vec::new();
     for _ in 0..30 {
         let (mut client, server) = connect_to(&memory, "hostile").await;
@@ -102,17 +103,6 @@ async fn stalled_consumers_do_not_delay_another_vhost() {
         let delivery = timeout(Duration::from_millis(1), client.next_method()).await;
         assert!(matches!(delivery, Ok(AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn request_that_would_fill_the_overflow_pool_waits_for_the_main_pool() {
-    let memory = MemoryBudget { overflow: Pool::new(1 << 20), ..budget() };
-    let _exhausted = memory.deliveries.charge(4 << 20);
-    let (mut client, server) = connect(&memory).await;
-    client.consume().await;
-    request_credit(&server, 1).await;
-    assert!(timeout(Duration::from_secs(1), client.next_method()).await.is_err());
-    assert_eq!(memory.overflow.used(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,18 +130,20 @@ async fn an_oversized_transaction_closes_its_channel() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_virtual_host_with_a_storage_limit_gets_a_share_of_the_pools() {
+async fn a_connection_is_charged_to_its_virtual_host() {
     let memory = MemoryBudget::new(64 << 20);
     let (stream, server) = start_with(4096, SessionConfig::default(), memory.clone());
-    server.shared.has_storage_limit.store(true, std::sync::atomic::Ordering::SeqCst);
     let mut client = Client::open_vhost(stream, "PLAIN", "/").await;
     client.consume().await;
     client.call(AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {}))).await;
     client.publish(MIB).await;
     request_credit(&server, 1).await;
     client.next_frame().await.unwrap();
-    for pool in [&memory.incoming, &memory.deliveries] {
-        let share = pool.share("/").used();
+    let account = memory.account("/");
+    for (share, pool) in
+        [(&account.incoming, &memory.incoming), (&account.deliveries, &memory.deliveries)]
+    {
+        let share = share.used();
         assert!(share >= MIB as u64 && share == pool.used(), "{share}");
     }
 }

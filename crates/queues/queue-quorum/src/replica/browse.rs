@@ -17,18 +17,13 @@ use crate::state_machine::store::Store;
 
 impl Replica {
     /// Serves the request on the leader, and drops it on a follower.
-    pub(crate) fn browse(
-        &self,
-        cx: &mut ShardContext,
-        spec: &QueueSpec,
-        request: Box<BrowseRequest>,
-    ) {
+    pub(crate) fn browse(&self, cx: &ShardContext, spec: &QueueSpec, request: Box<BrowseRequest>) {
         if request.topics.is_none() {
             return self.select_and_read(cx, spec, *request);
         }
         // Any subscriber can start a search for retained messages, and make it expensive.
-        let started_at = cx.journal.now();
-        if let Some(pause) = cx.time_budget.pause(&spec.vhost, started_at) {
+        let (started_at, budget) = (cx.journal.now(), cx.background(&spec.vhost));
+        if let Some(pause) = budget.time.pause(started_at) {
             let (inbox, queue) = (Arc::clone(&cx.inbox), spec.id);
             runtime::task::spawn(async move {
                 // The forwarders get their turn first.
@@ -42,7 +37,7 @@ impl Replica {
         self.select_and_read(cx, spec, *request);
         let now = cx.journal.now();
         let spent = Duration::from_millis(now.0.saturating_sub(started_at.0));
-        cx.time_budget.charge(&spec.vhost, now, spent, Duration::ZERO);
+        budget.time.charge(now, spent, Duration::ZERO);
     }
 
     fn select_and_read(&self, cx: &ShardContext, spec: &QueueSpec, request: BrowseRequest) {

@@ -64,7 +64,7 @@ impl ClosedSession {
         let bytes =
             OVERHEAD_BYTES + will.publish.message.encoded_len() + self.client_id.state.len();
         self.memory =
-            cx.memory.mqtt_sessions.share(&self.client_id.claim.vhost).try_reserve(bytes as u64);
+            cx.memory.account(&self.client_id.claim.vhost).mqtt_sessions.try_reserve(bytes as u64);
         let may_wait = self.memory.is_some();
         let mut will_at = Instant::now() + delay;
         let mut is_stopping = cx.client_ids.is_stopping.subscribe();
@@ -98,7 +98,7 @@ impl ClosedSession {
         let memory = self.memory.take();
         let task = runtime::task::spawn(async move {
             if memory.is_some()
-                && cx.routing_time.wait(&claim.vhost).await
+                && cx.memory.account(&claim.vhost).wait_for_routing().await
                 && let Some(current) =
                     cx.router.state().client_claim(&claim.vhost, &claim.client_id)
                 && current.owner != claim.owner

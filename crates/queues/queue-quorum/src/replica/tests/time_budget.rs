@@ -22,7 +22,6 @@ use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use queue_shard::storage::ShardStorage;
-use queue_shard::time_budget::TimeBudget;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
@@ -95,21 +94,22 @@ fn context(tick_ms: u64) -> ShardContext {
 
 /// Returns a context in which the virtual host has used up its budget, and the resulting pause.
 fn exhausted_context() -> (ShardContext, Duration) {
-    let mut cx = context(0);
-    cx.time_budget.charge(&"/".into(), cx.now, Duration::from_secs(1), Duration::ZERO);
-    let pause = cx.time_budget.pause("/", cx.now).expect("the budget is used up");
+    let cx = context(0);
+    let budget = cx.background("/");
+    budget.time.charge(cx.now, Duration::from_secs(1), Duration::ZERO);
+    let pause = budget.time.pause(cx.now).expect("the budget is used up");
     (cx, pause)
 }
 
 /// Passes a request to the leader of an empty queue in the virtual host `/`.
-fn serve(cx: &mut ShardContext, request: Box<BrowseRequest>) {
+fn serve(cx: &ShardContext, request: Box<BrowseRequest>) {
     let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.leader = Some(leader_state());
     replica.browse(cx, &at_least_once_spec(), request);
 }
 
 /// Starts a search for retained messages if there is a `filter`, and otherwise an ordinary browse.
-fn browse(cx: &mut ShardContext, filter: Option<&str>) -> oneshot::Receiver<BrowseBatch> {
+fn browse(cx: &ShardContext, filter: Option<&str>) -> oneshot::Receiver<BrowseBatch> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let cursor = filter.map(|filter| TopicCursor { filter: filter.into(), after: String::new() });
     let request = BrowseRequest {
@@ -126,17 +126,17 @@ fn browse(cx: &mut ShardContext, filter: Option<&str>) -> oneshot::Receiver<Brow
 #[tokio::test(start_paused = true)]
 async fn only_a_search_is_charged() {
     for filter in [None, Some("#")] {
-        let mut cx = context(100);
-        browse(&mut cx, filter).await.expect("the request is served");
-        assert_eq!(cx.time_budget.has_debt(cx.now), filter.is_some());
+        let cx = context(200);
+        browse(&cx, filter).await.expect("the request is served");
+        assert_eq!(cx.background("/").time.pause(cx.now).is_some(), filter.is_some());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn deferred_search_is_posted_again_after_the_pause() {
-    let (mut cx, pause) = exhausted_context();
+    let (cx, pause) = exhausted_context();
     let started_at = Instant::now();
-    let reply_rx = browse(&mut cx, Some("#"));
+    let reply_rx = browse(&cx, Some("#"));
     timeout(pause * 2, cx.inbox.notified()).await.expect("the search is posted again");
     let delay = started_at.elapsed();
     assert!(delay >= pause + Duration::from_millis(20), "forwarders go first: {delay:?}");
@@ -148,15 +148,16 @@ async fn deferred_search_is_posted_again_after_the_pause() {
         panic!("expected a browse request")
     };
     assert_eq!(queue, at_least_once_spec().id);
-    cx.time_budget = TimeBudget::default();
-    serve(&mut cx, request);
+    // A limited virtual host has a budget of its own, which is unused.
+    cx.memory.budget.set_limited_vhosts(&["/".into()].into());
+    serve(&cx, request);
     reply_rx.await.expect("the search is served");
 }
 
 #[tokio::test(start_paused = true)]
 async fn deferred_search_is_dropped_if_its_reply_channel_is_closed() {
-    let (mut cx, pause) = exhausted_context();
-    let mut reply_rx = browse(&mut cx, Some("#"));
+    let (cx, pause) = exhausted_context();
+    let mut reply_rx = browse(&cx, Some("#"));
     assert!(timeout(pause / 2, &mut reply_rx).await.is_err(), "the search is deferred");
     drop(reply_rx);
     assert!(timeout(pause * 2, cx.inbox.notified()).await.is_err(), "nothing is posted");
@@ -164,7 +165,7 @@ async fn deferred_search_is_dropped_if_its_reply_channel_is_closed() {
 
 #[tokio::test(start_paused = true)]
 async fn ordinary_browse_is_not_deferred() {
-    let (mut cx, pause) = exhausted_context();
-    let reply = timeout(pause / 2, browse(&mut cx, None)).await;
+    let (cx, pause) = exhausted_context();
+    let reply = timeout(pause / 2, browse(&cx, None)).await;
     assert!(matches!(reply, Ok(Ok(_))), "{reply:?}");
 }
