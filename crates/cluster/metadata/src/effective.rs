@@ -77,6 +77,8 @@ pub struct TargetSizeSources {
 const TARGET_SIZE_KEY: &str = "target-group-size";
 /// The retained messages of a virtual host without an operator policy. Their topics stay in memory.
 const DEFAULT_MAX_RETAINED: u64 = 100_000;
+/// The total size of their bodies. Nothing consumes them, so they would otherwise fill the disk.
+const DEFAULT_MAX_RETAINED_BYTES: u64 = 64 << 20;
 const MAX_LENGTH_KEY: &str = "max-length";
 const MAX_BYTES_KEY: &str = "max-length-bytes";
 pub(crate) const SHORTAGE_ACTION_KEY: &str = "shortage-action";
@@ -95,10 +97,11 @@ impl State {
                 policy
             });
             let settings = resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref());
-            let default_length = queue.is_retained_store().then_some(DEFAULT_MAX_RETAINED);
+            let default = |limit: u64| queue.is_retained_store().then_some(limit);
             return QueueSettings {
                 overflow: Overflow::RejectPublish,
-                max_length: settings.max_length.or(default_length),
+                max_length: settings.max_length.or(default(DEFAULT_MAX_RETAINED)),
+                max_bytes: settings.max_bytes.or(default(DEFAULT_MAX_RETAINED_BYTES)),
                 dead_letter_exchange: queue.delayed_exchange.clone(),
                 dead_letters_at_least_once: queue.delayed_exchange.is_some(),
                 ..settings

@@ -174,7 +174,10 @@ impl Gateway {
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
         self.wait_current().await?;
-        let record = self.check_removable(queue, "queue.purge").await?;
+        let id = Some(self.id());
+        let session @ VhostSession { state, vhost, .. } = self.phase.session()?;
+        let record = session.authorize(|it| state.check_purge_queue(vhost, queue, id, it)).await?;
+        stream::check_removal(&record, "queue.purge")?;
         if self.prepare_removal(&record).await? == Preparation::Unresponsive {
             return Err(timeout_error(&record));
         }
@@ -264,13 +267,6 @@ impl Gateway {
         self.record.check_open()
     }
 
-    /// Like [`Self::check_readable`], for a `method` that removes messages.
-    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<Arc<Queue>, Error> {
-        let queue = self.check_readable(queue).await?;
-        stream::check_removal(&queue, method)?;
-        Ok(queue)
-    }
-
     /// Like [`Self::check_readable`], after waiting for a queue that would drop messages for a
     /// consumer that is cancelled at once.
     async fn check_consumable(&mut self, consume: &Consume) -> Result<Arc<Queue>, Error> {
@@ -296,7 +292,8 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let record = self.check_removable(queue, "basic.get").await?;
+        let record = self.check_readable(queue).await?;
+        stream::check_removal(&record, "basic.get")?;
         let id = record.id;
         self.consumers.track_use(id);
         let acks = if no_ack { AckMode::Node } else { AckMode::Client };

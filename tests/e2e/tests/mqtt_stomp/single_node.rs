@@ -401,17 +401,19 @@ fn one_connection_cannot_use_up_the_consumers_of_a_node() {
 
 async fn only_a_policymaker_deletes_all_retained_messages(broker: &Broker, address: SocketAddr) {
     let options = Options::new(address, "client");
-    retain(&mut connect(&options).await, "s/a", "kept").await;
-    let path = broker.queue_path("amq.mqtt.retained");
+    let store = broker.queue_path("amq.mqtt.retained");
     broker.add_user("app", ".*", ".*", ".*");
     broker.api.put("users/app", &json!({ "password": "secret", "tags": "management" }));
 
-    let refusal = broker.api.login("app", "secret").delete(&path).reason();
-    assert!(refusal.contains("only a policymaker"), "{refusal}");
-    assert_eq!(retained_under(&options, "s").await, ["s/a=kept"]);
+    for path in [format!("{store}/contents"), store] {
+        retain(&mut connect(&options).await, "s/a", "kept").await;
+        let refusal = broker.api.login("app", "secret").delete(&path).reason();
+        assert!(refusal.contains("only a policymaker"), "{refusal}");
+        assert_eq!(retained_under(&options, "s").await, ["s/a=kept"]);
 
-    assert_eq!(broker.api.delete(&path).status, 204);
-    assert_eq!(retained_under(&options, "s").await, [""; 0]);
+        assert_eq!(broker.api.delete(&path).status, 204);
+        assert_eq!(retained_under(&options, "s").await, [""; 0]);
+    }
 }
 
 async fn an_ended_session_is_not_resumed_by_an_immediate_reconnect(address: SocketAddr) {

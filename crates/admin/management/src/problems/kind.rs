@@ -404,8 +404,8 @@ impl ProblemKind {
                 Warning,
                 Queue,
                 "Little or no room for retained MQTT messages in",
-                "Clear the retained messages that are not needed, or raise max-length or \
-                 max-length-bytes with an operator policy.",
+                "Clear the retained messages that are not needed, purge the queue, or raise \
+                 max-length or max-length-bytes with an operator policy.",
                 "list_queues --vhost={vhost} name messages message_bytes operator_policy",
             ),
             Self::StreamMessagesMissed => (

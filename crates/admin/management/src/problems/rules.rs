@@ -419,10 +419,10 @@ fn check_queue(
     }
     if queue.is_retained_store() {
         let (limits, stats) = (facts.state.effective_queue(queue), &info.stats);
-        // A message is refused before the size limit is reached exactly.
-        let is_near = |used, limit: Option<u64>| limit.is_some_and(|max| used >= max - max / 20);
+        let is_near = |used, limit: Option<u64>| limit.is_some_and(|max| used >= max - max / 5);
         if is_near(stats.ready, limits.max_length) || is_near(stats.ready_bytes, limits.max_bytes) {
-            let cause = "The store has reached 95% of a limit, at which it refuses new topics.";
+            let cause =
+                "The store has reached 80% of a limit, at which it refuses further messages.";
             let detail = format!("{} topics, {} bytes", stats.ready, stats.ready_bytes);
             let object = ProblemExample::queue(queue).with_detail(detail);
             findings.add(ProblemKind::RetainedStoreFull, cause, object);

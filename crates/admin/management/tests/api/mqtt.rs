@@ -46,15 +46,17 @@ async fn non_administrator_cannot_browse_retained_messages() {
 #[tokio::test(start_paused = true)]
 async fn retained_store_is_a_problem_only_near_a_limit() {
     let (api, store) = setup();
-    let policy = json!({"pattern": "amq.mqtt.retained", "definition": {"max-length-bytes": 1000}});
-    assert_eq!(api.put("operator-policies/%2F/p", policy).await.status, 201);
     let full = json!("retained_store_full");
     for (ready, ready_bytes, kind) in
-        [(94_999, 949, &json!(null)), (95_000, 0, &full), (1, 950, &full)]
+        [(79_999, 51 << 20, &json!(null)), (80_000, 0, &full), (1, 52 << 20, &full)]
     {
         let stats =
             QueueStats { ready, ready_bytes, oldest_ready_ms: Some(1), ..QueueStats::default() };
         api.node.set_leader_stats(store, stats);
         assert_eq!(&api.get("problems?fresh=true").await.json["problems"][0]["kind"], kind);
     }
+    let definition = json!({"max-length-bytes": 128 << 20});
+    let policy = json!({"pattern": "amq.mqtt.retained", "definition": definition});
+    assert_eq!(api.put("operator-policies/%2F/p", policy).await.status, 201);
+    assert_eq!(api.get("problems?fresh=true").await.json["problems"][0]["kind"], json!(null));
 }

@@ -85,6 +85,25 @@ impl State {
         Ok(queue)
     }
 
+    /// Validates `queue.purge`, and returns the queue.
+    ///
+    /// # Errors
+    /// Those of [`Self::check_use_queue`], except that a policymaker may purge retained messages.
+    pub fn check_purge_queue(
+        &self,
+        vhost: &str,
+        name: &str,
+        connection: Option<ConnectionId>,
+        access: Option<&Access>,
+    ) -> Result<Arc<Queue>> {
+        let Some(store) = self.queue(vhost, name).filter(|queue| queue.is_retained_store()) else {
+            return self.check_use_queue(vhost, name, connection, access);
+        };
+        access.map_or(Ok(()), |access| access.check_queue(Right::Read, name))?;
+        check_policymaker(store, "purge", access)?;
+        Ok(Arc::clone(store))
+    }
+
     /// Validates `queue.delete`. Returns `None` if the queue does not exist. The caller must check
     /// `if-unused` and `if-empty` against the running queue.
     ///
@@ -101,13 +120,8 @@ impl State {
             access.check_queue(Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
-        // Topic permissions would be pointless if a client could delete the messages of all topics.
-        let is_operator = |tag: &String| matches!(tag.as_str(), "administrator" | "policymaker");
-        if queue.is_retained_store()
-            && access.is_some_and(|it| !it.user.tags.iter().any(is_operator))
-        {
-            let queue = quoted::queue(vhost, name);
-            return Err(Refusal::access_refused(format!("only a policymaker may delete {queue}")));
+        if queue.is_retained_store() {
+            check_policymaker(queue, "delete", access)?;
         }
         if queue.delayed_exchange.is_some() {
             queue.check_client_access().map_err(|refusal| {
@@ -204,6 +218,16 @@ fn check_not_temporary(object: &str, kind: QueueKind, declare: &DeclareQueue) ->
         return Err(invalid_property("non-durable", object));
     }
     Ok(())
+}
+
+/// Topic permissions would be pointless if a client could remove the retained messages of all topics.
+fn check_policymaker(store: &Queue, action: &str, access: Option<&Access>) -> Result {
+    let is_operator = |tag: &String| matches!(tag.as_str(), "administrator" | "policymaker");
+    if access.is_none_or(|it| it.user.tags.iter().any(is_operator)) {
+        return Ok(());
+    }
+    let queue = quoted::queue(&store.vhost, &store.name);
+    Err(Refusal::access_refused(format!("only a policymaker may {action} {queue}")))
 }
 
 /// Rejects access to another connection's exclusive queue.

@@ -261,12 +261,8 @@ impl DelayStore {
         let pending = self.discard_pending(cx, DiscardReason::Purged);
         let due = std::mem::take(&mut self.due);
         cx.outputs.push(Output::DuePurged);
-        for index in [&due, &pending] {
-            let seqs: Vec<Seq> = index.seqs(Seq(0)).collect();
-            for run in seqs.chunk_by(|seq, next| seq.next() == *next) {
-                cx.release(run[0]..=run[run.len() - 1]);
-            }
-        }
+        cx.release_all(due.seqs(Seq(0)));
+        cx.release_all(pending.seqs(Seq(0)));
         cx.reply(Reply::Purged(pending.len()));
     }
 

@@ -5,6 +5,7 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use model::cursor::Cursor;
+use model::discards::DiscardReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::mqtt::{self, TopicCursor};
 use model::time::Timestamp;
@@ -13,6 +14,7 @@ use queue_core::queue::browse::Stage;
 use queue_shard::browse::Messages;
 use queue_shard::command::{DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::{PublishedMessage, QueueCommand};
+use queue_shard::rpc::response::Reply;
 use queue_shard::settings::{RetainedSettings, TypeSettings};
 use queue_shard::view::{ConsumerView, QueueView};
 use serde::{Deserialize, Serialize};
@@ -187,6 +189,12 @@ impl MessageStore for RetainedStore {
     }
 
     fn apply(&mut self, cx: &mut Context<'_>, _: &mut Stats, command: QueueCommand) {
+        if matches!(command, QueueCommand::Purge) {
+            let count = self.message_count();
+            cx.outputs.push(Output::Discarded { reason: DiscardReason::Purged, count });
+            cx.release_all(std::mem::take(&mut self.index).by_seq.into_keys());
+            return cx.reply(Reply::Purged(count));
+        }
         if !matches!(command, QueueCommand::Tick) {
             return cx.ignore(&command);
         }

@@ -64,6 +64,14 @@ impl Context<'_> {
         let (first, last) = seqs.into_inner();
         self.outputs.push(Output::Effect(Effect::Release { first, last }));
     }
+
+    /// Like [`Self::release`], with one output for each run of consecutive `seqs`.
+    pub(super) fn release_all(&mut self, seqs: impl Iterator<Item = Seq>) {
+        let seqs: Vec<Seq> = seqs.collect();
+        for run in seqs.chunk_by(|seq, next| seq.next() == *next) {
+            self.release(run[0]..=run[run.len() - 1]);
+        }
+    }
 }
 
 /// The result of [`MessageStore::publish`].

@@ -47,7 +47,7 @@ export function QueuePage({ vhost, name }: Scoped) {
         queue &&
         !queue.delayed_exchange && (
           <>
-            {queue.type !== "stream" && !isRetainedStore(queue) && <Purge queue={queue} />}
+            {queue.type !== "stream" && <Purge queue={queue} />}
             <Delete queue={queue} />
             {!isRetainedStore(queue) && (
               <Publish exchange={{ vhost, name: "" }} routingKey={name} />
@@ -140,8 +140,8 @@ function Summary({ queue }: { queue: Queue }) {
       ) : isRetainedStore(queue) ? (
         <>
           <Notice tone="idle">
-            This queue stores the retained MQTT message of each topic. Deleting it clears them all,
-            and the next retained message creates it again.
+            This queue stores the retained MQTT message of each topic. Purging or deleting it clears
+            them all.
           </Notice>
           <Stats
             of={{ Topics: count(queue.messages), "Message bodies": bytes(queue.message_bytes) }}

@@ -50,6 +50,21 @@ fn a_message_replaces_that_of_its_topic_and_an_empty_one_deletes_it() {
 }
 
 #[test]
+fn a_purge_releases_every_topic_once() {
+    let mut fixture = Fixture::with_settings(&store(None, None));
+    let expires = expiring("b", "x", Some(5));
+    fixture.apply_next(A, &[retain("a", "x"), retain("c", "x"), expires, retain("c", "y")]);
+    let outputs = fixture.apply_next(A, &[QueueCommand::Purge]);
+    assert_eq!(released(&outputs), [1, 3, 4]);
+    assert_eq!(replies(&outputs), ["Purged(3)"]);
+    assert_eq!((fixture.machine.store().body_bytes(), fixture.machine.next_deadline()), (0, None));
+    fixture.apply_next(A, &[retain("a", "z")]);
+    assert!(released(&fixture.apply(A, 5, &[QueueCommand::Purge])).is_empty(), "it was resent");
+    fixture.reload();
+    assert_eq!(find(&fixture, "#", "", 1), [5]);
+}
+
+#[test]
 fn filters_find_their_topics_in_order_from_the_cursor() {
     let mut fixture = Fixture::with_settings(&store(None, None));
     let topics = ["$s/a", "/a", "a", "a-b", "a/", "a/b", "a/b/c", "ab", "b/b"];
