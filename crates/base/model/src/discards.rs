@@ -43,6 +43,8 @@ pub enum DiscardReason {
     Duplicate,
     /// Removed from a stream before a consumer read it; counted for each such consumer.
     StreamRetention,
+    /// Published with MQTT QoS 0 and routed to a session without a connection; counted for each.
+    SessionOffline,
     /// Routed to an exclusive or transient queue on an unreachable node; acked in confirm mode.
     TemporaryQueueSkipped,
     /// Nacked, because the node was cut off from the majority for `quorum_queue.publish_timeout`.
@@ -50,7 +52,7 @@ pub enum DiscardReason {
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -70,6 +72,7 @@ impl DiscardReason {
         Self::DelayedCancelled,
         Self::Duplicate,
         Self::StreamRetention,
+        Self::SessionOffline,
         Self::TemporaryQueueSkipped,
         Self::NoMajority,
     ];
@@ -100,6 +103,7 @@ impl DiscardReason {
             Self::DelayedCancelled => "delayed_cancelled",
             Self::Duplicate => "duplicate",
             Self::StreamRetention => "stream_retention",
+            Self::SessionOffline => "session_offline",
             Self::TemporaryQueueSkipped => "temporary_queue_skipped",
             Self::NoMajority => "no_majority",
         }

@@ -27,11 +27,13 @@ use metadata::command::Command;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::client_claim::ClientClaim;
 use metadata::objects::queue::Queue;
+use metadata::routes::targets::Target;
 use metadata::state::State;
 use model::id::ConnectionId;
 use model::mqtt::session_queues;
 use model::refusal::code;
 use queue_shard::command::Command as ShardCommand;
+use queue_shard::discards::DiscardReason;
 use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
@@ -228,6 +230,21 @@ impl Gateway {
             }
         }
         Ok(())
+    }
+
+    /// Removes the offline sessions from the `targets` of a transient message, if it comes from an
+    /// MQTT client and thus has QoS 0. Returns `None` if all targets remain.
+    pub(super) fn skip_offline_sessions(&self, targets: &[Target]) -> Option<Vec<Target>> {
+        let VhostSession { state, access, .. } = self.phase.as_open()?;
+        // The queues of other sessions end with their connections.
+        let is_kept = |target: &Target| !(target.durable && state.is_session_offline(target.id));
+        if !access.is_mqtt_client() || targets.iter().all(is_kept) {
+            return None;
+        }
+        let kept: Vec<Target> = targets.iter().copied().filter(is_kept).collect();
+        let skipped = targets.len() - kept.len();
+        self.cx.totals.discards.add(DiscardReason::SessionOffline, skipped as u64);
+        Some(kept)
     }
 
     /// The claim of an MQTT connection to its client ID.

@@ -388,6 +388,9 @@ impl Gateway {
         }
         self.meters.count_routed(&publish, targets);
         self.trace_publish(&publish, targets);
+        // After the counting, because a message for offline sessions is not unroutable.
+        let kept = if options.persistent { None } else { self.skip_offline_sessions(targets) };
+        let targets = kept.as_deref().unwrap_or(targets);
         if targets.is_empty() {
             if publish.mandatory {
                 self.return_unroutable(&publish);

@@ -57,8 +57,44 @@ fn await_leader_n0(cluster: &Cluster, queue: &str) {
 #[tokio::test]
 async fn sessions_move_between_nodes() {
     let mut cluster = start();
+    only_mqtt_messages_with_qos_0_skip_an_offline_session(&cluster).await;
     a_takeover_from_another_node_continues_qos_2_exchanges(&cluster).await;
     clients_of_a_frozen_node_reconnect_elsewhere_within_ten_seconds(&mut cluster).await;
+}
+
+async fn only_mqtt_messages_with_qos_0_skip_an_offline_session(cluster: &Cluster) {
+    let at_most_once = |payload| message("live", payload, QoS::AtMostOnce);
+    let discarded = || cluster.metric([1], "leveret_messages_discarded_total");
+    subscriber(&on(cluster, 0, "sleeper").session(HOUR), "live").await.disconnect().await.unwrap();
+    let mut publisher = connect(&on(cluster, 1, "source")).await;
+    // The client ID is released after the connection has closed.
+    let (started, mut sent) = (Instant::now(), 0);
+    while !discarded().contains_key("session_offline") {
+        assert!(started.elapsed() < DEFAULT_TIMEOUT, "no message is discarded");
+        publisher.publish(at_most_once("early")).await.unwrap();
+        sent += 1;
+    }
+    publisher.publish(at_most_once("skipped")).await.unwrap();
+    publish(&mut publisher, "live", "QoS 1").await;
+    let transient = json!({
+        "routing_key": "live", "payload": "AMQP", "payload_encoding": "string", "properties": {},
+    });
+    assert_eq!(cluster.api(1).post("exchanges/%2F/amq.topic/publish", &transient).status, 200);
+
+    let mut client = connect(&on(cluster, 2, "sleeper").session(HOUR)).await;
+    publisher.publish(at_most_once("online")).await.unwrap();
+    let mut received = Vec::new();
+    while received.last().is_none_or(|last| last != "online") {
+        received.extend(consume(&mut client, 1).await);
+    }
+    let early = received.iter().take_while(|payload| *payload == "early").count();
+    assert_eq!(received[early..], ["QoS 1", "AMQP", "online"]);
+    until_equal(
+        "each discard is counted",
+        &(sent + 1 - early as u64),
+        || discarded()["session_offline"],
+    );
+    client.disconnect().await.unwrap();
 }
 
 async fn a_takeover_from_another_node_continues_qos_2_exchanges(cluster: &Cluster) {

@@ -85,6 +85,14 @@ impl State {
         main.is_some_and(|main| main.exclusive_owner.is_none())
     }
 
+    /// Whether this is a queue of a session whose client ID no connection holds.
+    pub fn is_session_offline(&self, queue: QueueId) -> bool {
+        self.queue_by_id(queue).is_some_and(|queue| {
+            parse_session_queue(&queue.name)
+                .is_some_and(|(client_id, _)| self.client_claim(&queue.vhost, client_id).is_none())
+        })
+    }
+
     /// Deletes the queues for which [`Self::ends_with_session`] held before this command.
     pub(super) fn drop_rest_of_sessions(&mut self, out: &mut Outcome) {
         let stored = out.queues_deleted.iter().filter(|queue| queue.exclusive_owner.is_none());

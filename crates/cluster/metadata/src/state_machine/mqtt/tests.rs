@@ -66,6 +66,18 @@ fn apply(state: &mut State, command: Command) -> Outcome {
 }
 
 #[test]
+fn a_session_is_offline_while_its_client_id_has_no_claim() {
+    let mut state = two_nodes();
+    let [qos_0, qos_1] = session_queues("c").map(|name| state.add_queue(&name).id);
+    let ids = [qos_0, qos_1, state.add_queue("other").id];
+    assert_eq!(ids.map(|id| state.is_session_offline(id)), [true, true, false]);
+    apply(&mut state, Command::ClaimClientId(claim("c", 1)));
+    assert_eq!(ids.map(|id| state.is_session_offline(id)), [false; 3]);
+    apply(&mut state, release(1));
+    assert!(state.is_session_offline(qos_1));
+}
+
+#[test]
 fn a_claim_replaces_the_earlier_one_and_only_its_owner_releases_it() {
     let mut state = two_nodes();
     assert_eq!(apply(&mut state, Command::ClaimClientId(claim("c", 1))).previous_owner, None);
