@@ -81,6 +81,8 @@ fn new_cluster_imports_quorum_queues_by_default_onto_every_node() {
     let cluster = ClusterBuilder::new()
         .set("definitions.path", write(etc.path(), "definitions.json", queue_definitions("q")))
         .set("default_queue_type", "quorum")
+        .set("default_limits.vhosts.1.max_queues", "2")
+        .set("default_policies.operator.bounded.max_length", "10")
         .start();
     cluster.channel(1).declare_queue(1, "declared", DURABLE, &table! {}).unwrap();
     for queue in ["q", "declared"] {
@@ -88,6 +90,19 @@ fn new_cluster_imports_quorum_queues_by_default_onto_every_node() {
     }
     assert_eq!(cluster.api(2).put("vhosts/new", &json!({})).status, 201);
     assert_eq!(cluster.api(2).get_json("vhosts/new")["default_queue_type"], "quorum");
+
+    // The limit of an import replaces the default before the queues are declared.
+    let queues = ["a", "b", "c"].map(|name| json!({"vhost": "imported", "name": name}));
+    let vhost = json!({"name": "imported", "limits": {"max-queues": 3}});
+    let imported =
+        cluster.api(1).post("definitions", &json!({"vhosts": [vhost], "queues": queues}));
+    assert_eq!(imported.status, 204, "{}", imported.text());
+    for (vhost, max_queues) in [("%2F", 2), ("new", 2), ("imported", 3)] {
+        let limits = cluster.api(0).get_json(&format!("vhost-limits/{vhost}"));
+        assert_eq!(limits[0]["value"], json!({"max-queues": max_queues}), "{vhost}");
+        let policy = cluster.api(0).get_json(&format!("operator-policies/{vhost}/bounded"));
+        assert_eq!(policy["definition"], json!({"max-length": 10}), "{vhost}");
+    }
 }
 
 #[test]

@@ -11,15 +11,13 @@
 
 use amqp_codec::properties::Properties;
 use bytes::{Buf as _, BufMut as _, Bytes};
+pub use metadata::objects::parameter::RESTORE_PARAMETER;
 use model::DecodeError;
 use model::cursor::{Cursor, SeqRange};
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
-
-/// The global parameter that exists while a restore is unfinished. Its value identifies the run.
-pub const RESTORE_PARAMETER: &str = "restore_in_progress";
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]

@@ -5,6 +5,7 @@ use metadata::objects::exchange::Exchange;
 use metadata::state::State;
 
 /// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
+/// Nor do limits and operator policies, which the configuration can give to a new node.
 pub fn find_existing_object(target: &State) -> Option<String> {
     if let Some(queue) = target.all_queues().next() {
         return Some(ObjectName::new("queue", &queue.name, Some(&queue.vhost)).to_string());
@@ -12,10 +13,9 @@ pub fn find_existing_object(target: &State) -> Option<String> {
     target.vhosts().find_map(|vhost| {
         let vhost = &vhost.name;
         let exchanges = target.exchanges(vhost).filter(|exchange| !is_predeclared(exchange));
-        let policies = target.policies(vhost).chain(target.operator_policies(vhost));
         let (kind, name) = exchanges
             .map(|exchange| ("exchange", &exchange.name))
-            .chain(policies.map(|policy| ("policy", &policy.name)))
+            .chain(target.policies(vhost).map(|policy| ("policy", &policy.name)))
             .chain(target.bindings(vhost).map(|binding| ("a binding from", &binding.source)))
             .chain(target.parameters(vhost).map(|parameter| ("shovel", &parameter.name)))
             .next()?;

@@ -32,6 +32,7 @@ use metadata::placement;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use metadata::store::{KvStore, StoreError, WriteOp};
+use metadata::vhost_defaults::VhostDefaults;
 use model::id::{NodeId, QueueId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
@@ -81,6 +82,7 @@ pub struct LocalNode {
     pub default_locator: placement::Locator,
     /// Default queue type of a new virtual host that does not specify one.
     pub default_queue_type: QueueKind,
+    pub vhost_defaults: VhostDefaults,
     /// Default for queues and consumers that do not set their own timeout.
     pub consumer_timeout: Option<Millis>,
     /// How long the requests of clients wait for a majority: `quorum_queue.publish_timeout`.
@@ -374,7 +376,12 @@ impl MetadataStore {
         let encoded = command.encode_checked()?;
         let capacity = self.local_node.capacity.load(Ordering::Relaxed);
         state.check_limits(&command, limits, capacity)?;
-        Ok((command, encoded))
+        let defaults = self.local_node.vhost_defaults.commands_after(state, &command);
+        if defaults.is_empty() {
+            return Ok((command, encoded));
+        }
+        let command = Command::Atomic([vec![command], defaults].concat());
+        command.encode_checked().map(|encoded| (command, encoded))
     }
 
     /// Must be called before entries that were committed early are applied.

@@ -39,6 +39,7 @@ pub mod declarations;
 pub mod leases;
 pub mod placement;
 pub mod store;
+pub mod vhost_defaults;
 
 mod compact_map;
 

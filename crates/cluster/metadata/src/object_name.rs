@@ -62,6 +62,9 @@ impl Command {
             Self::PutPolicy(put) => named("policy", &put.name, Some(&put.vhost)),
             Self::DeletePolicy { vhost, name } => named("policy", name, Some(vhost)),
             Self::PutOperatorPolicy(put) => named("operator policy", &put.name, Some(&put.vhost)),
+            Self::DeleteOperatorPolicy { vhost, name } => {
+                named("operator policy", name, Some(vhost))
+            }
             Self::PutParameter(put) => {
                 named("parameter", &format!("{}/{}", put.component, put.name), Some(&put.vhost))
             }

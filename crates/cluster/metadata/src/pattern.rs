@@ -65,7 +65,7 @@ impl Matcher {
     }
 
     /// Compiles a stored pattern, which may need backtracking.
-    pub(crate) fn pattern(expression: &str) -> Result<Self, PatternError> {
+    pub fn pattern(expression: &str) -> Result<Self, PatternError> {
         Self::compile(expression, true)
     }
 

@@ -408,6 +408,7 @@ impl OpenedStorage {
                 default_group_size: self.config.quorum_queues.initial_group_size,
                 default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
+                vhost_defaults: self.config.vhost_defaults.clone(),
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 outage_timeout: self.config.quorum_queues.publish_timeout,
                 capacity: self.resource_limits.metadata_capacity().into(),

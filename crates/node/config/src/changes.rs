@@ -3,7 +3,7 @@
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 
 use super::error::{ConfigError, Origin};
-use super::keys::{self, KEYS, Key};
+use super::keys::{self, Key};
 use super::value::{RawValue, Value};
 use super::{Config, EffectiveConfig, Setting};
 
@@ -27,17 +27,19 @@ impl EffectiveConfig {
     /// reload reports them until the node restarts.
     pub fn with_reloadable_from(&self, loaded: &Self) -> Result<Update, Vec<ConfigError>> {
         let (mut effective, mut report) = (self.clone(), ReloadReport::default());
-        for key in KEYS {
-            let is_changed = self.value(key.name) != loaded.value(key.name);
+        let added = loaded.keys().filter(|(name, _)| !self.settings.contains_key(*name));
+        for (name, key) in self.keys().chain(added) {
+            let [old, new] = [self, loaded].map(|it| it.settings.get(name).map(|it| &it.value));
+            let is_changed = old != new;
             if is_changed && !key.reloadable {
-                report.restart_required.push(key.name.to_owned());
+                report.restart_required.push(name.to_owned());
                 continue;
             }
             if is_changed {
-                report.applied.push(key.name.to_owned());
+                report.applied.push(name.to_owned());
             }
             // The origin can change even if the value does not.
-            effective.settings.insert(key.name, loaded.setting(key.name).clone());
+            effective.settings.insert(name.to_owned(), loaded.setting(name).clone());
         }
         Ok(Update { config: effective.build()?, effective, report })
     }
@@ -56,26 +58,26 @@ impl EffectiveConfig {
             return Err(vec![ConfigError::new(Origin::Api, message)]);
         }
         let raw = RawValue::Text(text.to_owned());
-        let invalid = || vec![ConfigError::invalid_value(Origin::Api, key, &raw)];
+        let invalid = || vec![ConfigError::invalid_value(Origin::Api, name, key, &raw)];
         let value = key.kind.parse(&raw).ok_or_else(invalid)?;
         let mut changed = self.clone();
-        changed.settings.insert(key.name, Setting { value, origin: Origin::Api });
+        changed.settings.insert(name.to_owned(), Setting { value, origin: Origin::Api });
         self.with_reloadable_from(&changed)
     }
 
     /// Lists all keys in the order of the reference file, with secrets hidden.
     pub fn describe(&self) -> Vec<ConfigSetting> {
-        let describe = |key: &Key| ConfigSetting {
-            key: key.name.to_owned(),
-            value: match self.value(key.name) {
+        let describe = |(name, key): (&str, &Key)| ConfigSetting {
+            key: name.to_owned(),
+            value: match self.value(name) {
                 _ if key.secret => "********".to_owned(),
                 Value::Text(text) => text.clone(),
                 other => other.to_string().trim_matches('"').to_owned(),
             },
-            origin: self.origin(key.name).to_string(),
+            origin: self.origin(name).to_string(),
             reloadable: key.reloadable,
         };
-        KEYS.iter().map(describe).collect()
+        self.keys().map(describe).collect()
     }
 }
 
@@ -102,6 +104,16 @@ mod tests {
         let again = update.effective.with_reloadable_from(&loaded).unwrap();
         assert!(again.report.applied.is_empty());
         assert_eq!(again.report.restart_required, ["heartbeat"]);
+    }
+
+    #[test]
+    fn changed_defaults_of_virtual_hosts_need_a_restart() {
+        let running = load("[default_limits.vhosts]\na.max_queues = 1\nb.max_queues = 1");
+        let loaded = load("[default_limits.vhosts]\nb.max_queues = 1\nc.max_queues = 1");
+        let update = running.with_reloadable_from(&loaded).unwrap();
+        let names = ["a", "c"].map(|id| format!("default_limits.vhosts.{id}.max_queues"));
+        assert_eq!(update.report.restart_required, names);
+        assert!(update.config.vhost_defaults.limits.contains_key("a"));
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use super::error::ConfigError;
 use super::keys;
 use super::rabbitmq::{Outcome, Translation};
+use super::sources::ConfigEntry;
 use super::value::Kind;
 
 /// Returns the valid entries as TOML, followed by a comment for each other setting, and the errors.
@@ -12,19 +13,17 @@ use super::value::Kind;
 pub fn to_toml(translation: Translation) -> (String, Vec<ConfigError>) {
     let Translation { entries, notices, mut errors } = translation;
     let mut lines = Vec::new();
-    for (index, entry) in entries.iter().enumerate() {
-        let Some(key) = keys::find(&entry.name).or_else(|| keys::find_by_file_key(&entry.name))
-        else {
-            errors.push(ConfigError::unknown_key(entry.origin.clone(), &entry.name));
+    for (index, ConfigEntry { name, raw, origin }) in entries.iter().enumerate() {
+        let Some(key) = keys::find(name).or_else(|| keys::find_by_file_key(name)) else {
+            errors.push(ConfigError::unknown_key(origin.clone(), name));
             continue;
         };
-        let kind =
-            if key.name == entry.name { key.kind } else { Kind::Text { allow_empty: false } };
-        let is_overridden = entries[index + 1..].iter().any(|later| later.name == entry.name);
-        match kind.parse(&entry.raw) {
+        let kind = keys::find(name).map_or(Kind::Text { allow_empty: false }, |it| it.kind);
+        let is_overridden = entries[index + 1..].iter().any(|later| later.name == *name);
+        match kind.parse(raw) {
             Some(_) if is_overridden => {}
-            Some(value) => lines.push(format!("{} = {value}", entry.name)),
-            None => errors.push(ConfigError::invalid_value(entry.origin.clone(), key, &entry.raw)),
+            Some(value) => lines.push(format!("{name} = {value}")),
+            None => errors.push(ConfigError::invalid_value(origin.clone(), name, key, raw)),
         }
     }
     let mut toml = lines.join("\n") + "\n";
@@ -44,7 +43,9 @@ mod tests {
     fn converted_file_gives_the_same_configuration() {
         let text = "listeners.tcp.1 = 1\nlisteners.tcp.2 = ::1:2\ndefault_pass = 'a\"#\\'\n\
                     vm_memory_high_watermark.relative = 0.4\nhipe_compile = true\n\
-                    channel_max = 5\nmax_channels_per_connection = 6";
+                    channel_max = 5\nmax_channels_per_connection = 6\n\
+                    default_limits.vhosts.1.max_queues = -1\n\
+                    default_policies.operator.a.expires = 1h";
         let translate =
             || translate_files(&[("a.conf".into(), text.into())], &[], &Host::default());
         let (toml, errors) = to_toml(translate());

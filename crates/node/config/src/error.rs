@@ -61,9 +61,9 @@ impl ConfigError {
     }
 
     /// Reports a value that `key` does not accept, without revealing secrets.
-    pub(crate) fn invalid_value(origin: Origin, key: &Key, raw: &RawValue) -> Self {
+    pub(crate) fn invalid_value(origin: Origin, name: &str, key: &Key, raw: &RawValue) -> Self {
         let value = if key.secret { "the value".to_owned() } else { format_raw(raw) };
-        Self::new(origin, format!("{}: {value} is not {}", key.name, key.kind.describe_allowed()))
+        Self::new(origin, format!("{name}: {value} is not {}", key.kind.describe_allowed()))
     }
 }
 

@@ -137,7 +137,7 @@ pub fn read(config: Option<&Path>, host: &Host) -> Translation {
 /// without a final line break.
 pub fn read_values(entries: &mut Vec<ConfigEntry>, errors: &mut Vec<ConfigError>) {
     entries.retain_mut(|entry| {
-        let (Some(key), RawValue::Text(path)) = (keys::find_by_file_key(&entry.name), &entry.raw)
+        let (Some(_), RawValue::Text(path)) = (keys::find_by_file_key(&entry.name), &entry.raw)
         else {
             return true;
         };
@@ -145,7 +145,7 @@ pub fn read_values(entries: &mut Vec<ConfigEntry>, errors: &mut Vec<ConfigError>
             Ok(text) if text.trim().is_empty() => format!("{path} is empty"),
             Ok(text) => {
                 entry.raw = text.trim_end_matches(['\r', '\n']).into();
-                key.name.clone_into(&mut entry.name);
+                entry.name.truncate(entry.name.len() - "_file".len());
                 return true;
             }
             Err(error) => format!("cannot read {path}: {error}"),

@@ -708,9 +708,9 @@ settings! {
     }
 }
 
-/// Looks up a key by its dotted name.
+/// Looks up a key by its dotted name. For a key of a group, [`Key::name`] has `ID` in place of the ID.
 pub fn find(name: &str) -> Option<&'static Key> {
-    KEYS.iter().find(|key| key.name == name)
+    KEYS.iter().find(|key| key.name == name).or_else(|| Some(super::groups::find(name)?.0))
 }
 
 /// For a name of the form `KEY_file`, looks up `KEY` if its value is a string.

@@ -18,6 +18,7 @@ pub mod changes;
 pub mod convert;
 pub mod error;
 pub mod files;
+mod groups;
 pub mod keys;
 pub mod rabbitmq;
 mod range;
@@ -37,6 +38,7 @@ use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::queue::QueueKind;
 use metadata::placement::Locator;
+use metadata::vhost_defaults::VhostDefaults;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
 use runtime::sockets::tls::ClientAuth;
@@ -80,6 +82,8 @@ pub struct Config {
     pub first_boot: FirstBoot,
     /// For new virtual hosts.
     pub default_queue_type: QueueKind,
+    /// `default_limits.*` and `default_policies.*`
+    pub vhost_defaults: VhostDefaults,
     pub queue_leader_locator: Locator,
     pub definitions: Definitions,
     /// `shovels.suspended`
@@ -197,7 +201,7 @@ pub enum LogFormat {
 /// The effective value and origin of every key.
 #[derive(Debug, Clone)]
 pub struct EffectiveConfig {
-    settings: BTreeMap<&'static str, Setting>,
+    settings: BTreeMap<String, Setting>,
     /// The outcome of translating each setting in RabbitMQ's format.
     pub notices: Vec<rabbitmq::Notice>,
 }
@@ -253,9 +257,9 @@ impl EffectiveConfig {
                 None if is_unrelated_variable(&name, &origin) => {}
                 None => errors.push(ConfigError::unknown_key(origin, &name)),
                 Some(key) => match key.kind.parse(&raw) {
-                    None => errors.push(ConfigError::invalid_value(origin, key, &raw)),
+                    None => errors.push(ConfigError::invalid_value(origin, &name, key, &raw)),
                     Some(value) => {
-                        settings.insert(key.name, Setting { value, origin });
+                        settings.insert(name, Setting { value, origin });
                     }
                 },
             }
@@ -362,6 +366,7 @@ impl EffectiveConfig {
                 is_user_explicit: is_set("default_user") || is_set("default_pass"),
             },
             default_queue_type: defaults.default_queue_type,
+            vhost_defaults: self.vhost_defaults(reject),
             queue_leader_locator: defaults.queue_leader_locator,
             definitions,
             shovels_suspended: shovels.suspended,
@@ -374,6 +379,13 @@ impl EffectiveConfig {
             log,
         };
         if errors.is_empty() { Ok(config) } else { Err(errors) }
+    }
+
+    /// All keys with their names: those of [`KEYS`], and then those of groups that are set.
+    fn keys(&self) -> impl Iterator<Item = (&str, &'static Key)> {
+        let grouped =
+            self.settings.keys().filter_map(|it| Some((it.as_str(), groups::find(it)?.0)));
+        KEYS.iter().map(|key| (key.name, key)).chain(grouped)
     }
 
     fn setting(&self, name: &str) -> &Setting {
@@ -499,12 +511,12 @@ impl fmt::Display for EffectiveConfig {
     /// One line per key: valid TOML, the origin as a comment. Secrets are hidden unless they are
     /// defaults.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for key in KEYS {
-            let Setting { value, origin } = self.setting(key.name);
+        for (name, key) in self.keys() {
+            let Setting { value, origin } = self.setting(name);
             let line = if key.secret && *origin != Origin::Default {
-                format!("{} = \"********\"", key.name)
+                format!("{name} = \"********\"")
             } else {
-                format!("{} = {value}", key.name)
+                format!("{name} = {value}")
             };
             writeln!(f, "{line:<48} # {origin}")?;
         }
@@ -531,7 +543,7 @@ fn is_unrelated_variable(name: &str, origin: &Origin) -> bool {
     matches!(origin, Origin::Environment(_)) && !name.contains('.') && keys::suggest(name).is_none()
 }
 
-fn default_setting(key: &'static Key) -> (&'static str, Setting) {
+fn default_setting(key: &'static Key) -> (String, Setting) {
     let line = format!("{} = {}", key.name, key.default);
     let (entries, errors) = sources::parse_file(PathBuf::new(), &line);
     let value = match (entries.as_slice(), errors.as_slice()) {
@@ -539,5 +551,5 @@ fn default_setting(key: &'static Key) -> (&'static str, Setting) {
         _ => None,
     };
     let value = value.unwrap_or_else(|| panic!("invalid default: {line}"));
-    (key.name, Setting { value, origin: Origin::Default })
+    (key.name.to_owned(), Setting { value, origin: Origin::Default })
 }

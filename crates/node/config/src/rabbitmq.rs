@@ -23,9 +23,9 @@ pub use plugins::EnabledPlugins;
 use table::Rule;
 
 use super::error::{ConfigError, Origin};
-use super::keys;
 use super::sources::{self, ConfigEntry};
 use super::value::RawValue;
+use super::{groups, keys};
 
 /// RabbitMQ's environment variables and the keys that they set.
 const VARIABLES: &[(&str, &str)] = &[
@@ -290,7 +290,10 @@ impl Translation {
         let Input { name, value, .. } = input;
         let Some(found) = table::find(name) else {
             if keys::is_known(name) {
-                let raw = sources::parse_inline_value(value.to_owned());
+                let raw = match groups::find(name) {
+                    Some((key, _)) => convert::vhost_default(key.kind, value),
+                    None => sources::parse_inline_value(value.to_owned()),
+                };
                 self.add_entries(name, origin, vec![(name.to_owned(), raw)]);
             } else {
                 self.errors.push(ConfigError::unknown_key(origin.clone(), name));

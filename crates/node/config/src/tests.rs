@@ -2,6 +2,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use metadata::command::Command;
+use metadata::objects::vhost::Vhost;
+use metadata::state::State;
 use model::address::Address;
 use proptest::prelude::*;
 
@@ -53,7 +56,60 @@ fn render_reference_file() -> String {
         writeln!(text, "# Allowed: {}. Default: {default}.", key.kind.describe_allowed()).unwrap();
         writeln!(text, "{} = {default}", key.name).unwrap();
     }
+    text.push_str(
+        "\n# The limits and operator policies of virtual hosts that are created through this node.\n\
+         # These keys have no defaults. ID names a group of them, and may contain letters, digits,\n\
+         # '-' and '_'. A virtual host gets the first group of limits whose pattern matches, in the\n\
+         # alphabetical order of the IDs, and every policy whose vhost_pattern matches.\n",
+    );
+    for key in super::groups::KEYS {
+        writeln!(text, "# {}: {}.", key.name, key.kind.describe_allowed()).unwrap();
+    }
     text
+}
+
+#[test]
+fn groups_become_the_limits_and_operator_policies_of_a_new_virtual_host() {
+    let text = "[default_limits.vhosts.1]\npattern = '^a'\nmax_queues = 'unlimited'\n\
+                max_storage_bytes = '1kB'\n[default_policies.operator.short]\n\
+                queue_pattern = '^q'\napply_to = 'quorum_queues'\nmessage_ttl = '1m'";
+    let (config, effective) = from_file(text).unwrap();
+    assert_eq!(from_file(&effective.to_string()).unwrap().0.vhost_defaults, config.vhost_defaults);
+
+    let (mut state, put) = (State::new(), Command::PutVhost(Vhost::named("a")));
+    let rest = config.vhost_defaults.commands_after(&state, &put);
+    state.apply(Command::Atomic([vec![put], rest].concat())).unwrap();
+    let limits: Vec<_> = state.vhost_limits("a").map(|(it, value)| (it.as_str(), value)).collect();
+    assert_eq!(limits, [("max-queues", -1), ("max-storage-bytes", 1000)]);
+    let policy = state.operator_policy("a", "short").unwrap();
+    assert_eq!((policy.pattern.as_str(), policy.apply_to.as_str()), ("^q", "quorum_queues"));
+    assert_eq!(policy.definition["message-ttl"].as_u64(), Some(60_000));
+}
+
+#[test]
+fn metadata_accepts_every_number_of_a_group() {
+    let is_text = |kind| matches!(kind, Kind::Text { .. } | Kind::OneOf(_));
+    for key in super::groups::KEYS.iter().filter(|key| !is_text(key.kind)) {
+        let (config, _) = from_file(&format!("{} = 1", key.name)).unwrap();
+        let put = Command::PutVhost(Vhost::named("a"));
+        let commands = config.vhost_defaults.commands_after(&State::new(), &put);
+        assert!(matches!(&commands[..], [it] if it.encode_checked().is_ok()), "{}", key.name);
+    }
+}
+
+#[test]
+fn invalid_groups_are_refused() {
+    for (key, value, expected) in [
+        ("default_limits.vhosts.1.pattern", "'('", "invalid pattern"),
+        ("default_limits.vhosts.1.max_queues", "'many'", "is not an integer"),
+        ("default_limits.vhosts.1.max_length", "1", "unknown key"),
+        ("default_policies.operator.a.message_ttl", "'none'", "is not a duration"),
+        ("default_policies.operator.a.queue_pattern", "'q'", "the policy is empty"),
+    ] {
+        let error = from_file(&format!("{key} = {value}")).unwrap_err()[0].to_string();
+        assert!(error.starts_with("node.toml:1: "), "{error}");
+        assert!(error.contains(key) && error.contains(expected), "{error}");
+    }
 }
 
 #[test]

@@ -45,6 +45,7 @@ pub(super) fn isolated_pair_context(
         default_group_size: 3,
         default_locator: metadata::placement::Locator::ClientLocal,
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
+        vhost_defaults: metadata::vhost_defaults::VhostDefaults::default(),
         consumer_timeout: None,
         capacity: (usize::MAX).into(),
         allowance: Arc::new(cluster::declaration_allowance::DeclarationAllowance::new(

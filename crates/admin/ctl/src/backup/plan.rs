@@ -193,6 +193,10 @@ impl Plan {
             let (vhost, name) = (vhost.clone(), policy.name.clone());
             self.objects.push(Command::DeletePolicy { vhost, name });
         }
+        for policy in target.operator_policies(vhost) {
+            let (vhost, name) = (vhost.clone(), policy.name.clone());
+            self.objects.push(Command::DeleteOperatorPolicy { vhost, name });
+        }
         self.objects.push(Command::DeleteVhostLimit { vhost: vhost.clone(), limit: None });
     }
 

@@ -8,6 +8,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::Parameter;
+use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
 use metadata::store::dump;
@@ -219,6 +220,23 @@ fn restore_names_the_owner_of_a_shovel_unless_it_was_deleted() {
         });
         assert_eq!(owner, Some(&restored));
     }
+}
+
+#[test]
+fn restore_removes_the_operator_policies_of_a_new_target() {
+    let mut target = empty_state();
+    let policy = Policy {
+        vhost: "/".into(),
+        name: "default".into(),
+        pattern: ".*".into(),
+        apply_to: ApplyTo::All,
+        definition: serde_json::Map::from_iter([("max-length".to_owned(), json!(1))]),
+        priority: 0,
+    };
+    apply(&mut target, [Command::PutOperatorPolicy(policy)]);
+    assert_eq!(admin_api::restore::find_existing_object(&target), None);
+    let plan = Plan::new(&empty_state(), &target, "guest", &[]).unwrap();
+    assert_eq!(plan.result.operator_policies("/").count(), 0);
 }
 
 #[test]

@@ -202,6 +202,7 @@ fn is_definition(command: &Command) -> bool {
             | Command::PutPolicy(_)
             | Command::DeletePolicy { .. }
             | Command::PutOperatorPolicy(_)
+            | Command::DeleteOperatorPolicy { .. }
             | Command::PutParameter(_)
             | Command::DeleteParameter { .. }
             | Command::PutGlobalParameter(_)

@@ -466,12 +466,25 @@ pub fn plan_import(
         _ => true,
     });
     plan.commands.reverse();
+    let mut queues = BTreeMap::<Name, u64>::new();
+    for command in &plan.commands {
+        let vhost = match command {
+            Command::DeclareQueue(queue) => &queue.vhost,
+            Command::DeclareExchange(exchange) if exchange.is_delayed() => &exchange.vhost,
+            _ => continue,
+        };
+        *queues.entry(Name::clone(vhost)).or_default() += 1;
+    }
     plan.commands.sort_by_key(|command| match command {
         // Shovels start at once, and declare the queues that they do not find.
         Command::PutParameter(_) => 1,
         // Objects may have been declared before their limit was lowered.
         Command::PutVhostLimit { vhost, limit, value } => {
-            let current = state.vhost_limit(vhost, *limit).unwrap_or(u64::MAX);
+            let current = match state.vhost(vhost) {
+                Some(_) => state.vhost_limit(vhost, *limit).unwrap_or(u64::MAX),
+                // It may get a lower default, so a limit that its queues fit must come first.
+                None => queues.get(vhost).copied().unwrap_or(0),
+            };
             if u64::try_from(*value).is_ok_and(|value| value < current) { 2 } else { 0 }
         }
         _ => 0,

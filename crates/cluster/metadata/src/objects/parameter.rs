@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
+/// The global parameter that exists while a restore is unfinished. Its value identifies the run.
+pub const RESTORE_PARAMETER: &str = "restore_in_progress";
+
 /// A runtime parameter scoped to a component and a vhost.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Parameter {

@@ -10,7 +10,7 @@ use runtime::sockets::tls::CIPHER_NAMES;
 
 use super::{Input, SHARED_TLS};
 use crate::sources::parse_inline_value;
-use crate::value::{DisplaySize, RawValue};
+use crate::value::{DisplaySize, Kind, RawValue};
 
 /// A converted value, or a description of the problem.
 pub(super) type Converted<T = RawValue> = Result<T, String>;
@@ -22,6 +22,9 @@ const MAX_CONSUMER_TIMEOUT: u128 = 365 * 24 * 3_600_000;
 
 /// The longest `mqtt.max_session_expiry`, in seconds.
 const MAX_SESSION_EXPIRY: u64 = 10 * 365 * 24 * 3600;
+
+/// In milliseconds.
+const DAY: i64 = 24 * 3_600_000;
 
 fn to_list(items: impl IntoIterator<Item = impl Into<RawValue>>) -> RawValue {
     RawValue::List(items.into_iter().map(Into::into).collect())
@@ -261,6 +264,32 @@ fn parse_size(text: &str) -> Converted<u64> {
     };
     let bytes = || number.trim().parse::<u64>().ok()?.checked_mul(base.pow(exponent?));
     bytes().ok_or_else(|| format!("{text:?} is not a size such as 512MB or 2Gi"))
+}
+
+/// Parses a duration such as `1w` or `1h30m` into milliseconds.
+fn parse_duration(mut text: &str) -> Option<i64> {
+    let units =
+        [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", DAY), ("w", 7 * DAY)];
+    let mut total: i64 = 0;
+    while !text.is_empty() {
+        let (number, rest) = text.split_at_checked(text.find(char::is_alphabetic)?)?;
+        let (unit, factor) = units.into_iter().find(|(unit, _)| rest.starts_with(*unit))?;
+        total = total.checked_add(number.parse::<i64>().ok()?.checked_mul(factor)?)?;
+        text = rest.strip_prefix(unit)?;
+    }
+    Some(total)
+}
+
+/// Converts a value of `default_limits` or `default_policies`. Other text is left to `kind`.
+pub(super) fn vhost_default(kind: Kind, value: &str) -> RawValue {
+    let converted = match kind {
+        Kind::Count { unlimited: true, .. } if value == "-1" => Some("unlimited".into()),
+        // Unlike in the thresholds of alarms, `MB` is a power of 1024 here.
+        Kind::Size { .. } => parse_size(value.trim_end_matches(['B', 'b'])).ok().map(to_size),
+        Kind::Duration { .. } => parse_duration(value).map(RawValue::Integer),
+        _ => None,
+    };
+    converted.unwrap_or_else(|| value.into())
 }
 
 fn parse_factor(text: &str) -> Converted<f64> {

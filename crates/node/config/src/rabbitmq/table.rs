@@ -76,7 +76,7 @@ static RULES: Rules = &[
     ("default_vhost", Copy("default_vhost")),
     ("default_user_tags.*", RefusedUnless(|input| input.get("default_user_tags.administrator") == Some("true"), USE_DEFINITIONS)),
     ("default_permissions.*", RefusedUnless(|input| input.value == ".*", USE_DEFINITIONS)),
-    ("default_users.* default_policies.* default_limits.*", Refused(USE_DEFINITIONS)),
+    ("default_users.*", Refused(USE_DEFINITIONS)),
     ("loopback_users loopback_users.*", Convert("loopback_users", convert::loopback_users)),
     ("anonymous_login_user", RefusedUnless(|input| input.value == "none", "set auth.anonymous_user to admit clients as that user, whatever its password is")),
     ("anonymous_login_pass mqtt.default_pass stomp.default_pass", Unnecessary("anonymous logins need no password")),

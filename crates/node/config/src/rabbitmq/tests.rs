@@ -216,6 +216,22 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
 }
 
 #[test]
+fn defaults_of_virtual_hosts_have_the_units_of_rabbitmq() {
+    for (key, value, expected) in [
+        ("default_limits.vhosts.1.pattern", "[123]", "\"[123]\""),
+        ("default_limits.vhosts.1.max_queues", "-1", "\"unlimited\""),
+        ("default_policies.operator.a.max_length_bytes", "2GB", "\"2GiB\""),
+        ("default_policies.operator.a.expires", "1w1h500ms", "\"608400500ms\""),
+        ("default_policies.operator.a.message_ttl", "5000", "\"5s\""),
+        ("default_policies.operator.a.classic_queues.queue_version", "2", "2"),
+    ] {
+        assert_sets(&format!("{key} = {value}"), &[(key, expected)]);
+    }
+    assert_refused("default_policies.operator.a.classic_queues.ha_mode = all", "unknown key");
+    assert_refused("default_policies.operator.a.expires = soon", "is not a duration");
+}
+
+#[test]
 fn key_that_keeps_its_name_is_not_reported() {
     assert!(translate("heartbeat = 5").notices.is_empty());
 }
