@@ -5,22 +5,29 @@
 //! virtual host, and the time for matching policies. Sizes are estimates of parsed values, because a
 //! one-byte field on the wire takes dozens of bytes in memory.
 
+mod holdings;
+
+use std::sync::Arc;
+
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
+use model::holders::{Holder, Usage};
 use serde_json::Value;
 
+pub(crate) use self::holdings::Holdings;
+use self::holdings::Resource;
 use crate::arguments;
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
 use crate::objects::Name;
-use crate::objects::binding::Binding;
+use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
 use crate::objects::limit::VhostLimit;
 use crate::objects::parameter::Parameter;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
-use crate::state::{CompiledPolicy, State};
+use crate::state::{CompiledPolicy, State, VhostState};
 use crate::state_machine::users;
 
 /// Maximum nesting of a value. The JSON parser stops at 128 levels, counting the enclosing command.
@@ -41,12 +48,11 @@ pub const VALUE_BYTES: usize = 64;
 pub const MAP_BYTES: usize = 640;
 /// Estimated bytes of an object with its index entries.
 const OBJECT_BYTES: usize = 512;
-/// Estimated bytes of an empty quorum queue with ordinary arguments. A classic queue takes half.
-const QUEUE_BYTES: usize = 12 << 10;
+/// Estimated bytes of an empty quorum queue or stream with ordinary arguments.
+const REPLICATED_QUEUE_BYTES: usize = 12 << 10;
+/// The same for a classic queue.
+const CLASSIC_QUEUE_BYTES: usize = 6 << 10;
 const ORDINARY_ARGUMENTS_BYTES: usize = 4096;
-/// The bytes and queues that a virtual host may use even if others have exhausted the capacity.
-const GUARANTEED_VHOST_BYTES: usize = 1 << 20;
-const GUARANTEED_VHOST_QUEUES: usize = 256;
 /// A limited virtual host gets this fraction of its `max-storage-bytes` for objects. They are kept
 /// on every node, and a snapshot briefly takes several times their size in memory and on disk.
 const STORAGE_SHARE_DIVISOR: usize = 32;
@@ -146,7 +152,8 @@ pub enum Limits {
 
 impl State {
     /// Checks that a command stays within `limits`. Queues may occupy `capacity` bytes. Exchanges,
-    /// bindings, policies and parameters share another `capacity` bytes.
+    /// bindings, policies and parameters share another `capacity` bytes. [`Usage::admits`] divides
+    /// both between their holders.
     ///
     /// The proposing node runs this check instead of [`State::apply`], because capacities differ
     /// between nodes.
@@ -154,41 +161,50 @@ impl State {
     /// # Errors
     /// 406 (HTTP 400) if a limit is reached and the command would use more.
     pub fn check_limits(&self, command: &Command, limits: Limits, capacity: usize) -> Result {
-        match limits {
-            Limits::Client => {
-                self.check_matching_work(command)?;
-                self.check_share(command, capacity)?;
-                self.check_capacity(command, capacity)
-            }
-            // Accepted objects can exceed the capacity, by the last of them and by the share that
-            // each vhost is guaranteed. They must fit again in any order.
-            Limits::Import => self.check_capacity(command, capacity.saturating_mul(2)),
+        if matches!(limits, Limits::Client) {
+            self.check_matching_work(command)?;
+            self.check_share(command, capacity)?;
         }
+        self.check_capacity(command, limits, capacity as u64)
     }
 
-    fn check_capacity(&self, command: &Command, capacity: usize) -> Result {
+    fn check_capacity(&self, command: &Command, limits: Limits, capacity: u64) -> Result {
         let Some(name) = command.declaring_vhost() else { return Ok(()) };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
-        let queues_full = vhost.queues.len() >= GUARANTEED_VHOST_QUEUES
-            && self.queues_by_id.len() * QUEUE_BYTES >= capacity;
-        let objects_full =
-            vhost.footprint >= GUARANTEED_VHOST_BYTES && self.footprint() >= capacity;
-        if !queues_full && !objects_full {
-            return Ok(());
-        }
-        let mut after = self.clone();
-        after.apply(command.clone())?;
-        let label = if queues_full && after.queues_by_id.len() > self.queues_by_id.len() {
-            "queues"
-        } else if objects_full && self.can_grow(command)? {
-            "exchanges, bindings, arguments and policies"
-        } else {
-            return Ok(());
+        let holder = match command {
+            Command::DeclareExchange(declare) => Holder::User(Arc::clone(&declare.user)),
+            Command::DeclareQueue(declare) => Holder::User(Arc::clone(&declare.user)),
+            Command::Bind(binding) => binding.holder(vhost),
+            _ => Holder::Vhost(Arc::clone(name)),
         };
-        Err(Refusal::precondition(format!(
-            "the memory for {label} ({capacity} bytes) is exhausted in vhost '{name}'; \
-             delete some or raise memory.limit"
-        )))
+        for resource in [Resource::Queues, Resource::Objects] {
+            let usage = Usage { used: self.used(resource), capacity };
+            let held = self.held(resource, &holder);
+            let is_admitted = match limits {
+                Limits::Client => usage.admits(held),
+                // Accepted objects can exceed the capacity, and must fit again in any order, even
+                // if one user imports them all.
+                Limits::Import => usage.used / 2 < capacity,
+            };
+            if !is_admitted && self.takes_more(resource, command)? {
+                let reason = usage.refusal(resource.label(), &holder, held);
+                return Err(Refusal::precondition(format!(
+                    "{reason}; delete some or raise memory.limit"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    fn takes_more(&self, resource: Resource, command: &Command) -> Result<bool> {
+        Ok(match (resource, command) {
+            (Resource::Objects, _) => self.can_grow(command)?,
+            (_, Command::DeclareQueue(new)) => self.queue(&new.vhost, &new.name).is_none(),
+            (_, Command::DeclareExchange(new)) => {
+                new.is_delayed() && self.exchange(&new.vhost, &new.name).is_none()
+            }
+            _ => false,
+        })
     }
 
     /// Checks that a virtual host with `max-storage-bytes` stays within its share of `capacity`. An
@@ -203,8 +219,8 @@ impl State {
             .max(MIN_SHARE_BYTES);
         let reserve =
             if matches!(command, Command::PutPolicy(_)) { POLICY_RESERVE_BYTES } else { 0 };
-        let used = self.vhosts.get(name).map_or(0, |vhost| vhost.footprint);
-        if used < share + reserve || !self.can_grow(command)? {
+        let used = self.vhosts.get(name).map_or(0, |vhost| vhost.footprint.total);
+        if used < (share + reserve) as u64 || !self.can_grow(command)? {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
@@ -270,11 +286,7 @@ impl State {
             Command::Bind(binding) => !self.has_binding(binding),
             _ => false,
         };
-        Ok(is_larger || after.footprint() > self.footprint())
-    }
-
-    fn footprint(&self) -> usize {
-        self.vhosts.values().map(|vhost| vhost.footprint).sum()
+        Ok(is_larger || after.used(Resource::Objects) > self.used(Resource::Objects))
     }
 }
 
@@ -282,6 +294,16 @@ impl State {
 pub(crate) trait Footprint {
     /// Estimated memory in bytes. Must not change while the object exists.
     fn footprint(&self) -> usize;
+
+    /// Estimated memory in bytes that counts towards the separate capacity for queues.
+    fn queue_bytes(&self) -> usize {
+        0
+    }
+
+    /// Must not change while the object exists.
+    fn holder(&self, vhost: &VhostState) -> Holder {
+        Holder::Vhost(Arc::clone(&vhost.vhost.name))
+    }
 }
 
 impl Footprint for Exchange {
@@ -289,12 +311,24 @@ impl Footprint for Exchange {
         // A direct exchange allocates a hash map node with its first bindings.
         8 * OBJECT_BYTES + table_size(&self.arguments).bytes
     }
+
+    fn holder(&self, _: &VhostState) -> Holder {
+        Holder::User(Arc::clone(&self.user_who_performed_action))
+    }
 }
 
 impl Footprint for Queue {
-    /// Counts only unusually large arguments, because the number of queues is limited separately.
+    /// Counts only unusually large arguments, because queues have a capacity of their own.
     fn footprint(&self) -> usize {
         2 * table_size(&self.arguments).bytes.saturating_sub(ORDINARY_ARGUMENTS_BYTES)
+    }
+
+    fn queue_bytes(&self) -> usize {
+        if self.has_raft_group() { REPLICATED_QUEUE_BYTES } else { CLASSIC_QUEUE_BYTES }
+    }
+
+    fn holder(&self, _: &VhostState) -> Holder {
+        Holder::User(Arc::clone(&self.user_who_performed_action))
     }
 }
 
@@ -304,6 +338,14 @@ impl Footprint for Binding {
         // A topic exchange keeps a node per word, a headers exchange two copies of the arguments.
         let words = self.routing_key.split('.').count();
         OBJECT_BYTES + 2 * names + 192 * words + 3 * table_size(&self.arguments).bytes
+    }
+
+    /// A binding records no user, but most are made by the user of their queue, which outlives them.
+    fn holder(&self, vhost: &VhostState) -> Holder {
+        match (&self.destination, vhost.queues.get(self.destination.name())) {
+            (Destination::Queue(_), Some(queue)) => queue.holder(vhost),
+            _ => Holder::Vhost(Arc::clone(&self.vhost)),
+        }
     }
 }
 

@@ -9,6 +9,7 @@ use imbl::{OrdMap, OrdSet};
 use model::id::{ConnectionId, NodeId, QueueId};
 
 use crate::access::topic::CompiledTopicPermission;
+use crate::limits::Holdings;
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::client_claim::ClientClaim;
@@ -88,8 +89,10 @@ pub(crate) struct VhostState {
     pub(crate) limits: OrdMap<VhostLimit, i64>,
     /// Keyed by component and name.
     pub(crate) parameters: OrdMap<(Name, Name), Arc<Parameter>>,
-    /// Estimated memory of these objects in bytes; see [`crate::limits`].
-    pub(crate) footprint: usize,
+    /// Estimated memory of these objects; see [`crate::limits`].
+    pub(crate) footprint: Holdings,
+    /// Estimated memory of the queues themselves.
+    pub(crate) queue_bytes: Holdings,
 }
 
 /// A permission with its expressions compiled.
@@ -428,7 +431,8 @@ impl VhostState {
             exchange_policies: OrdMap::new(),
             name_bytes: 0,
             limits: OrdMap::new(),
-            footprint: 0,
+            footprint: Holdings::default(),
+            queue_bytes: Holdings::default(),
             parameters: OrdMap::new(),
         }
     }

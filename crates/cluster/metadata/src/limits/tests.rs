@@ -7,7 +7,9 @@ use serde_json::json;
 
 use super::*;
 use crate::command::{DeclareExchange, DeclareQueue};
-use crate::fixture::{StateExt, exchange, policy, queue, records, state, table, text, to_queue};
+use crate::fixture::{
+    StateExt, exchange, policy, queue, records, state, table, text, to_exchange, to_queue,
+};
 use crate::objects::Name;
 use crate::objects::parameter::GlobalParameter;
 use crate::objects::permission::{Permission, TopicPermission};
@@ -136,7 +138,10 @@ proptest! {
         let expected = records(&leader);
         for copy in [follower, dump::read(&snapshot).unwrap(), store::load(&kv).unwrap().unwrap().0] {
             prop_assert_eq!(&records(&copy), &expected);
-            prop_assert_eq!(copy.footprint(), leader.footprint());
+            for (name, vhost) in &leader.vhosts {
+                prop_assert_eq!(&copy.vhosts[name].footprint, &vhost.footprint);
+                prop_assert_eq!(&copy.vhosts[name].queue_bytes, &vhost.queue_bytes);
+            }
         }
     }
 }
@@ -159,32 +164,90 @@ fn size_depth_and_validity_are_checked_before_proposing() {
     }
 }
 
-#[test]
-fn exhausted_capacity_rejects_only_growth_of_large_vhosts() {
-    let mut state = state();
-    state.add_queue("q");
-    state.apply(Command::PutVhost(Vhost::named("other"))).unwrap();
-    let large = |key: u32| Binding {
-        arguments: table([("k", text(&"x".repeat(100_000)))]),
-        ..to_queue("amq.direct", &key.to_string(), "q")
+/// Room for 200 classic queues.
+const CAPACITY: usize = 200 * CLASSIC_QUEUE_BYTES;
+
+fn declare_as(user: &str, vhost: &str, name: &str) -> Command {
+    Command::DeclareQueue(DeclareQueue { user: user.into(), vhost: vhost.into(), ..queue(name) })
+}
+
+fn submit(state: &mut State, command: Command) -> Result {
+    state.check_limits(&command, Limits::Client, CAPACITY)?;
+    state.apply(command).map(drop)
+}
+
+/// Submits commands until one is refused. Returns how many were accepted, and the reason.
+fn fill(state: &mut State, command: impl Fn(&str) -> Command) -> (usize, String) {
+    let refused = |number: usize| {
+        submit(state, command(&number.to_string())).err().map(|refusal| (number, refusal.text))
     };
-    let fits = |state: &State, command| state.check_capacity(&command, 1 << 20).is_ok();
-    for key in 0..4 {
-        assert!(fits(&state, Command::Bind(large(key))));
-        state.add_binding(large(key));
+    (0..10_000).find_map(refused).unwrap()
+}
+
+fn largest_holders(state: &State) -> [Option<String>; 2] {
+    state.capacity_reports(CAPACITY).map(|report| report.largest.map(|holder| holder.name))
+}
+
+#[test]
+fn user_with_the_most_queues_is_refused_first_in_every_vhost() {
+    let mut state = state();
+    state.apply(Command::PutVhost(Vhost::named("other"))).unwrap();
+    let (count, reason) = fill(&mut state, |name| declare_as("leaky", "/", name));
+    assert_eq!(count, 180);
+    assert!(reason.contains("queues is exhausted for user 'leaky', which holds 90%"), "{reason}");
+    assert_eq!(largest_holders(&state), [Some("user 'leaky'".to_owned()), None]);
+
+    let mut snapshot = BytesMut::new();
+    dump::write(&state, &mut snapshot);
+    let mut state = dump::read(&snapshot).unwrap();
+    let delayed = DeclareExchange {
+        user: "leaky".into(),
+        arguments: table([("x-delayed-type", text("direct"))]),
+        ..exchange("x", "x-delayed-message")
+    };
+    for command in [declare_as("leaky", "other", "q"), Command::DeclareExchange(delayed)] {
+        assert!(submit(&mut state, command.clone()).unwrap_err().text.contains("is exhausted"));
+        assert_eq!(state.check_limits(&command, Limits::Import, CAPACITY), Ok(()));
     }
-    assert!(!fits(&state, Command::Bind(large(4))));
-    assert!(!fits(&state, Command::DeclareExchange(exchange("x", "direct"))));
-    assert!(fits(&state, Command::Bind(large(0))), "the binding already exists");
-    let elsewhere = DeclareExchange { vhost: "other".into(), ..exchange("x", "direct") };
-    assert!(fits(&state, Command::DeclareExchange(elsewhere)));
-    for number in 1..256 {
-        assert!(fits(&state, Command::DeclareQueue(queue("next"))));
-        state.add_queue(&number.to_string());
+    for (user, vhost, name) in [("leaky", "/", "0"), ("app", "/", "q"), ("app", "other", "q")] {
+        assert_eq!(submit(&mut state, declare_as(user, vhost, name)), Ok(()));
     }
-    assert!(!fits(&state, Command::DeclareQueue(queue("next"))));
-    state.drop_binding(large(0));
-    assert!(fits(&state, Command::Bind(large(4))));
+    state.apply(Command::DeleteVhost { name: "/".into() }).unwrap();
+    assert_eq!(submit(&mut state, declare_as("leaky", "other", "next")), Ok(()));
+}
+
+#[test]
+fn quorum_queue_counts_as_two_classic_queues() {
+    let declare = |name: &str| {
+        let arguments = table([("x-queue-type", text("quorum"))]);
+        Command::DeclareQueue(DeclareQueue { arguments, ..queue(name) })
+    };
+    assert_eq!(fill(&mut state(), declare).0, 90);
+}
+
+#[test]
+fn bindings_count_against_the_user_of_their_queue() {
+    let mut state = state();
+    for user in ["leaky", "app"] {
+        state.apply(declare_as(user, "/", user)).unwrap();
+    }
+    let bind = |key: &str, queue: &str| Command::Bind(to_queue("amq.direct", key, queue));
+    let (_, reason) = fill(&mut state, |key| bind(key, "leaky"));
+    assert!(reason.contains("objects is exhausted for user 'leaky'"), "{reason}");
+    assert_eq!(largest_holders(&state), [None, Some("user 'leaky'".to_owned())]);
+    for command in [
+        bind("0", "leaky"),
+        declare_as("leaky", "/", "q"),
+        bind("0", "app"),
+        Command::Bind(to_exchange("amq.direct", "k", "amq.topic")),
+        Command::DeclareExchange(exchange("x", "direct")),
+        Command::PutPolicy(policy("p", "q", 0, json!({"max-length": 1}))),
+    ] {
+        assert_eq!(submit(&mut state, command), Ok(()));
+    }
+    let (vhost, name) = ("/".into(), "leaky".into());
+    state.apply(Command::DeleteQueue { vhost, name, id: None, term: None }).unwrap();
+    assert_eq!(state.held(Resource::Objects, &Holder::User("leaky".into())), 0);
 }
 
 #[test]
@@ -232,7 +295,8 @@ fn declaration_without_an_effect_is_refused_if_a_race_could_give_it_one() {
     for command in [large("small"), Command::DeclareQueue(large_queue)] {
         assert!(!state.clone().apply(command.clone()).unwrap().created);
         assert!(
-            state.check_share(&command, 0).is_err() && state.check_capacity(&command, 0).is_err()
+            state.check_share(&command, 0).is_err()
+                && state.check_capacity(&command, Limits::Client, 0).is_err()
         );
     }
 }

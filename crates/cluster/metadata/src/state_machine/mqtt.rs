@@ -7,7 +7,6 @@ use model::id::{NodeId, QueueId};
 use model::mqtt::{TAKEN_OVER, is_subscription_queue, parse_session_queue, session_queues};
 use model::refusal::{Refusal, code};
 
-use crate::limits::Footprint as _;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::client_claim::ClientClaim;
 use crate::objects::node::Node;
@@ -133,8 +132,6 @@ impl State {
         arguments.extend(value.map(|value| ("x-expires".into(), value)));
         let queue =
             Arc::new(Queue { arguments: FieldTable::from(arguments), ..Queue::clone(&old) });
-        let vhost = self.vhost_mut(&old.vhost).expect("a queue has a vhost");
-        vhost.footprint = vhost.footprint + queue.footprint() - old.footprint();
         out.put_record(Record::Queue(&queue));
         out.queues_changed.push(id);
         self.replace_queue(queue);

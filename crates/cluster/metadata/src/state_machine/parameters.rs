@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::outcome::Outcome;
@@ -24,9 +23,9 @@ impl State {
     pub(crate) fn insert_parameter(&mut self, parameter: Arc<Parameter>) -> bool {
         let key = (Arc::clone(&parameter.component), Arc::clone(&parameter.name));
         let vhost = self.vhost_mut(&parameter.vhost).expect("the vhost was checked");
-        vhost.footprint += parameter.footprint();
+        vhost.charge(&*parameter);
         let replaced = vhost.parameters.insert(key, parameter);
-        replaced.inspect(|old| vhost.footprint -= old.footprint()).is_none()
+        replaced.inspect(|old| vhost.release(&**old)).is_none()
     }
 
     pub(super) fn delete_parameter(
@@ -40,7 +39,7 @@ impl State {
         let key = (Arc::clone(component), Arc::clone(name));
         let old =
             vhost_state.parameters.remove(&key).ok_or_else(|| not_found("parameter", name))?;
-        vhost_state.footprint -= old.footprint();
+        vhost_state.release(&*old);
         out.deleted = true;
         out.delete_record(Record::Parameter(&old));
         Ok(())

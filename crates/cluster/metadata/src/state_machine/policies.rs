@@ -6,7 +6,6 @@ use imbl::OrdMap;
 
 use crate::checks::policy as check;
 use crate::effective::best_match;
-use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::policy::Policy;
 use crate::outcome::Outcome;
@@ -37,11 +36,11 @@ impl State {
         operator: bool,
     ) -> Option<Arc<CompiledPolicy>> {
         let vhost = self.vhost_mut(&policy.policy.vhost).expect("the vhost was checked");
+        vhost.charge(&*policy);
         let policies = if operator { &mut vhost.operator_policies } else { &mut vhost.policies };
-        vhost.footprint += policy.footprint();
         policies
             .insert(Arc::clone(&policy.policy.name), policy)
-            .inspect(|old| vhost.footprint -= old.footprint())
+            .inspect(|old| vhost.release(&**old))
     }
 
     pub(super) fn delete_policy(
@@ -55,7 +54,7 @@ impl State {
         let policies =
             if operator { &mut vhost_state.operator_policies } else { &mut vhost_state.policies };
         let old = policies.remove(name).ok_or_else(|| not_found("policy", name))?;
-        vhost_state.footprint -= old.footprint();
+        vhost_state.release(&*old);
         out.deleted = true;
         out.delete_record(Record::Policy(&old.policy, operator));
         self.on_policy_changed(vhost, name, operator, out);

@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use crate::effective::best_match;
-use crate::limits::Footprint as _;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
 use crate::objects::queue::Queue;
@@ -35,7 +34,7 @@ impl State {
         }
         let alternate = vhost.alternate_exchange(exchange);
         vhost.name_bytes += exchange.name.len();
-        vhost.footprint += exchange.footprint();
+        vhost.charge(&**exchange);
         vhost.exchanges.insert(Arc::clone(&exchange.name), Arc::clone(exchange));
         self.routes.vhost_mut(&exchange.vhost).add_exchange(exchange, alternate);
     }
@@ -53,7 +52,7 @@ impl State {
             vhost.queue_policies.insert(Arc::clone(&queue.name), policies);
         }
         vhost.name_bytes += queue.name.len();
-        vhost.footprint += queue.footprint();
+        vhost.charge(&*queue);
         vhost.queues.insert(Arc::clone(&queue.name), queue);
     }
 
@@ -61,7 +60,10 @@ impl State {
     pub(super) fn replace_queue(&mut self, queue: Arc<Queue>) {
         self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
-        vhost.queues.insert(Arc::clone(&queue.name), queue);
+        vhost.charge(&*queue);
+        if let Some(old) = vhost.queues.insert(Arc::clone(&queue.name), queue) {
+            vhost.release(&*old);
+        }
     }
 
     /// # Panics
@@ -69,7 +71,7 @@ impl State {
     pub(crate) fn insert_binding(&mut self, binding: Arc<Binding>) {
         self.routes.vhost_mut(&binding.vhost).bind(&binding);
         let vhost = self.vhost_mut(&binding.vhost).expect("the vhost was checked");
-        vhost.footprint += binding.footprint();
+        vhost.charge(&*binding);
         vhost.by_source.insert(BySource(Arc::clone(&binding)));
         if let Some(member) = binding.member_queue() {
             vhost.by_member.insert((member, ByDestination(Arc::clone(&binding))));
@@ -82,10 +84,10 @@ impl State {
     pub(super) fn remove_bindings(&mut self, mut to_delete: Vec<Arc<Binding>>, out: &mut Outcome) {
         while let Some(binding) = to_delete.pop() {
             let Some(vhost) = self.vhost_mut(&binding.vhost) else { continue };
-            if vhost.by_source.remove(&BySource(Arc::clone(&binding))).is_none() {
+            let Some(stored) = vhost.by_source.remove(&BySource(Arc::clone(&binding))) else {
                 continue;
-            }
-            vhost.footprint -= binding.footprint();
+            };
+            vhost.release(&*stored.0);
             vhost.by_destination.remove(&ByDestination(Arc::clone(&binding)));
             let member = binding.member_queue();
             if let Some(member) = &member {
@@ -118,7 +120,9 @@ impl State {
             self.drop_queue(&queue, out);
         }
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
-        vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
+        if let Some(old) = vhost.exchanges.remove(&exchange.name) {
+            vhost.release(&*old);
+        }
         vhost.name_bytes -= exchange.name.len();
         vhost.exchange_policies.remove(&exchange.name);
         let destination = Destination::Exchange(Arc::clone(&exchange.name));
@@ -166,7 +170,9 @@ impl State {
         self.queues_by_id.remove(&queue.id.0);
         self.routes.vhost_mut(&queue.vhost).remove_queue(&queue.name);
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
-        vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
+        if let Some(old) = vhost.queues.remove(&queue.name) {
+            vhost.release(&*old);
+        }
         vhost.name_bytes -= queue.name.len();
         vhost.queue_policies.remove(&queue.name);
         out.delete_record(Record::Queue(queue));

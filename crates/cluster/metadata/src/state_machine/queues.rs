@@ -6,7 +6,6 @@ use model::id::{ConnectionId, NodeId, QueueId};
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
-use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::binding::Destination;
 use crate::objects::member::Member;
@@ -92,8 +91,6 @@ impl State {
         arguments.remove("x-journal");
         let (arguments, journal) = (arguments.into(), None);
         let queue = Arc::new(Queue { id, arguments, home, journal, members, ..Queue::clone(&old) });
-        let vhost = self.vhost_mut(&old.vhost).expect("a queue has a vhost");
-        vhost.footprint = vhost.footprint + queue.footprint() - old.footprint();
         let routes = self.routes.vhost_mut(&old.vhost);
         for binding in &bindings {
             routes.unbind(binding);
