@@ -66,7 +66,7 @@ const MAX_SKIPPED_TURNS: u128 = 250;
 const EVENTS_PER_TIME_CHECK: usize = 16;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
-const TRIM_INTERVAL_MS: u64 = 10_000;
+const TRIM_INTERVAL_MS: u64 = 1000;
 /// The timer also fires at each multiple of this, so that a distant deadline cannot overflow it.
 const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 /// Time allowed for writing the remaining output of a closed session.
@@ -138,6 +138,7 @@ where
         status_requests: Vec::new(),
         started_at: Instant::now(),
         trim_at: 0,
+        transferred_at_trim: 0,
         was_open: false,
         permit,
     });
@@ -172,6 +173,7 @@ struct Driver<S> {
     status_requests: Vec<oneshot::Sender<ConnectionStatus>>,
     started_at: Instant,
     trim_at: u64,
+    transferred_at_trim: u64,
     /// Present until the client has logged in.
     permit: Option<Permit>,
     was_open: bool,
@@ -210,7 +212,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 return self.final_flush().await;
             }
-            let deadline = self.memory.on_tick(&mut *self.session).min(self.session.deadline());
+            let deadline = self.memory.on_tick(&mut *self.session, &self.mailbox);
+            let deadline = deadline.min(self.session.deadline()).min(self.trim_deadline());
             let now = self.session.core().timers.now();
             let deadline = deadline.min((now + 1).next_multiple_of(MAX_SLEEP_MS));
             if deadline != timer_at {
@@ -428,7 +431,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// When to wake up only to trim. A connection that falls silent would otherwise keep the buffers
+    /// of its last burst. One that only exchanges heartbeats is never woken for it.
+    fn trim_deadline(&self) -> u64 {
+        let transferred = self.read_total + self.socket.written_total - self.transferred_at_trim;
+        let has_grown = self.read_size > MIN_READ_BYTES || transferred > MIN_READ_BYTES as u64;
+        if has_grown { self.trim_at } else { u64::MAX }
+    }
+
     fn trim(&mut self) {
+        self.transferred_at_trim = self.read_total + self.socket.written_total;
+        // Waiting for input allocates a buffer of this size again.
+        if self.read_at.elapsed() >= Duration::from_millis(TRIM_INTERVAL_MS) {
+            self.read_size = MIN_READ_BYTES;
+        }
         self.session.core_mut().outbox.trim();
         let raw = self.websocket.as_mut().map(|websocket| &mut websocket.raw);
         for buffer in raw.into_iter().chain([&mut self.input]).filter(|buffer| buffer.is_empty()) {

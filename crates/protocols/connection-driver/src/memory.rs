@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use client_api::mailbox::Mailbox;
 use client_api::request::{CreditRequest, Delivery};
 use model::id::{ConsumerId, Seq};
 use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
@@ -112,7 +113,7 @@ impl ConnectionMemory {
     }
 
     /// Runs periodic checks on the session's clock. Returns the deadline for the next call.
-    pub(crate) fn on_tick(&mut self, session: &mut dyn Session) -> u64 {
+    pub(crate) fn on_tick(&mut self, session: &mut dyn Session, mailbox: &Mailbox) -> u64 {
         let now = session.core().timers.now();
         session.core_mut().incoming_capacity = self.input.pool.capacity();
         if now - self.now > STALL_TIMEOUT_MS / 2 {
@@ -122,7 +123,7 @@ impl ConnectionMemory {
         self.now = now;
         let is_check_due = self.check_at.take_if(|at| *at <= now).is_some();
         if is_check_due || session.core().outbox.frames_total() >= self.unsettled.count_at {
-            self.unsettled.update(session);
+            self.unsettled.update(session, mailbox);
         }
         if is_check_due {
             session.core_mut().outbox.compact_if_stalled();
@@ -332,11 +333,14 @@ impl UnsettledAccount {
     }
 
     /// Counts the deliveries, and closes the connection if they have grown beyond the pool.
-    fn update(&mut self, session: &mut dyn Session) {
+    fn update(&mut self, session: &mut dyn Session, mailbox: &Mailbox) {
         self.count_at = session.core().outbox.frames_total() + UNRESERVED_DELIVERIES;
         let count = session.unsettled_count();
         let bytes = (count as u64).saturating_sub(UNRESERVED_DELIVERIES) * UNSETTLED_BYTES;
         let has_grown = bytes > self.charge.bytes();
+        if bytes != self.charge.bytes() {
+            mailbox.set_unsettled_bytes(bytes);
+        }
         self.charge.resize(bytes);
         // The largest holders are closed first: those of a sixteenth of the pool when it is full,
         // and ever smaller ones until it is filled twice.

@@ -25,6 +25,7 @@ struct Inner {
     closed: bool,
     is_client_gone: bool,
     request_hold: Option<FlowCause>,
+    unsettled_bytes: u64,
 }
 
 impl Mailbox {
@@ -106,6 +107,16 @@ impl Mailbox {
     pub fn take_events(&self, events: &mut Vec<Event>) {
         debug_assert!(events.is_empty(), "previous batch was not fully processed");
         std::mem::swap(&mut self.lock().events, events);
+    }
+
+    /// Records the memory that is charged for the connection's unacknowledged deliveries.
+    pub fn set_unsettled_bytes(&self, bytes: u64) {
+        self.lock().unsettled_bytes = bytes;
+    }
+
+    /// See [`Self::set_unsettled_bytes`]. Unlike a status request, this does not wake the connection.
+    pub fn unsettled_bytes(&self) -> u64 {
+        self.lock().unsettled_bytes
     }
 
     /// Records that the client has disconnected, although its requests are still being processed.

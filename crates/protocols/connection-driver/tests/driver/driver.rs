@@ -1,7 +1,10 @@
 //! Tests of the connection driver over small in-memory pipes.
 
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use amq_protocol::protocol::{AMQPClass, basic};
@@ -13,7 +16,7 @@ use connection_driver::driver::{CloseSummary, Connection, serve};
 use model::cancel::CancelReason;
 use model::id::ConsumerId;
 use runtime::memory::MemoryBudget;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::task::JoinHandle;
 
 use crate::broker::{BrokerState, EchoBroker, GET_BODY_BYTES};
@@ -90,6 +93,41 @@ async fn the_socket_stays_open_after_close_ok_but_resources_are_released() {
     assert_eq!(client.next_frame().await, None);
     assert_eq!(closed_at.elapsed().as_secs(), 30);
     assert_eq!(server.task.await.unwrap().reason, None);
+}
+
+/// Records the size of the buffer for the latest read.
+struct ReadProbe<R>(R, Arc<AtomicUsize>);
+
+impl<R: AsyncRead + Unpin> AsyncRead for ReadProbe<R> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.1.store(buffer.remaining(), Ordering::SeqCst);
+        Pin::new(&mut self.0).poll_read(cx, buffer)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_releases_its_read_buffer() {
+    let (stream, server_stream) = tokio::io::duplex(1 << 20);
+    let (reader, writer) = tokio::io::split(server_stream);
+    let (room, mailbox) = (Arc::new(AtomicUsize::new(0)), Mailbox::new());
+    let connection = Connection {
+        broker: Box::new(EchoBroker::new(Arc::default(), mailbox.clone())),
+        mailbox,
+        session: Session::boxed(Arc::new(SessionConfig::default()), 1),
+        memory: MemoryBudget::default(),
+    };
+    let probed = tokio::io::join(ReadProbe(reader, Arc::clone(&room)), writer);
+    let _server = tokio::spawn(serve(probed, None, connection, None));
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.publish(100_000).await;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    assert!(room.load(Ordering::SeqCst) > 4096);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(room.load(Ordering::SeqCst), 4096);
 }
 
 #[tokio::test]

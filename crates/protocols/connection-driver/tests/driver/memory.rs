@@ -118,6 +118,19 @@ async fn unread_output_that_needs_no_credit_closes_the_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_charge_for_unacknowledged_deliveries_is_reported() {
+    let memory = budget();
+    let (mut client, server) = connect(&memory).await;
+    client.consume().await;
+    for _ in 0..600 {
+        client.publish(1).await;
+        client.next_method().await;
+    }
+    assert!(memory.unacknowledged.used() > 0);
+    assert_eq!(server.mailbox.unsettled_bytes(), memory.unacknowledged.used());
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_oversized_transaction_closes_its_channel() {
     let memory = budget();
     let (mut client, _server) = connect(&memory).await;
