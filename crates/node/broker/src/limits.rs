@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 
 pub mod alarms;
 pub(crate) mod backlogs;
+pub(crate) mod capacities;
 pub mod memory;
 mod shortage;
 pub(crate) mod storage;
@@ -62,9 +63,10 @@ impl ResourceLimits {
         Sizes::new(if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit })
     }
 
-    /// Bytes for queues, and as many for other declared objects.
+    /// Bytes for queues, and as many for other declared objects. The minimum lets consumers declare
+    /// their queues while a tiny limit blocks publishers.
     pub fn metadata_capacity(&self) -> usize {
-        usize::try_from(self.sizes().metadata / 2).unwrap_or(usize::MAX)
+        usize::try_from((self.sizes().metadata / 2).max(1 << 20)).unwrap_or(usize::MAX)
     }
 
     /// Bytes for applied Raft entries that lagging members may still need.

@@ -512,12 +512,14 @@ impl OpenedStorage {
         let reconciliation = subsystem_config::reconciliation(&config);
         let reconciler = Arc::new(Reconciler::new(Arc::clone(&members), reconciliation));
         let memory = runtime::memory::MemoryBudget::new(resource_limits.memory_limit);
+        let sockets = SocketBudget::new(resource_limits.open_files, memory.handshakes.clone());
         let retained_reader = LeaderReader::default();
         let gateway = Arc::new(GatewayContext {
             client_ids: Arc::clone(&subsystems.client_ids),
             retained_reader: Box::new(retained_reader.clone()),
             config: gateway_config(&config),
             memory: memory.clone(),
+            sockets: sockets.clone(),
             shards: Arc::clone(&shards),
             router: Arc::clone(&router),
             metadata_store: Arc::clone(&metadata_store),
@@ -546,7 +548,7 @@ impl OpenedStorage {
             report_turns: ReportTurns::default(),
             gateway: Arc::clone(&gateway),
             config_file: self.config_file,
-            sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),
+            sockets,
             reloader,
             limits: parking_lot::Mutex::new(config.limits),
             resource_limits: watch::Sender::new(resource_limits.clone()),
@@ -655,6 +657,7 @@ impl OpenedStorage {
         let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let stall_watch = crate::maintenance::leave_stalled_disk(Arc::clone(&node));
+        let capacity_monitor = crate::limits::capacities::run(Arc::clone(&node));
         let mut tasks = vec![
             spawn_critical("loss log", failed, losses),
             spawn_critical("loss log monitor", failed, loss_monitor),
@@ -677,6 +680,7 @@ impl OpenedStorage {
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
             spawn_critical("ballast", failed, ballast),
             spawn_critical("stalled disk watch", failed, stall_watch),
+            spawn_critical("capacity monitor", failed, capacity_monitor),
         ];
         tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT takeovers", failed, sweeper)));
         tasks.extend(components.tasks);

@@ -1,6 +1,7 @@
 //! In-process tests of a whole node without sockets, covering the interaction of gateways, shards
 //! and the metadata store.
 
+mod capacities;
 mod fixture;
 mod hanging_disk;
 mod in_process;

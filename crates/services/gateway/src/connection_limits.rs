@@ -30,6 +30,8 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub enum Counter {
     NodeConnections,
     NodeChannels,
+    /// Unlike `UserConnections`, this includes users without an account.
+    NodeUserConnections(Name),
     VhostConnections(Name),
     UserConnections(Name),
     UserChannels(Name),
@@ -39,7 +41,9 @@ impl Counter {
     /// The request to peers, `[kind: u8][name]`; `None` if the counter is local to a node.
     fn encode(&self) -> Option<Bytes> {
         let (kind, name) = match self {
-            Self::NodeConnections | Self::NodeChannels => return None,
+            Self::NodeConnections | Self::NodeChannels | Self::NodeUserConnections(_) => {
+                return None;
+            }
             Self::VhostConnections(name) => (1, name),
             Self::UserConnections(name) => (2, name),
             Self::UserChannels(name) => (3, name),
@@ -140,6 +144,12 @@ pub struct ConnectionLimits {
 impl ConnectionLimits {
     pub fn new(cluster: Arc<Cluster>) -> Self {
         Self { cluster, counts: LocalCounts::default() }
+    }
+
+    /// Takes a slot of a local counter. Also returns how many were taken before.
+    pub(crate) fn take(&self, counter: &Counter) -> (Permit, u64) {
+        let (permit, usage) = self.counts.acquire(counter);
+        (permit, usage.reserved - 1)
     }
 
     /// Reserves a slot of `counter`. Peers are queried only if there is a limit.

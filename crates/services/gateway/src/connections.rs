@@ -11,6 +11,7 @@ use client_api::request::{ChannelId, Error, Event};
 use client_api::status::{AMQP_PROTOCOL, ClientProtocol, ConnectionStatus, SessionStatus};
 use cluster::holds::Holds;
 use metadata::access::Access;
+use metadata::objects::Name;
 use metadata::state::State;
 use model::flow::FlowReason;
 use model::id::{ConnectionId, ConsumerId, QueueId};
@@ -42,6 +43,8 @@ pub struct ConnectionRecord {
     /// The reason, if the broker rather than the client has closed the connection.
     forced_close: SetOnce<Error>,
     login: Mutex<LoginState>,
+    /// The user and the name that the client gave, once the connection is admitted.
+    pub(crate) client: OnceLock<(Name, Option<String>)>,
     /// The session knows these too, but does not answer while one of its requests waits.
     consumers: Mutex<BTreeMap<ConsumerId, ConsumerRecord>>,
     /// Set with the first consumer of a queue.
@@ -79,6 +82,7 @@ impl ConnectionRecord {
             connected_at_ms: now_ms,
             forced_close: SetOnce::new(),
             login: Mutex::default(),
+            client: OnceLock::new(),
             consumers: Mutex::default(),
             shards: OnceLock::new(),
             counters: Mutex::default(),

@@ -20,6 +20,7 @@ use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
 use runtime::memory::MemoryBudget;
+use runtime::sockets::SocketBudget;
 use tokio::sync::watch;
 
 use crate::connection_limits::ConnectionLimits;
@@ -74,6 +75,7 @@ pub trait ReplicaHealth: Debug + Send + Sync {
 pub struct GatewayContext {
     pub config: GatewayConfig,
     pub memory: MemoryBudget,
+    pub sockets: SocketBudget,
     pub shards: Arc<Shards>,
     pub router: Arc<Router>,
     pub metadata_store: Arc<MetadataStore>,

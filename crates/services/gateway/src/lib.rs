@@ -37,6 +37,7 @@
 //! | `wait_for_lease` | As `check_lease` | Yes | Publishes that can wait |
 //! | `wait_current` | The snapshot has every change that completed before the call | Yes | Changes of definitions, purges and retained publishes |
 
+mod admission;
 mod calls;
 pub mod connection_limits;
 pub mod connections;
@@ -168,6 +169,8 @@ pub struct Gateway {
     requests_in_doubt: u32,
     /// The `connection_name` client property, for the log.
     client_name: Option<String>,
+    /// Present while the connection is open.
+    admission: Option<admission::Admission>,
     /// The permits of the node and of the user, and the memory, for each open channel.
     channel_permits: Vec<(Permit, Option<Permit>, Option<runtime::memory::Reservation>)>,
 }
@@ -189,6 +192,7 @@ impl Gateway {
             may_own_queues: false,
             requests_in_doubt: 0,
             client_name: None,
+            admission: None,
             channel_permits: Vec::new(),
         }
     }

@@ -127,12 +127,14 @@ impl Gateway {
         if state.routes().vhost(vhost).is_none() {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
         }
+        let admission = self.take_capacity(&user).map_err(limit_reached)?;
         // `crate::revocation` handles user and vhost deletions from here on; earlier ones are
         // caught below.
         self.cx.connections.set_access(&self.record, access.clone());
         if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
+        self.admission = Some(admission);
         let permits = [node_permit, vhost_permit].into_iter().chain(user_permit);
         let account = self.cx.memory.account(vhost);
         self.record.handle.in_flight.join(&account);
@@ -211,6 +213,7 @@ impl Gateway {
     /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
     pub(super) async fn on_close(&mut self) {
         // Released before close-ok, so that a client at its limit can reconnect at once.
+        drop(self.admission.take());
         if let Phase::Open(session) = &mut self.phase {
             session.permits.clear();
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use model::counters::{AuthCounters, ByteCounters, JournalStats};
 use model::flow::FlowReason;
+use model::holders::Report;
 use serde::{Deserialize, Serialize};
 
 /// The current resource usage, limits and listeners of a node.
@@ -67,6 +68,9 @@ pub struct NodeStats {
     /// The number of AMQP connections that `fd_total` allows; 0 if unknown.
     #[serde(default)]
     pub amqp_socket_limit: u64,
+    /// The capacities that users share, such as those for connections and queues.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub capacities: Vec<Report>,
     pub data_dir: PathBuf,
     /// The configuration files that were read.
     pub config_files: Vec<PathBuf>,

@@ -352,6 +352,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         connections,
         connection_limit,
         amqp_socket_limit: node.sockets.limit(runtime::sockets::Protocol::Client) as u64,
+        capacities: crate::limits::capacities::reports(node),
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
