@@ -292,6 +292,27 @@ tests:
               summary: "Node b uses at least 80% of its file descriptors or AMQP sockets"
               runbook: docs/monitoring.md#file-descriptors
 
+  - name: LeveretCapacityLow
+    interval: 1m
+    input_series:
+      - series: leveret_capacity_used_ratio{job="leveret", instance="a", resource="connections"}
+        values: 0.79x4 0.8x10
+      - series: leveret_capacity_holder_info{job="leveret", instance="a", resource="connections", holder="user 'app'", connection_name="billing", address="10.0.0.7"}
+        values: _x5 1x10
+      - series: leveret_capacity_used_ratio{job="leveret", instance="a", resource="queues"}
+        values: 0.5x15
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: LeveretCapacityLow
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: LeveretCapacityLow
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret, instance: a, resource: connections, holder: "user 'app'", connection_name: billing, address: 10.0.0.7}
+            exp_annotations:
+              summary: "Node a is running out of capacity for connections, and user 'app' holds the most, as billing, from 10.0.0.7"
+              runbook: docs/monitoring.md#capacity
+
   - name: LeveretFileDescriptorsExhausted
     interval: 1m
     input_series:

@@ -136,6 +136,17 @@ groups:
           summary: "Node {{ $labels.instance }} uses at least 98% of its file descriptors or AMQP sockets"
           runbook: docs/monitoring.md#file-descriptors
 
+      # Fires at once, because a leak can use up the rest within minutes.
+      - alert: LeveretCapacityLow
+        expr: |
+          leveret_capacity_holder_info
+          and on (job, instance, resource) leveret_capacity_used_ratio >= 0.8
+        labels:
+          severity: warning
+        annotations:
+          summary: "Node {{ $labels.instance }} is running out of capacity for {{ $labels.resource }}, and {{ $labels.holder }} holds the most{{ with $labels.connection_name }}, as {{ . }}{{ end }}{{ with $labels.address }}, from {{ . }}{{ end }}"
+          runbook: docs/monitoring.md#capacity
+
   - name: leveret-quorum-queues
     rules:
       - alert: LeveretQuorumQueueWithoutLeader

@@ -96,7 +96,7 @@ pub(super) fn describe(
     Some(parts.join("; "))
 }
 
-fn describe_consumer(consumer: &ConsumerInfo) -> String {
+pub(super) fn describe_consumer(consumer: &ConsumerInfo) -> String {
     let (tag, held) = (&consumer.tag, consumer.unsettled.unwrap_or(0));
     match consumer.prefetch_count {
         _ if !consumer.ack_required => format!("consumer '{tag}' reads slowly"),

@@ -19,6 +19,8 @@ pub(super) enum ProblemKind {
     DiskStalled,
     FileDescriptorsExhausted,
     FileDescriptorsLow,
+    CapacityExhausted,
+    CapacityLow,
     NodeUnreachable,
     NodeUnresponsive,
     LinkBroken,
@@ -86,6 +88,9 @@ const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or lim
     policy. For a stream, lower its retention. Otherwise give the node more disk space or memory.";
 const DESCRIPTORS_REMEDY: &str =
     "Close unused connections, or raise the hard limit on open files and restart the node.";
+const CAPACITY_REMEDY: &str = "If the holder has a leak, fix it. Release connections and their \
+    messages with `leveretctl close_all_user_connections`, or delete unused queues and bindings. \
+    Otherwise raise memory.limit, or the open file limit if descriptors are running out too.";
 const CERTIFICATE_REMEDY: &str =
     "Replace the file with a renewed certificate, and check that this problem disappears.";
 const STOP_MAJORITY_REMEDY: &str =
@@ -103,6 +108,7 @@ impl ProblemKind {
             Self::FileDescriptorsExhausted | Self::FileDescriptorsLow => {
                 "input-limits.html#sockets-and-file-descriptors"
             }
+            Self::CapacityExhausted | Self::CapacityLow => "problems.html#find-a-leak",
             Self::NodeUnreachable => "runbooks/replace-node.html",
             Self::NodeUnresponsive
             | Self::LinkBroken
@@ -205,6 +211,12 @@ impl ProblemKind {
                 DESCRIPTORS_REMEDY,
                 "list_connections node peer_host user",
             ),
+            Self::CapacityExhausted => {
+                (Critical, Node, "A capacity is exhausted on", CAPACITY_REMEDY, "")
+            }
+            Self::CapacityLow => {
+                (Warning, Node, "A capacity is running out on", CAPACITY_REMEDY, "")
+            }
             Self::NodeUnreachable => (
                 Critical,
                 Node,

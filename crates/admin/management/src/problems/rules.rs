@@ -243,7 +243,8 @@ fn clock_difference(ahead_ms: i64) -> Option<String> {
     (ms >= MIN_CLOCK_DIFFERENCE_MS).then(|| format!("{} s {side}", ms / 1000))
 }
 
-/// Every cause names the node, so that each node gets its own problem and command.
+/// A cause names the node, so that each node gets its own problem and command. Those of capacities
+/// do not, because all nodes report the same declared objects.
 pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Findings) {
     let name = stats.name.as_str();
     for FillingQueue { vhost, name: queue, reason, bytes, is_held } in &stats.filling_queues {
@@ -290,6 +291,16 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
         add(
             kind,
             format!("{name} has {used} {resource}, {share}% of what {limit} descriptors allow."),
+        );
+    }
+    for report in &stats.capacities {
+        let Some((holder, cause)) = report.largest.as_ref().zip(report.describe()) else {
+            continue;
+        };
+        let is_admitted = report.usage.admits(holder.held);
+        add(
+            if is_admitted { ProblemKind::CapacityLow } else { ProblemKind::CapacityExhausted },
+            cause,
         );
     }
     for ListenerCertificates { listener, chain, authorities } in &stats.certificates {
@@ -599,7 +610,11 @@ pub(super) fn stuck_delivery(
     let timeouts = consumers.iter().filter_map(|consumer| consumer.timeout_ms);
     if age_ms >= timeouts.fold(MAX_UNSETTLED_AGE_MS, u64::max) {
         let age = format_duration(age_ms);
-        return Some(format!("{} unacknowledged, the oldest for {age}", stats.unsettled));
+        let mut parts = vec![format!("{} unacknowledged, the oldest for {age}", stats.unsettled)];
+        let holders = consumers.iter().filter(|consumer| consumer.unsettled > Some(0));
+        let largest = holders.max_by_key(|consumer| consumer.unsettled);
+        parts.extend(largest.map(backlog::describe_consumer));
+        return Some(parts.join("; "));
     }
     let suspended =
         consumers.iter().find(|consumer| consumer.activity == ConsumerActivity::TimedOut)?;

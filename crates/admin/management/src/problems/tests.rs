@@ -4,6 +4,7 @@ use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
 use metadata::effective::QueueSettings;
 use model::counters::MessageCounters;
+use model::holders::{LargestHolder, Report, Usage};
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
@@ -111,6 +112,31 @@ fn delivery_is_stuck_after_five_minutes_or_a_longer_timeout() {
     assert!(!is_stuck(29, Some(30), ConsumerActivity::Up));
     assert!(is_stuck(0, Some(30), ConsumerActivity::TimedOut));
     assert_eq!(stuck_delivery(&QueueStats::default(), &[], NOW), None);
+}
+
+#[test]
+fn stuck_delivery_names_the_consumer_that_holds_the_most() {
+    let leaky =
+        ConsumerInfo { tag: "leaky".into(), unsettled: Some(9), prefetch_count: 0, ..worker() };
+    let oldest_unsettled_ms = Some(minutes_ago(5));
+    let stats = QueueStats { unsettled: 10, oldest_unsettled_ms, ..QueueStats::default() };
+    assert_eq!(
+        stuck_delivery(&stats, &[leaky, worker()], NOW).as_deref(),
+        Some("10 unacknowledged, the oldest for 5 min; consumer 'leaky' holds 9")
+    );
+}
+
+#[test]
+fn capacity_is_reported_before_its_largest_holder_is_refused() {
+    let check = |used, held| {
+        let holder = LargestHolder { held, ..LargestHolder::default() };
+        let report = Report::new("queues", Usage { used, capacity: 100 }, || Some(holder));
+        node_problems(&NodeStats { capacities: vec![report], ..NodeStats::default() })
+    };
+    assert_eq!(check(79, 79), []);
+    assert_eq!(check(80, 80), [ProblemKind::CapacityLow]);
+    assert_eq!(check(90, 45), [ProblemKind::CapacityLow]);
+    assert_eq!(check(90, 90), [ProblemKind::CapacityExhausted]);
 }
 
 #[test]
