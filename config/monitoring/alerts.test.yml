@@ -296,9 +296,9 @@ tests:
     interval: 1m
     input_series:
       - series: leveret_capacity_used_ratio{job="leveret", instance="a", resource="connections"}
-        values: 0.79x4 0.8x10
-      - series: leveret_capacity_holder_info{job="leveret", instance="a", resource="connections", holder="user 'app'", connection_name="billing", address="10.0.0.7"}
-        values: _x5 1x10
+        values: 0.79x4
+      - series: leveret_capacity_used_ratio{job="leveret", instance="a", resource="connections", holder="user 'app'", connection_name="billing", address="10.0.0.7"}
+        values: _x5 0.8x10
       - series: leveret_capacity_used_ratio{job="leveret", instance="a", resource="queues"}
         values: 0.5x15
     alert_rule_test:

@@ -138,9 +138,7 @@ groups:
 
       # Fires at once, because a leak can use up the rest within minutes.
       - alert: LeveretCapacityLow
-        expr: |
-          leveret_capacity_holder_info
-          and on (job, instance, resource) leveret_capacity_used_ratio >= 0.8
+        expr: leveret_capacity_used_ratio >= 0.8
         labels:
           severity: warning
         annotations:

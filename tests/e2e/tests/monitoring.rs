@@ -16,8 +16,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// Metrics without a series on a healthy plaintext cluster, and the modules that define them.
-const CONDITIONAL_METRICS: [(&str, &str); 5] = [
-    ("leveret_capacity_holder_info", "health"),
+const CONDITIONAL_METRICS: [(&str, &str); 4] = [
     ("leveret_certificate_expiry_timestamp_seconds", "health"),
     ("leveret_reconciliation_failures_total", "reconciliation"),
     ("leveret_reconciliation_queues_blocked", "reconciliation"),

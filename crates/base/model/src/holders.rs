@@ -3,7 +3,6 @@
 //! [`Usage::admits`] decides who may take more, and a [`Report`] names who holds the most.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -18,21 +17,13 @@ const EXCESS_DIVISOR: u64 = 4;
 /// Below the use at which anybody is refused.
 const LOW_PERCENT: u64 = 80;
 
-/// Whom a connection or a declared object counts against.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holder {
-    User(Arc<str>),
-    /// For objects that record no user.
-    Vhost(Arc<str>),
-}
+/// Whom a connection or a declared object counts against, as it is displayed: `user 'NAME'`, or
+/// `vhost 'NAME'` for an object that records no user.
+pub type Holder = Arc<str>;
 
-impl fmt::Display for Holder {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(name) => write!(f, "user '{name}'"),
-            Self::Vhost(name) => write!(f, "vhost '{name}'"),
-        }
-    }
+/// The holder of what the user `name` has opened or declared.
+pub fn user(name: &str) -> Holder {
+    format!("user '{name}'").into()
 }
 
 /// A capacity and what all holders use of it, in the same unit.
@@ -63,7 +54,7 @@ impl Usage {
     }
 
     /// Tells a holder that is not [admitted](Self::admits) why.
-    pub fn refusal(self, resource: &str, holder: &Holder, held: u64) -> String {
+    pub fn refusal(self, resource: &str, holder: &str, held: u64) -> String {
         let (held, free) = (self.percent(held), 100_u64.saturating_sub(self.percent(self.used)));
         format!(
             "the capacity for {resource} is exhausted for {holder}, which holds {held}% of it; \
@@ -85,24 +76,20 @@ pub struct Report {
 /// The holder of the largest part of a capacity.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct LargestHolder {
-    /// A [`Holder`] as it is displayed.
+    /// See [`Holder`].
     pub name: String,
     /// In the unit of the capacity.
     pub held: u64,
-    /// The most common name of its connections, if one stands out.
-    pub connection_name: Option<String>,
-    /// The most common IP address of its connections, if one stands out.
-    pub address: Option<String>,
+    /// The most common name of its connections. Empty unless one stands out.
+    pub connection_name: String,
+    /// The most common IP address of its connections. Empty unless one stands out.
+    pub address: String,
 }
 
 impl Report {
-    /// Calls `largest` only if the capacity is low.
-    pub fn new(
-        resource: &str,
-        usage: Usage,
-        largest: impl FnOnce() -> Option<LargestHolder>,
-    ) -> Self {
-        let largest = if usage.is_low() { largest() } else { None };
+    /// Calls `find` only if the capacity is low.
+    pub fn new(resource: &str, usage: Usage, find: impl FnOnce() -> Option<LargestHolder>) -> Self {
+        let largest = if usage.is_low() { find() } else { None };
         Self { resource: resource.to_owned(), usage, largest }
     }
 
@@ -110,16 +97,14 @@ impl Report {
     pub fn describe(&self) -> Option<String> {
         let LargestHolder { name, held, connection_name, address } = self.largest.as_ref()?;
         let (used, held) = (self.usage.percent(self.usage.used), self.usage.percent(*held));
-        let resource = &self.resource;
-        let mut sentences = vec![format!(
-            "{used}% of the capacity for {resource} is in use, and {name} holds {held}%."
-        )];
-        for (label, value) in [("connection name", connection_name), ("address", address)] {
+        let usage = format!("{used}% of the capacity for {} is in use", self.resource);
+        let common = |label: &str, value: &str| match value {
+            "" => String::new(),
             // A client chooses its name, which may contain control characters.
-            let value = value.as_deref().map(str::escape_debug);
-            sentences.extend(value.map(|value| format!("Its most common {label} is '{value}'.")));
-        }
-        Some(sentences.join(" "))
+            _ => format!(" Its most common {label} is '{}'.", value.escape_debug()),
+        };
+        let clients = [common("connection name", connection_name), common("address", address)];
+        Some(format!("{usage}, and {name} holds {held}%.{}", clients.concat()))
     }
 }
 
@@ -166,10 +151,10 @@ mod tests {
     fn largest_holder_is_named_from_80_percent() {
         let report = |used| {
             let holder = LargestHolder {
-                name: Holder::User("app".into()).to_string(),
+                name: user("app").to_string(),
                 held: 70,
-                connection_name: Some("a\nb".into()),
-                address: None,
+                connection_name: "a\nb".into(),
+                address: String::new(),
             };
             Report::new("connections", Usage { used, capacity: 100 }, || Some(holder)).describe()
         };

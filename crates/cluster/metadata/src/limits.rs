@@ -7,15 +7,13 @@
 
 mod holdings;
 
-use std::sync::Arc;
-
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
-use model::holders::{Holder, Usage};
+use model::holders::{self, Holder, Usage};
 use serde_json::Value;
 
 pub(crate) use self::holdings::Holdings;
-use self::holdings::Resource;
+use self::holdings::{LABELS, OBJECTS, QUEUES};
 use crate::arguments;
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
@@ -172,12 +170,12 @@ impl State {
         let Some(name) = command.declaring_vhost() else { return Ok(()) };
         let Some(vhost) = self.vhosts.get(name) else { return Ok(()) };
         let holder = match command {
-            Command::DeclareExchange(declare) => Holder::User(Arc::clone(&declare.user)),
-            Command::DeclareQueue(declare) => Holder::User(Arc::clone(&declare.user)),
+            Command::DeclareExchange(declare) => holders::user(&declare.user),
+            Command::DeclareQueue(declare) => holders::user(&declare.user),
             Command::Bind(binding) => binding.holder(vhost),
-            _ => Holder::Vhost(Arc::clone(name)),
+            _ => vhost_holder(vhost),
         };
-        for resource in [Resource::Queues, Resource::Objects] {
+        for resource in [QUEUES, OBJECTS] {
             let usage = Usage { used: self.used(resource), capacity };
             let held = self.held(resource, &holder);
             let is_admitted = match limits {
@@ -186,25 +184,12 @@ impl State {
                 // if one user imports them all.
                 Limits::Import => usage.used / 2 < capacity,
             };
-            if !is_admitted && self.takes_more(resource, command)? {
-                let reason = usage.refusal(resource.label(), &holder, held);
-                return Err(Refusal::precondition(format!(
-                    "{reason}; delete some or raise memory.limit"
-                )));
+            if !is_admitted && self.can_grow(resource, command)? {
+                let reason = usage.refusal(LABELS[resource], &holder, held);
+                return Err(Refusal::precondition(reason + "; delete some or raise memory.limit"));
             }
         }
         Ok(())
-    }
-
-    fn takes_more(&self, resource: Resource, command: &Command) -> Result<bool> {
-        Ok(match (resource, command) {
-            (Resource::Objects, _) => self.can_grow(command)?,
-            (_, Command::DeclareQueue(new)) => self.queue(&new.vhost, &new.name).is_none(),
-            (_, Command::DeclareExchange(new)) => {
-                new.is_delayed() && self.exchange(&new.vhost, &new.name).is_none()
-            }
-            _ => false,
-        })
     }
 
     /// Checks that a virtual host with `max-storage-bytes` stays within its share of `capacity`. An
@@ -219,8 +204,8 @@ impl State {
             .max(MIN_SHARE_BYTES);
         let reserve =
             if matches!(command, Command::PutPolicy(_)) { POLICY_RESERVE_BYTES } else { 0 };
-        let used = self.vhosts.get(name).map_or(0, |vhost| vhost.footprint.total);
-        if used < (share + reserve) as u64 || !self.can_grow(command)? {
+        let used = self.vhosts.get(name).map_or(0, |vhost| vhost.holdings[OBJECTS].total);
+        if used < (share + reserve) as u64 || !self.can_grow(OBJECTS, command)? {
             return Ok(());
         }
         Err(Refusal::precondition(format!(
@@ -269,9 +254,9 @@ impl State {
         )))
     }
 
-    /// Whether `command` can increase the footprint. A declaration that has no effect now can have
+    /// Whether `command` can use more of `resource`. A declaration that has no effect now can have
     /// one when it is committed, because another command may delete or add an object before it.
-    fn can_grow(&self, command: &Command) -> Result<bool> {
+    fn can_grow(&self, resource: usize, command: &Command) -> Result<bool> {
         let mut after = self.clone();
         after.apply(command.clone())?;
         let exceeds =
@@ -286,7 +271,7 @@ impl State {
             Command::Bind(binding) => !self.has_binding(binding),
             _ => false,
         };
-        Ok(is_larger || after.used(Resource::Objects) > self.used(Resource::Objects))
+        Ok((is_larger && resource == OBJECTS) || after.used(resource) > self.used(resource))
     }
 }
 
@@ -302,8 +287,12 @@ pub(crate) trait Footprint {
 
     /// Must not change while the object exists.
     fn holder(&self, vhost: &VhostState) -> Holder {
-        Holder::Vhost(Arc::clone(&vhost.vhost.name))
+        vhost_holder(vhost)
     }
+}
+
+fn vhost_holder(vhost: &VhostState) -> Holder {
+    format!("vhost '{}'", vhost.vhost.name).into()
 }
 
 impl Footprint for Exchange {
@@ -313,7 +302,7 @@ impl Footprint for Exchange {
     }
 
     fn holder(&self, _: &VhostState) -> Holder {
-        Holder::User(Arc::clone(&self.user_who_performed_action))
+        holders::user(&self.user_who_performed_action)
     }
 }
 
@@ -328,7 +317,7 @@ impl Footprint for Queue {
     }
 
     fn holder(&self, _: &VhostState) -> Holder {
-        Holder::User(Arc::clone(&self.user_who_performed_action))
+        holders::user(&self.user_who_performed_action)
     }
 }
 
@@ -344,7 +333,7 @@ impl Footprint for Binding {
     fn holder(&self, vhost: &VhostState) -> Holder {
         match (&self.destination, vhost.queues.get(self.destination.name())) {
             (Destination::Queue(_), Some(queue)) => queue.holder(vhost),
-            _ => Holder::Vhost(Arc::clone(&self.vhost)),
+            _ => vhost_holder(vhost),
         }
     }
 }

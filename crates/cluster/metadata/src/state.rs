@@ -89,10 +89,8 @@ pub(crate) struct VhostState {
     pub(crate) limits: OrdMap<VhostLimit, i64>,
     /// Keyed by component and name.
     pub(crate) parameters: OrdMap<(Name, Name), Arc<Parameter>>,
-    /// Estimated memory of these objects; see [`crate::limits`].
-    pub(crate) footprint: Holdings,
-    /// Estimated memory of the queues themselves.
-    pub(crate) queue_bytes: Holdings,
+    /// Estimated memory of the queues, and of the other objects; see [`crate::limits`].
+    pub(crate) holdings: [Holdings; 2],
 }
 
 /// A permission with its expressions compiled.
@@ -431,8 +429,7 @@ impl VhostState {
             exchange_policies: OrdMap::new(),
             name_bytes: 0,
             limits: OrdMap::new(),
-            footprint: Holdings::default(),
-            queue_bytes: Holdings::default(),
+            holdings: [Holdings::default(), Holdings::default()],
             parameters: OrdMap::new(),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use client_api::mailbox::Mailbox;
 use client_api::request::Error;
 use metadata::objects::Name;
-use model::holders::{self, Holder, LargestHolder, Report, Usage};
+use model::holders::{self, LargestHolder, Report, Usage};
 use runtime::memory::Reservation;
 use runtime::sockets::Protocol;
 
@@ -36,10 +36,9 @@ impl Gateway {
         let (permit, held) = self.cx.connection_limits.take(&counter);
         let usage = self.cx.connection_usage();
         if !usage.admits(held) {
-            let reason = usage.refusal(CONNECTIONS, &Holder::User(Arc::clone(user)), held);
-            return Err(Error::not_allowed(format!(
-                "{reason}; close some, or raise memory.limit or the open file limit"
-            )));
+            let reason = usage.refusal(CONNECTIONS, &holders::user(user), held);
+            let remedy = "close some, or raise memory.limit or the open file limit";
+            return Err(Error::not_allowed(format!("{reason}; {remedy}")));
         }
         self.record.client.get_or_init(|| (Arc::clone(user), self.client_name.clone()));
         Ok((permit, self.cx.memory.connections.charge(CONNECTION_BYTES)))
@@ -60,14 +59,11 @@ impl GatewayContext {
     pub fn capacity_reports(&self) -> [Report; 2] {
         let pool = &self.memory.unacknowledged;
         let unsettled = Usage { used: pool.used(), capacity: pool.capacity() };
-        let unsettled_bytes = |record: &ConnectionRecord| {
-            record.handle.sink.mailbox().map_or(0, Mailbox::unsettled_bytes)
-        };
+        let bytes =
+            |it: &ConnectionRecord| it.handle.sink.mailbox().map_or(0, Mailbox::unsettled_bytes);
         [
             Report::new(CONNECTIONS, self.connection_usage(), || self.largest_user(|_| 1)),
-            Report::new("unacknowledged messages", unsettled, || {
-                self.largest_user(unsettled_bytes)
-            }),
+            Report::new("unacknowledged messages", unsettled, || self.largest_user(bytes)),
         ]
     }
 
@@ -83,19 +79,14 @@ impl GatewayContext {
         clients.retain(|(other, ..)| *other == user);
         let names = clients.iter().filter_map(|&(_, name, _, sum)| Some((name?, sum)));
         let addresses = clients.iter().map(|&(.., address, sum)| (address.to_canonical(), sum));
-        Some(LargestHolder {
-            name: Holder::User(Arc::clone(user)).to_string(),
-            held,
-            connection_name: most_common(names, held),
-            address: most_common(addresses, held),
-        })
+        let (connection_name, address) = (most_common(names, held), most_common(addresses, held));
+        let name = holders::user(user).to_string();
+        Some(LargestHolder { name, held, connection_name, address })
     }
 }
 
-fn most_common<K: Ord + ToString>(
-    amounts: impl Iterator<Item = (K, u64)>,
-    total: u64,
-) -> Option<String> {
-    let (key, sum) = holders::largest(amounts)?;
-    (sum * COMMON_DIVISOR >= total).then(|| key.to_string())
+/// Returns the empty string if no key stands out.
+fn most_common<K: Ord + ToString>(amounts: impl Iterator<Item = (K, u64)>, total: u64) -> String {
+    let largest = holders::largest(amounts).filter(|(_, sum)| sum * COMMON_DIVISOR >= total);
+    largest.map(|(key, _)| key.to_string()).unwrap_or_default()
 }

@@ -33,7 +33,6 @@ use model::id::ConnectionId;
 use model::mqtt::session_queues;
 use model::refusal::code;
 use queue_shard::command::Command as ShardCommand;
-use queue_shard::discards::DiscardReason;
 use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
@@ -238,13 +237,8 @@ impl Gateway {
         let VhostSession { state, access, .. } = self.phase.as_open()?;
         // The queues of other sessions end with their connections.
         let is_kept = |target: &Target| !(target.durable && state.is_session_offline(target.id));
-        if !access.is_mqtt_client() || targets.iter().all(is_kept) {
-            return None;
-        }
-        let kept: Vec<Target> = targets.iter().copied().filter(is_kept).collect();
-        let skipped = targets.len() - kept.len();
-        self.cx.totals.discards.add(DiscardReason::SessionOffline, skipped as u64);
-        Some(kept)
+        let skips = access.is_mqtt_client() && !targets.iter().all(is_kept);
+        skips.then(|| targets.iter().copied().filter(is_kept).collect())
     }
 
     /// The claim of an MQTT connection to its client ID.

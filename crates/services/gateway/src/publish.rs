@@ -364,8 +364,9 @@ impl Gateway {
             let bytes = publish.message.encoded_len() * (targets.len() - 1);
             self.outbox.add_copies(self.phase.session()?, bytes)?;
         }
+        let online = if options.persistent { None } else { self.skip_offline_sessions(targets) };
         if let ConfirmMode::DryRun(found) = mode {
-            found.extend_from_slice(targets);
+            found.extend_from_slice(online.as_deref().unwrap_or(targets));
             return Ok(());
         }
         if let Some((_, others)) = self.shortage_refusal(&publish, targets) {
@@ -389,8 +390,9 @@ impl Gateway {
         self.meters.count_routed(&publish, targets);
         self.trace_publish(&publish, targets);
         // After the counting, because a message for offline sessions is not unroutable.
-        let kept = if options.persistent { None } else { self.skip_offline_sessions(targets) };
-        let targets = kept.as_deref().unwrap_or(targets);
+        let skipped = online.as_ref().map_or(0, |online| targets.len() - online.len());
+        self.cx.totals.discards.add(DiscardReason::SessionOffline, skipped as u64);
+        let targets = online.as_deref().unwrap_or(targets);
         if targets.is_empty() {
             if publish.mandatory {
                 self.return_unroutable(&publish);

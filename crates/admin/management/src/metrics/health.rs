@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::view::node::{ListenerCertificates, NodeStats};
-use model::holders::Report;
+use model::holders::{LargestHolder, Report};
 
 use super::family::{MetricFamilies, to_f64};
 
@@ -25,7 +25,21 @@ pub fn write(families: &mut MetricFamilies, node: &NodeStats, listeners: &[Liste
     );
     let help = "AMQP connections that the file descriptor limit allows";
     families.gauge("rabbitmq_process_max_tcp_sockets", help, node.amqp_socket_limit);
-    write_capacities(families, &node.capacities);
+
+    // Prometheus treats an empty label as absent.
+    let nobody = LargestHolder::default();
+    let capacities = node.capacities.iter().map(|Report { resource, usage, largest }| {
+        let holder = largest.as_ref().unwrap_or(&nobody);
+        let labels = vec![
+            ("resource", resource.as_str()),
+            ("holder", holder.name.as_str()),
+            ("connection_name", holder.connection_name.as_str()),
+            ("address", holder.address.as_str()),
+        ];
+        (labels, to_f64(usage.used) / to_f64(usage.capacity.max(1)))
+    });
+    let help = "Used part of a capacity that users share, and from 80% who holds the most";
+    families.gauges("leveret_capacity_used_ratio", help, capacities);
 
     // A protocol can have several listeners, but must have only one series.
     let mut expiries = BTreeMap::new();
@@ -46,30 +60,10 @@ pub fn write(families: &mut MetricFamilies, node: &NodeStats, listeners: &[Liste
     );
 }
 
-fn write_capacities(families: &mut MetricFamilies, reports: &[Report]) {
-    let used = reports.iter().map(|Report { resource, usage, .. }| {
-        (vec![("resource", resource.as_str())], to_f64(usage.used) / to_f64(usage.capacity.max(1)))
-    });
-    let help = "Used part of a capacity that users share, such as that for connections or queues";
-    families.gauges("leveret_capacity_used_ratio", help, used);
-    let holders = reports.iter().filter_map(|report| {
-        let holder = report.largest.as_ref()?;
-        let labels = vec![
-            ("resource", report.resource.as_str()),
-            ("holder", holder.name.as_str()),
-            ("connection_name", holder.connection_name.as_deref().unwrap_or_default()),
-            ("address", holder.address.as_deref().unwrap_or_default()),
-        ];
-        Some((labels, 1.0))
-    });
-    let help = "Who holds the most of a capacity of which at least 80% is used";
-    families.gauges("leveret_capacity_holder_info", help, holders);
-}
-
 #[cfg(test)]
 mod tests {
     use admin_api::view::node::{CertificateFile, Listener};
-    use model::holders::{LargestHolder, Usage};
+    use model::holders::Usage;
 
     use super::*;
 
@@ -112,10 +106,9 @@ mod tests {
         let capacities = vec![report("connections", 4), report("queues", 7)];
         let mut samples = samples(&NodeStats { capacities, ..NodeStats::default() }, &[]);
         samples.retain(|sample| sample.starts_with("leveret_capacity"));
-        let [connections, queues, holder] = &samples[..] else { panic!("{samples:?}") };
-        assert_eq!(connections, "leveret_capacity_used_ratio{resource=\"connections\"} 0.5");
-        assert_eq!(queues, "leveret_capacity_used_ratio{resource=\"queues\"} 0.875");
-        assert!(holder.contains("holder=\"user 'app'\"") && holder.contains("queues"), "{holder}");
+        let [connections, queues] = &samples[..] else { panic!("{samples:?}") };
+        assert!(connections.contains("holder=\"\"") && connections.ends_with(" 0.5"));
+        assert!(queues.contains("holder=\"user 'app'\"") && queues.ends_with(" 0.875"));
     }
 
     #[test]

@@ -19,7 +19,6 @@ pub(super) enum ProblemKind {
     DiskStalled,
     FileDescriptorsExhausted,
     FileDescriptorsLow,
-    CapacityExhausted,
     CapacityLow,
     NodeUnreachable,
     NodeUnresponsive,
@@ -88,9 +87,6 @@ const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or lim
     policy. For a stream, lower its retention. Otherwise give the node more disk space or memory.";
 const DESCRIPTORS_REMEDY: &str =
     "Close unused connections, or raise the hard limit on open files and restart the node.";
-const CAPACITY_REMEDY: &str = "If the holder has a leak, fix it. Release connections and their \
-    messages with `leveretctl close_all_user_connections`, or delete unused queues and bindings. \
-    Otherwise raise memory.limit, or the open file limit if descriptors are running out too.";
 const CERTIFICATE_REMEDY: &str =
     "Replace the file with a renewed certificate, and check that this problem disappears.";
 const STOP_MAJORITY_REMEDY: &str =
@@ -108,7 +104,7 @@ impl ProblemKind {
             Self::FileDescriptorsExhausted | Self::FileDescriptorsLow => {
                 "input-limits.html#sockets-and-file-descriptors"
             }
-            Self::CapacityExhausted | Self::CapacityLow => "problems.html#find-a-leak",
+            Self::CapacityLow => "problems.html#find-a-leak",
             Self::NodeUnreachable => "runbooks/replace-node.html",
             Self::NodeUnresponsive
             | Self::LinkBroken
@@ -211,12 +207,15 @@ impl ProblemKind {
                 DESCRIPTORS_REMEDY,
                 "list_connections node peer_host user",
             ),
-            Self::CapacityExhausted => {
-                (Critical, Node, "A capacity is exhausted on", CAPACITY_REMEDY, "")
-            }
-            Self::CapacityLow => {
-                (Warning, Node, "A capacity is running out on", CAPACITY_REMEDY, "")
-            }
+            Self::CapacityLow => (
+                Warning,
+                Node,
+                "A capacity is running out on",
+                "If the holder has a leak, fix it, and run `leveretctl close_all_user_connections` \
+                 or delete its unused queues and bindings. Otherwise raise memory.limit, or the \
+                 open file limit if descriptors are running out too.",
+                "",
+            ),
             Self::NodeUnreachable => (
                 Critical,
                 Node,

@@ -18,6 +18,7 @@ use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::flow::FlowReason;
+use model::holders::Report;
 use model::id::QueueId;
 
 use super::backlog::{self, Throughput};
@@ -293,15 +294,8 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
             format!("{name} has {used} {resource}, {share}% of what {limit} descriptors allow."),
         );
     }
-    for report in &stats.capacities {
-        let Some((holder, cause)) = report.largest.as_ref().zip(report.describe()) else {
-            continue;
-        };
-        let is_admitted = report.usage.admits(holder.held);
-        add(
-            if is_admitted { ProblemKind::CapacityLow } else { ProblemKind::CapacityExhausted },
-            cause,
-        );
+    for cause in stats.capacities.iter().filter_map(Report::describe) {
+        add(ProblemKind::CapacityLow, cause);
     }
     for ListenerCertificates { listener, chain, authorities } in &stats.certificates {
         // A chain needs all its certificates, whereas one valid authority may be enough.

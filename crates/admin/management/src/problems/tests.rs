@@ -127,16 +127,14 @@ fn stuck_delivery_names_the_consumer_that_holds_the_most() {
 }
 
 #[test]
-fn capacity_is_reported_before_its_largest_holder_is_refused() {
-    let check = |used, held| {
-        let holder = LargestHolder { held, ..LargestHolder::default() };
-        let report = Report::new("queues", Usage { used, capacity: 100 }, || Some(holder));
+fn capacity_is_reported_from_80_percent() {
+    let check = |used| {
+        let usage = Usage { used, capacity: 100 };
+        let report = Report::new("queues", usage, || Some(LargestHolder::default()));
         node_problems(&NodeStats { capacities: vec![report], ..NodeStats::default() })
     };
-    assert_eq!(check(79, 79), []);
-    assert_eq!(check(80, 80), [ProblemKind::CapacityLow]);
-    assert_eq!(check(90, 45), [ProblemKind::CapacityLow]);
-    assert_eq!(check(90, 90), [ProblemKind::CapacityExhausted]);
+    assert_eq!(check(79), []);
+    assert_eq!(check(80), [ProblemKind::CapacityLow]);
 }
 
 #[test]

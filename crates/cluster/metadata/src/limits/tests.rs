@@ -139,8 +139,7 @@ proptest! {
         for copy in [follower, dump::read(&snapshot).unwrap(), store::load(&kv).unwrap().unwrap().0] {
             prop_assert_eq!(&records(&copy), &expected);
             for (name, vhost) in &leader.vhosts {
-                prop_assert_eq!(&copy.vhosts[name].footprint, &vhost.footprint);
-                prop_assert_eq!(&copy.vhosts[name].queue_bytes, &vhost.queue_bytes);
+                prop_assert_eq!(&copy.vhosts[name].holdings, &vhost.holdings);
             }
         }
     }
@@ -247,7 +246,7 @@ fn bindings_count_against_the_user_of_their_queue() {
     }
     let (vhost, name) = ("/".into(), "leaky".into());
     state.apply(Command::DeleteQueue { vhost, name, id: None, term: None }).unwrap();
-    assert_eq!(state.held(Resource::Objects, &Holder::User("leaky".into())), 0);
+    assert_eq!(state.held(OBJECTS, "user 'leaky'"), 0);
 }
 
 #[test]

@@ -120,9 +120,8 @@ impl State {
             self.drop_queue(&queue, out);
         }
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
-        if let Some(old) = vhost.exchanges.remove(&exchange.name) {
-            vhost.release(&*old);
-        }
+        vhost.exchanges.remove(&exchange.name);
+        vhost.release(&**exchange);
         vhost.name_bytes -= exchange.name.len();
         vhost.exchange_policies.remove(&exchange.name);
         let destination = Destination::Exchange(Arc::clone(&exchange.name));

@@ -24,16 +24,14 @@ pub(crate) async fn run(node: Arc<Node>) {
     let mut low = BTreeSet::new();
     loop {
         for report in reports(&node) {
-            let Report { resource, usage, .. } = &report;
-            if let Some(cause) = report.describe() {
-                if low.insert(resource.clone()) {
-                    tracing::warn!(
-                        "a capacity is running out: {cause} Check for a leak, or raise the limit; \
-                         see `leveretctl doctor`"
-                    );
-                }
-            } else if usage.percent(usage.used) < RECOVERED_PERCENT && low.remove(resource) {
-                tracing::info!("the capacity for {resource} is no longer running out");
+            if report.usage.percent(report.usage.used) < RECOVERED_PERCENT {
+                low.remove(&report.resource);
+            } else if let Some(cause) = report.describe()
+                && low.insert(report.resource)
+            {
+                tracing::warn!(
+                    "a capacity is running out: {cause} Fix any leak, or raise memory.limit"
+                );
             }
         }
         tokio::time::sleep(INTERVAL).await;

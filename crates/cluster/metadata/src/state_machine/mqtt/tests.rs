@@ -161,7 +161,7 @@ fn the_expiry_of_a_queue_is_replaced_and_removed() {
         assert_eq!(outcome.queues_changed, [id]);
         let settings = state.effective_queue(state.queue("/", "q").unwrap());
         assert_eq!(settings.expires.map(|expires| expires.0), expires_ms);
-        assert_eq!(state.vhosts["/"].footprint, reloaded(&state).vhosts["/"].footprint);
+        assert_eq!(state.vhosts["/"].holdings, reloaded(&state).vhosts["/"].holdings);
     }
     assert_eq!(records(&state), before);
     let unknown = Command::SetQueueExpiry { queue: QueueId(id.0 + 1), expires_ms: Some(1) };
