@@ -292,6 +292,44 @@ tests:
               summary: "Node b uses at least 80% of its file descriptors or AMQP sockets"
               runbook: docs/monitoring.md#file-descriptors
 
+  - name: LeveretQueueFillingNode
+    interval: 1m
+    input_series:
+      - series: leveret_shortage_queue_bytes{job="leveret", instance="a", vhost="/", queue="q", reason="disk_shortage", state="blocked"}
+        values: 1000x3 stale
+      - series: leveret_shortage_queue_bytes{job="leveret", instance="a", vhost="/", queue="q", reason="disk_shortage", state="filling"}
+        values: _x4 1000x10
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: LeveretQueueFillingNode
+        exp_alerts: []
+      - eval_time: 4m
+        alertname: LeveretQueueFillingNode
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret, instance: a, vhost: /, queue: q, reason: disk_shortage, state: filling}
+            exp_annotations:
+              summary: "Queue q in vhost / is filling node a"
+              runbook: docs/monitoring.md#backlogs-that-fill-a-node
+
+  - name: LeveretQueueBlocked
+    interval: 1m
+    input_series:
+      - series: leveret_shortage_queue_bytes{job="leveret", instance="a", vhost="/", queue="q", reason="disk_shortage", state="filling"}
+        values: 1000x3 stale
+      - series: leveret_shortage_queue_bytes{job="leveret", instance="a", vhost="/", queue="q", reason="disk_shortage", state="blocked"}
+        values: _x4 1000x10
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: LeveretQueueBlocked
+        exp_alerts: []
+      - eval_time: 5m
+        alertname: LeveretQueueBlocked
+        exp_alerts:
+          - exp_labels: {severity: critical, job: leveret, instance: a, vhost: /, queue: q, reason: disk_shortage, state: blocked}
+            exp_annotations:
+              summary: "Publishers of queue q in vhost / are blocked because it is filling node a"
+              runbook: docs/monitoring.md#backlogs-that-fill-a-node
+
   - name: LeveretCapacityLow
     interval: 1m
     input_series:

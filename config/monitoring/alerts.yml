@@ -136,6 +136,23 @@ groups:
           summary: "Node {{ $labels.instance }} uses at least 98% of its file descriptors or AMQP sockets"
           runbook: docs/monitoring.md#file-descriptors
 
+      - alert: LeveretQueueFillingNode
+        expr: leveret_shortage_queue_bytes{state="filling"}
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queue {{ $labels.queue }} in vhost {{ $labels.vhost }} is filling node {{ $labels.instance }}"
+          runbook: docs/monitoring.md#backlogs-that-fill-a-node
+
+      - alert: LeveretQueueBlocked
+        expr: leveret_shortage_queue_bytes{state="blocked"}
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Publishers of queue {{ $labels.queue }} in vhost {{ $labels.vhost }} are blocked because it is filling node {{ $labels.instance }}"
+          runbook: docs/monitoring.md#backlogs-that-fill-a-node
+
       # Fires at once, because a leak can use up the rest within minutes.
       - alert: LeveretCapacityLow
         expr: leveret_capacity_used_ratio >= 0.8
