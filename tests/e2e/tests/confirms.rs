@@ -232,7 +232,12 @@ fn a_failed_commit_does_not_acknowledge() {
     client.publish_to_queue(1, "results", "result").unwrap();
     client.ack(1, job.tag, false).unwrap();
 
-    assert_channel_error(client.tx_commit(1), 406, "PRECONDITION_FAILED - partial tx completion");
+    let cause = "a queue is full (queue 'results')";
+    let text = format!("PRECONDITION_FAILED - partial tx completion: {cause}");
+    assert_channel_error(client.tx_commit(1), 406, &text);
+    until_equal("the connection shows the cause", &Some(cause.to_owned()), || {
+        broker.api.get_json("connections")[0]["last_nack_cause"].as_str().map(str::to_owned)
+    });
 
     assert_eq!(broker.channel().drain_queue(1, "jobs").unwrap().len(), 1);
 }

@@ -204,6 +204,7 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
     client.publish(1, "amq.direct", "key", &Properties::persistent(), b"m").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().nacked(), [1]);
     assert_eq!(discarded(&cluster, 2, "no_majority"), Some(1));
+    assert!(cluster.metric([2], "leveret_publishes_held_total").contains_key("no_majority"));
     assert_eq!(publish_over_http(&cluster), 503);
     let redeclared = client.declare_queue(1, "q", DURABLE, &quorum_arguments());
     assert!(redeclared.is_err(), "the majority may have deleted the queue");

@@ -220,7 +220,11 @@ impl ScriptedBroker<'_> {
             10..=13 if !self.confirms.is_empty() => {
                 let index = self.choices.below(self.confirms.len());
                 let (channel, number) = self.confirms.swap_remove(index);
-                Event::Confirmed { channel, number, accepted: !self.choices.one_in(5) }
+                if self.choices.one_in(5) {
+                    Event::Nacked { channel, number, cause: FlowReason::QueueFull.into() }
+                } else {
+                    Event::Confirmed { channel, number }
+                }
             }
             _ => Event::Deliver(self.delivery(channel, Some(consumer))),
         }

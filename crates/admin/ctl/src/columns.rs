@@ -61,7 +61,7 @@ pub(crate) const CONNECTIONS: Columns = Columns {
     others: "pid name node vhost host port protocol auth_mechanism ssl ssl_protocol ssl_cipher \
              peer_cert_subject peer_cert_issuer peer_cert_validity channels channel_max frame_max \
              timeout connected_at client_properties recv_oct recv_cnt send_oct send_cnt send_pend \
-             user peer_host peer_port state conn_name client_id",
+             user peer_host peer_port state conn_name client_id wait_cause last_nack_cause",
     aliases: &[
         ("pid", "name"),
         ("conn_name", "name"),

@@ -1,6 +1,7 @@
 //! Counters of discarded and dead-lettered messages, and of cancelled consumers.
 
 use crate::cancel::CancelReason;
+use crate::flow::FlowReason;
 
 /// Why the broker discarded a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +50,8 @@ pub enum DiscardReason {
     TemporaryQueueSkipped,
     /// Nacked, because the node was cut off from the majority for `quorum_queue.publish_timeout`.
     NoMajority,
+    /// Nacked for lack of memory or disk space, as the `shortage-action` of its queue demands.
+    Shortage,
 }
 
 impl DiscardReason {
@@ -75,6 +78,7 @@ impl DiscardReason {
         Self::SessionOffline,
         Self::TemporaryQueueSkipped,
         Self::NoMajority,
+        Self::Shortage,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -106,6 +110,7 @@ impl DiscardReason {
             Self::SessionOffline => "session_offline",
             Self::TemporaryQueueSkipped => "temporary_queue_skipped",
             Self::NoMajority => "no_majority",
+            Self::Shortage => "shortage",
         }
     }
 }
@@ -158,4 +163,6 @@ pub struct DiscardCounters {
     pub confirmed: u64,
     /// Consumers that the broker has cancelled, indexed by [`CancelReason`].
     pub cancelled_consumers: [u64; CancelReason::ALL.len()],
+    /// Waits and nacks, indexed by [`FlowAction`](crate::flow::FlowAction), then by [`FlowReason`].
+    pub held: [[u64; FlowReason::ALL.len()]; 2],
 }

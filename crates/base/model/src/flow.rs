@@ -21,29 +21,71 @@ pub enum FlowReason {
     StorageLimit,
     /// The node of the connection cannot confirm its metadata with a majority of the cluster.
     NoMajority,
+    /// The queue has no leader or does not respond.
+    QueueUnavailable,
+    /// The connection has too many publishes that are not stored yet.
+    PublishWindow,
+    /// The connection or its virtual host has used up its time for routing.
+    RoutingTime,
+    /// The pool for incoming messages is full, or that for the reply to a get.
+    MemoryPool,
+    /// The client does not read its replies, confirms and returns.
+    UnreadReplies,
+    /// The queue has reached its length limit, and does not drop older messages.
+    QueueFull,
+    /// The queue was deleted before it stored a message that must not be dropped.
+    QueueDeleted,
+}
+
+/// What happens to a publish for a [`FlowReason`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FlowAction {
+    Wait,
+    Nack,
 }
 
 impl FlowReason {
+    /// Each reason in the order of the enum, with the value of its `reason` label and its text for
+    /// clients. The texts of alarms are RabbitMQ's.
+    pub const ALL: [(Self, &str, &str); 13] = [
+        (Self::MemoryShortage, "memory_shortage", "a queue is filling the memory"),
+        (Self::DiskShortage, "disk_shortage", "a queue is filling the disk"),
+        (Self::MemoryAlarm, "memory_alarm", "low on memory"),
+        (Self::DiskAlarm, "disk_alarm", "low on disk"),
+        (Self::StorageLimit, "storage_limit", "vhost storage limit reached"),
+        (Self::NoMajority, "no_majority", "waiting for a majority of the cluster"),
+        (Self::QueueUnavailable, "queue_unavailable", "a queue is unavailable"),
+        (Self::PublishWindow, "publish_window", "earlier publishes are not stored yet"),
+        (Self::RoutingTime, "routing_time", "routing takes too much time"),
+        (Self::MemoryPool, "memory_pool", "the memory for data in transit is full"),
+        (Self::UnreadReplies, "unread_replies", "the client does not read its replies"),
+        (Self::QueueFull, "queue_full", "a queue is full"),
+        (Self::QueueDeleted, "queue_deleted", "a queue was deleted"),
+    ];
+
+    /// This reason, caused by `queue`.
+    pub fn of_queue(self, queue: &Arc<str>) -> FlowCause {
+        FlowCause { reason: self, node: None, queue: Some(Arc::clone(queue)) }
+    }
+
+    /// Whether a connection that waits for this reason is in the state `blocked` rather than `flow`.
+    pub fn blocks(self) -> bool {
+        self <= Self::NoMajority
+    }
+
+    /// Whether a limit on stored messages has been reached.
+    pub fn is_quota(self) -> bool {
+        self <= Self::StorageLimit || self == Self::QueueFull
+    }
+
     /// Whether a node has marked the queue as the cause of a shortage.
     pub fn is_shortage(self) -> bool {
         matches!(self, Self::MemoryShortage | Self::DiskShortage)
     }
 
-    /// The value of the `reason` label, and the text for clients. The texts of alarms are RabbitMQ's.
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::MemoryShortage => ("memory_shortage", "a queue is filling the memory"),
-            Self::DiskShortage => ("disk_shortage", "a queue is filling the disk"),
-            Self::MemoryAlarm => ("memory_alarm", "low on memory"),
-            Self::DiskAlarm => ("disk_alarm", "low on disk"),
-            Self::StorageLimit => ("storage_limit", "vhost storage limit reached"),
-            Self::NoMajority => ("no_majority", "waiting for a majority of the cluster"),
-        }
-    }
-
     /// The value of the `reason` label.
     pub fn label(self) -> &'static str {
-        self.names().0
+        Self::ALL[self as usize].1
     }
 }
 
@@ -66,12 +108,37 @@ impl From<FlowReason> for FlowCause {
 
 impl fmt::Display for FlowCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.reason.names().1)?;
+        f.write_str(FlowReason::ALL[self.reason as usize].2)?;
         match (&self.node, &self.queue) {
             (Some(node), Some(queue)) => write!(f, " (node '{node}', queue '{queue}')"),
             (Some(node), None) => write!(f, " (node '{node}')"),
             (None, Some(queue)) => write!(f, " (queue '{queue}')"),
             (None, None) => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+
+    #[test]
+    fn all_lists_every_reason_in_order() {
+        let variants = (0..u8::MAX).map_while(|index| codec::decode::<FlowReason>(&[index]).ok());
+        assert_eq!(variants.collect::<Vec<_>>(), FlowReason::ALL.map(|(reason, ..)| reason));
+    }
+
+    #[test]
+    fn the_manual_has_a_row_for_every_reason() {
+        let page = include_str!("../../../../docs/limits.md");
+        let section = page.lines().skip_while(|line| !line.ends_with("# Why a publish waits"));
+        let lines = section.skip(1).take_while(|line| !line.starts_with('#'));
+        let rows: Vec<&str> = lines.filter(|line| line.starts_with("| `")).collect();
+        assert_eq!(rows.len(), FlowReason::ALL.len());
+        for (_, label, text) in FlowReason::ALL {
+            let start = format!("| `{label}` | *{text}*");
+            assert!(rows.iter().any(|row| row.starts_with(&start)), "no row starts with {start}");
         }
     }
 }

@@ -123,11 +123,7 @@ fn bench_publishes(size: usize, confirms: bool) {
         if confirms {
             while confirmed < count {
                 confirmed += 1;
-                session.on_event(Event::Confirmed {
-                    channel: 1,
-                    number: confirmed,
-                    accepted: true,
-                });
+                session.on_event(Event::Confirmed { channel: 1, number: confirmed });
             }
             drain(&mut session);
         }

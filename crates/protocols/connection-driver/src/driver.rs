@@ -22,6 +22,7 @@ use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Publish, Reply, Request, WrittenDeliveries};
 use client_api::session::{ClientSession, Hold};
 use client_api::status::ConnectionStatus;
+use model::flow::{FlowCause, FlowReason};
 use model::time::Millis;
 use runtime::clock;
 use runtime::memory::MemoryBudget;
@@ -309,6 +310,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             self.was_open = true;
             self.memory.on_open(&self.session.core().vhost);
         }
+        self.report_wait();
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.
             drop(reply_tx.send(self.status()));
@@ -480,9 +482,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 return;
             }
-            Event::Confirmed { accepted: true, .. } | Event::ConfirmedUnrouted { .. } => {
+            Event::Confirmed { .. } | Event::ConfirmedUnrouted { .. } => {
                 self.broker.on_confirm_sent();
             }
+            Event::Nacked { cause, .. } => self.broker.on_nack(cause),
             Event::CreditRequest(request) => self.memory.on_credit_request(*request),
             _ => {}
         }
@@ -506,6 +509,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             bytes_pending: self.session.output().remaining() as u64,
             is_throttled: self.is_throttled(),
         }
+    }
+
+    /// Tells the broker why no further publishes are read, if so.
+    fn report_wait(&self) {
+        let reason = (self.is_waiting_for_memory().then_some(FlowReason::MemoryPool))
+            .or(self.session.has_response_backlog().then_some(FlowReason::PublishWindow))
+            .or(self.session.has_unread_replies().then_some(FlowReason::UnreadReplies));
+        let hold = self.session.core().blocked_by.clone();
+        self.broker.set_wait(hold.or(reason.map(FlowCause::from)));
     }
 
     fn is_throttled(&self) -> bool {
@@ -598,7 +610,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             holds_publish: self.held.is_some(),
         };
         woken |= self.memory.poll(cx, &mut *self.session, io_state);
-        if self.session.wants_read() && !self.backpressured && !self.is_waiting_for_memory() {
+        if self.is_waiting_for_memory() {
+            // This wait begins between batches.
+            self.report_wait();
+        } else if self.session.wants_read() && !self.backpressured {
             match self.poll_read(cx) {
                 Poll::Ready(Ok(0)) => return Poll::Ready(Ok(WakeReason::EndOfStream)),
                 Poll::Ready(Ok(_)) => woken = true,

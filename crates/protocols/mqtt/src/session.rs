@@ -411,8 +411,9 @@ impl Protocol for Session {
 
     fn handle_event(&mut self, event: Event) {
         match event {
-            Event::Confirmed { number, accepted, .. } => self.on_confirmed(number, accepted, true),
-            Event::ConfirmedUnrouted { number, .. } => self.on_confirmed(number, true, false),
+            Event::Confirmed { number, .. } => self.on_confirmed(number, true),
+            Event::ConfirmedUnrouted { number, .. } => self.on_confirmed(number, false),
+            Event::Nacked { number, cause, .. } => self.on_nacked(number, &cause),
             // MQTT cannot end a single subscription, and the client must learn that it has ended.
             Event::ConsumerRevoked { consumer, .. } if self.consumer(consumer).is_some() => {
                 self.fail(&Failure::new(

@@ -443,14 +443,10 @@ impl Protocol for Session {
         if self.phase == Phase::Closed {
             return;
         }
-        if let Some((number, accepted)) = event.confirm() {
-            self.counts.confirmed += u64::from(accepted);
-            let failure = (!accepted).then(|| {
-                Failure::new(
-                    "Message rejected",
-                    "A queue is full or unavailable, and has not stored the message.\n",
-                )
-            });
+        if let Some((number, nack)) = event.confirm() {
+            self.counts.confirmed += u64::from(nack.is_none());
+            let detail = nack.map(|cause| format!("The message was refused: {cause}.\n"));
+            let failure = detail.map(|detail| Failure::new("Message rejected", detail));
             return self.resolve(number, failure);
         }
         match event {

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Lsn;
+use model::flow::FlowReason;
 use model::id::{QueueId, Seq};
 use model::time::Timestamp;
 use queue_core::command::Command as CoreCommand;
@@ -311,13 +312,14 @@ impl QueueType for ClassicQueues {
         publisher: Publisher<'_>,
         enqueue: Enqueue,
     ) -> Enqueued {
-        let Published { accepted, needs_sync } = match self.mark_dirty(cx, enqueue.queue) {
+        let (refusal, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
             Some(queue) => {
-                let published = queue.publish(cx, &enqueue, enqueue.is_forwarded());
-                if !published.accepted && !enqueue.is_forwarded() {
+                let Published { accepted, needs_sync } =
+                    queue.publish(cx, &enqueue, enqueue.is_forwarded());
+                if !accepted && !enqueue.is_forwarded() {
                     cx.discard_refused(&queue.spec, 1);
                 }
-                published
+                ((!accepted).then(|| FlowReason::QueueFull.of_queue(&queue.spec.name)), needs_sync)
             }
             // Dropping the receipt makes the source queue route the message again.
             None if enqueue.is_forwarded() => return Enqueued::Deferred { bytes: 0 },
@@ -325,10 +327,10 @@ impl QueueType for ClassicQueues {
                 let connection = publisher.connection.map(Arc::as_ref);
                 let accepted = enqueue.confirm_target.accepts_deleted_queue(connection);
                 cx.discards.add(DiscardReason::QueueDeleted, u64::from(accepted));
-                Published { accepted, needs_sync: false }
+                ((!accepted).then(|| FlowReason::QueueDeleted.into()), false)
             }
         };
-        Enqueued::Decided { target: enqueue.confirm_target, accepted, needs_sync }
+        Enqueued::Decided { target: enqueue.confirm_target, refusal, needs_sync }
     }
 
     fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {

@@ -183,7 +183,7 @@ impl Fixture {
         let mut events = Vec::new();
         self.mailbox.take_events(&mut events);
         let confirmed = events.into_iter().filter_map(|event| match event {
-            Event::Confirmed { number, accepted: true, .. } => Some(number),
+            Event::Confirmed { number, .. } => Some(number),
             _ => None,
         });
         confirmed.collect()

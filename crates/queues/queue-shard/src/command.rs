@@ -5,7 +5,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use client_api::request::{ChannelId, Outcome};
+use client_api::request::{ChannelId, Event, Outcome};
+use model::flow::FlowCause;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
@@ -238,6 +239,18 @@ pub enum ConfirmTarget {
 }
 
 impl ConfirmTarget {
+    /// Reports that the queue has not stored the message.
+    pub(crate) fn refuse(self, connection: Option<&ConnectionHandle>, cause: FlowCause) {
+        match (self, connection) {
+            (Self::Confirm { channel, number, .. }, Some(connection)) => {
+                connection.sink.post_one(Event::Nacked { channel, number, cause });
+            }
+            (Self::Fanout(fanout), _) => fanout.complete_one(Some(cause)),
+            (Self::Forwarder(receipt), _) => receipt.complete(false),
+            (Self::None | Self::Confirm { .. }, _) => {}
+        }
+    }
+
     /// Whether a publish to a deleted queue is confirmed, like one that has no route. That would
     /// mislead the publisher of a mandatory message.
     pub fn accepts_deleted_queue(&self, connection: Option<&ConnectionHandle>) -> bool {

@@ -44,7 +44,7 @@ impl PendingConfirms {
     /// Reports success to all recipients and releases the in-flight bytes.
     pub fn send(self) {
         for fanout in &self.fanouts {
-            fanout.complete_one(true);
+            fanout.complete_one(None);
         }
         for receipt in self.receipts {
             receipt.complete(true);
@@ -58,7 +58,7 @@ impl PendingConfirms {
                 let mut events: Vec<Event> = self
                     .confirms
                     .into_iter()
-                    .map(|(channel, number)| Event::Confirmed { channel, number, accepted: true })
+                    .map(|(channel, number)| Event::Confirmed { channel, number })
                     .collect();
                 connection.sink.post(&mut events);
             }

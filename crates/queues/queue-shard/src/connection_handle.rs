@@ -1,10 +1,11 @@
 //! The handle through which shards confirm a connection's publishes and apply backpressure.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Event};
+use model::flow::FlowCause;
 use model::id::ConnectionId;
 use runtime::account::VhostAccount;
 use tokio::sync::{Notify, oneshot};
@@ -66,6 +67,8 @@ pub struct InFlightBytes {
     vhost: OnceLock<Arc<VhostAccount>>,
     waiting: AtomicBool,
     released: Notify,
+    /// Names the queue of the latest stalled publish, until that queue is available again.
+    outage: Mutex<Weak<FlowCause>>,
 }
 
 impl Drop for InFlightBytes {
@@ -95,7 +98,8 @@ impl InFlightBytes {
     }
 
     /// Records that the bytes that are now in flight wait for an unavailable queue.
-    pub(crate) fn mark_stalled(&self) {
+    pub(crate) fn mark_stalled(&self, outage: &Arc<FlowCause>) {
+        *self.outage.lock().expect("outage lock poisoned") = Arc::downgrade(outage);
         let Some(vhost) = self.vhost.get() else { return };
         let bytes = self.bytes();
         let before = self.stalled.fetch_max(bytes, Ordering::Relaxed);
@@ -129,6 +133,12 @@ impl InFlightBytes {
         self.bytes.load(Ordering::Acquire)
     }
 
+    /// The unavailable queue for which publishes wait, if there is one.
+    pub fn outage(&self) -> Option<FlowCause> {
+        let outage = self.outage.lock().expect("outage lock poisoned").upgrade();
+        outage.as_deref().filter(|_| self.stalled.load(Ordering::Relaxed) > 0).cloned()
+    }
+
     /// Waits until fewer than `limit` bytes are in flight. Cancel safe.
     pub async fn wait_below(&self, limit: usize) {
         while self.bytes() >= limit {
@@ -147,7 +157,8 @@ impl InFlightBytes {
 #[derive(Debug)]
 pub struct FanoutConfirm {
     remaining: AtomicU32,
-    refused: AtomicBool,
+    /// The first refusal.
+    refusal: OnceLock<FlowCause>,
     /// Whether a queue that has been deleted counts as a refusal.
     pub(crate) requires_queues: bool,
     on_complete: Mutex<Option<OnComplete>>,
@@ -158,8 +169,8 @@ pub struct FanoutConfirm {
 pub enum OnComplete {
     /// Sends an ack or nack to the publisher.
     Confirm { connection: Arc<ConnectionHandle>, channel: ChannelId, number: u64 },
-    /// Sends a waiting task `true` if every queue accepted the message.
-    Wake(oneshot::Sender<bool>),
+    /// Sends a waiting task the first refusal, or `None` if every queue accepted the message.
+    Wake(oneshot::Sender<Option<FlowCause>>),
 }
 
 impl FanoutConfirm {
@@ -167,7 +178,7 @@ impl FanoutConfirm {
     pub fn new(count: u32, requires_queues: bool, on_complete: OnComplete) -> Arc<Self> {
         let fanout = Arc::new(Self {
             remaining: AtomicU32::new(count),
-            refused: AtomicBool::new(false),
+            refusal: OnceLock::new(),
             requires_queues,
             on_complete: Mutex::new(Some(on_complete)),
         });
@@ -177,11 +188,11 @@ impl FanoutConfirm {
         fanout
     }
 
-    /// Records one queue's result. `accepted` means that the message is stored with the requested
+    /// Records one queue's result. `None` means that the message is stored with the requested
     /// durability.
-    pub fn complete_one(&self, accepted: bool) {
-        if !accepted {
-            self.refused.store(true, Ordering::Release);
+    pub fn complete_one(&self, refusal: Option<FlowCause>) {
+        if let Some(cause) = refusal {
+            self.refusal.get_or_init(|| cause);
         }
         if self.remaining.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.finish();
@@ -189,14 +200,15 @@ impl FanoutConfirm {
     }
 
     fn finish(&self) {
-        let accepted = !self.refused.load(Ordering::Acquire);
+        let refusal = self.refusal.get().cloned();
         let on_complete = self.on_complete.lock().expect("fan-out confirm lock poisoned").take();
         match on_complete {
             Some(OnComplete::Confirm { connection, channel, number }) => {
-                connection.sink.post_one(Event::Confirmed { channel, number, accepted });
+                let nack = refusal.map(|cause| Event::Nacked { channel, number, cause });
+                connection.sink.post_one(nack.unwrap_or(Event::Confirmed { channel, number }));
             }
             // The send fails only if the connection has closed.
-            Some(OnComplete::Wake(sender)) => drop(sender.send(accepted)),
+            Some(OnComplete::Wake(sender)) => drop(sender.send(refusal)),
             None => {}
         }
     }
@@ -236,7 +248,11 @@ mod tests {
         });
         let windows = || [stalled.window(window), healthy.window(window)];
         stalled.add(WINDOWS_PER_VHOST * window);
-        stalled.mark_stalled();
+        let outage = Arc::new(model::flow::FlowReason::QueueUnavailable.of_queue(&"q".into()));
+        stalled.mark_stalled(&outage);
+        assert_eq!([stalled.outage(), healthy.outage()], [Some((*outage).clone()), None]);
+        drop(outage);
+        assert_eq!(stalled.outage(), None);
         assert_eq!(windows(), [REDUCED_WINDOW, window]);
         stalled.release(WINDOWS_PER_VHOST * window);
         assert_eq!(windows(), [window; 2]);

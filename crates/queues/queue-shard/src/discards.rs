@@ -1,4 +1,4 @@
-//! Counters and logs of discarded and dead-lettered messages, and of cancelled consumers.
+//! Counters and logs of discarded and dead-lettered messages, cancelled consumers and held publishes.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use model::cancel::CancelReason;
 pub use model::discards::DiscardReason;
 use model::discards::{DeadLetterSource, DiscardCounters};
+use model::flow::{FlowAction, FlowReason};
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::{DeadLetterReason, Removals};
@@ -27,6 +28,7 @@ pub struct Discards {
     dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
     cancelled_consumers: [AtomicU64; CancelReason::ALL.len()],
+    held: [[AtomicU64; FlowReason::ALL.len()]; 2],
     unreadable_added: Notify,
 }
 
@@ -59,6 +61,11 @@ impl Discards {
         add(&self.cancelled_consumers[reason as usize], 1);
     }
 
+    /// Counts the beginning of a wait, or a nack.
+    pub fn add_held(&self, action: FlowAction, reason: FlowReason) {
+        add(&self.held[action as usize][reason as usize], 1);
+    }
+
     pub fn get(&self) -> DiscardCounters {
         let load = |counter: &AtomicU64| counter.load(Relaxed);
         DiscardCounters {
@@ -66,6 +73,7 @@ impl Discards {
             dead_lettered: self.dead_lettered.each_ref().map(|row| row.each_ref().map(load)),
             confirmed: load(&self.confirmed),
             cancelled_consumers: self.cancelled_consumers.each_ref().map(load),
+            held: self.held.each_ref().map(|row| row.each_ref().map(load)),
         }
     }
 }

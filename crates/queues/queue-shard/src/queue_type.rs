@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use journal::op::Lsn;
+use model::flow::FlowCause;
 use model::id::{QueueId, Seq};
 
 use crate::command::{ConfirmTarget, Enqueue, QueueOp, ShardEvent};
@@ -83,7 +84,7 @@ pub struct Publisher<'a> {
 pub enum Enqueued {
     /// The shard reports the result to `target`. With `needs_sync`, the message is in the batch's
     /// journal write and is not confirmed until that write is durable.
-    Decided { target: ConfirmTarget, accepted: bool, needs_sync: bool },
+    Decided { target: ConfirmTarget, refusal: Option<FlowCause>, needs_sync: bool },
     /// The queue type reports the result and releases `bytes` in-flight bytes.
     Deferred { bytes: usize },
 }

@@ -5,7 +5,6 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
 use model::time::Millis;
@@ -198,7 +197,6 @@ impl Shard {
         let Batch { connection, bytes, commands } = batch;
         let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
         let mut needs_sync = false;
-        let mut nacks = Vec::new();
         for command in commands {
             match command {
                 Command::Publish(mut enqueue) => {
@@ -208,26 +206,16 @@ impl Shard {
                     let connection = pending.connection.as_ref();
                     let publisher = Publisher { connection, is_charged: bytes > 0 };
                     let index = self.type_index(enqueue.queue);
-                    let enqueued = self.types[index].publish(&mut self.cx, publisher, enqueue);
-                    let (target, accepted, durable) = match enqueued {
-                        Enqueued::Decided { target, accepted, needs_sync } => {
-                            (target, accepted, needs_sync)
+                    match self.types[index].publish(&mut self.cx, publisher, enqueue) {
+                        Enqueued::Decided { target, refusal, needs_sync: durable } => {
+                            needs_sync |= durable;
+                            match refusal {
+                                None => pending.add(target),
+                                Some(cause) => target.refuse(pending.connection.as_deref(), cause),
+                            }
                         }
-                        Enqueued::Deferred { bytes } => {
-                            pending.bytes -= bytes;
-                            continue;
-                        }
-                    };
-                    match target {
-                        target if accepted => pending.add(target),
-                        ConfirmTarget::None => {}
-                        ConfirmTarget::Confirm { channel, number, .. } => {
-                            nacks.push(Event::Confirmed { channel, number, accepted: false });
-                        }
-                        ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),
-                        ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
+                        Enqueued::Deferred { bytes } => pending.bytes -= bytes,
                     }
-                    needs_sync |= durable;
                 }
                 Command::Queue(id, op) => self.handle(id, op),
                 Command::Open(spec) => self.open(*spec),
@@ -239,11 +227,6 @@ impl Shard {
                 }
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
-        }
-        if let Some(connection) = &pending.connection
-            && !nacks.is_empty()
-        {
-            connection.sink.post(&mut nacks);
         }
         if pending.bytes > 0
             || !pending.confirms.is_empty()

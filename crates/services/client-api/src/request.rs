@@ -415,15 +415,15 @@ pub enum Event {
         reply_text: &'static str,
         message: Message,
     },
-    /// The broker has accepted or refused a publish. Confirms may arrive in any order; the session
+    /// The broker has accepted a publish. Confirms and nacks may arrive in any order; the session
     /// coalesces them.
     Confirmed {
         channel: ChannelId,
         /// The confirm number.
         number: u64,
-        /// `true` for `basic.ack`, `false` for `basic.nack`.
-        accepted: bool,
     },
+    /// The broker has refused a publish, or does not know whether it was stored.
+    Nacked { channel: ChannelId, number: u64, cause: FlowCause },
     /// Confirms a publish that reached no queue. As in RabbitMQ, it gets a `basic.ack` of its own,
     /// in order with any `basic.return`.
     ConfirmedUnrouted {
@@ -462,11 +462,13 @@ pub enum Event {
 }
 
 impl Event {
-    /// The number of the publish that the event confirms, if any, and whether it was accepted.
-    pub fn confirm(&self) -> Option<(u64, bool)> {
+    /// The number of the publish that the event answers, if any, and the cause of a nack.
+    pub fn confirm(&self) -> Option<(u64, Option<&FlowCause>)> {
         match *self {
-            Self::Confirmed { number, accepted, .. } => Some((number, accepted)),
-            Self::ConfirmedUnrouted { number, .. } => Some((number, true)),
+            Self::Confirmed { number, .. } | Self::ConfirmedUnrouted { number, .. } => {
+                Some((number, None))
+            }
+            Self::Nacked { number, ref cause, .. } => Some((number, Some(cause))),
             _ => None,
         }
     }
@@ -543,7 +545,7 @@ pub enum PublishOutcome {
     /// The message was not routed to any queue.
     Unroutable,
     /// A full queue with `reject-publish` refused the message (`basic.nack`).
-    Rejected,
+    Rejected(FlowCause),
     /// The confirm did not arrive in time.
     TimedOut,
     /// The message was not published, because it would have to wait for memory or disk space.

@@ -93,6 +93,13 @@ pub trait ClientSession: Send {
     /// Records a publisher confirm in the statistics.
     fn on_confirm_sent(&mut self) {}
 
+    /// Records a nack in the statistics and in the state of the connection.
+    fn on_nack(&self, _: &FlowCause) {}
+
+    /// Records why the front end does not take further publishes, or that it does. Call after each
+    /// batch. The broker adds the reasons for which it lacks [capacity](ClientSession::has_capacity).
+    fn set_wait(&self, _: Option<FlowCause>) {}
+
     /// Records the bytes received and sent since the connection was accepted in the statistics.
     fn on_transferred(&mut self, _received: u64, _sent: u64) {}
 

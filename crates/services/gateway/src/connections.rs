@@ -13,7 +13,7 @@ use cluster::holds::Holds;
 use metadata::access::Access;
 use metadata::objects::Name;
 use metadata::state::State;
-use model::flow::FlowReason;
+use model::flow::{FlowCause, FlowReason};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::refusal::code;
 use parking_lot::Mutex;
@@ -51,6 +51,9 @@ pub struct ConnectionRecord {
     pub(crate) shards: OnceLock<Arc<Shards>>,
     /// The bytes and frames in the last status, so that these counters never decrease.
     counters: Mutex<[u64; 4]>,
+    /// Why the connection takes no further publishes.
+    pub wait: Mutex<Option<FlowCause>>,
+    pub last_nack: Mutex<Option<FlowCause>>,
 }
 
 /// Identifies the channel and queue of a consumer, so that another task can cancel it.
@@ -86,6 +89,8 @@ impl ConnectionRecord {
             consumers: Mutex::default(),
             shards: OnceLock::new(),
             counters: Mutex::default(),
+            wait: Mutex::default(),
+            last_nack: Mutex::default(),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use client_api::request::{Error, Publish};
-use client_api::session::Hold;
+use client_api::session::{ClientSession as _, Hold};
 use metadata::routes::targets::Target;
 use model::flow::FlowCause;
 
@@ -95,12 +95,14 @@ impl Gateway {
                 if mailbox.is_client_gone() {
                     return Err(Error::unavailable(format!("the commit was blocked: {cause}")));
                 }
+                self.set_wait(Some(cause.clone()));
                 mailbox.set_request_hold(Some(cause));
                 release.await;
                 mailbox.set_request_hold(None);
             }
             self.routing.wait_for_capacity().await;
         }
+        self.set_wait(None);
         Ok(())
     }
 

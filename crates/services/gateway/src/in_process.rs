@@ -163,6 +163,9 @@ impl LocalConnection {
                 tokio::task::yield_now().await;
             }
         }
+        for cause in events.iter().filter_map(|event| event.confirm()?.1) {
+            self.gateway.on_nack(cause);
+        }
         for (_, id, reason) in events.iter().filter_map(Event::cancellation) {
             for consumer in self.channel.consumers.extract_if(.., |consumer| consumer.id == id) {
                 self.gateway.on_consumer_cancelled(id, &consumer.queue_name, &consumer.tag, reason);

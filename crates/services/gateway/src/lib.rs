@@ -83,7 +83,7 @@ use futures_util::FutureExt as _;
 use journal::op::Lsn;
 use model::cancel::CancelReason;
 use model::counters::{ByteCounters, MessageCounters};
-use model::flow::FlowReason;
+use model::flow::{FlowAction, FlowCause, FlowReason};
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::rpc::command::{QueueCommand, to_ranges};
@@ -326,8 +326,11 @@ impl Gateway {
     async fn wait_for_lease(&mut self) -> bool {
         if !self.check_lease() {
             self.flush();
-            let valid = self.cx.metadata_store.read_lease.wait_valid().map(Ok);
+            let lease = &self.cx.metadata_store.read_lease;
+            self.set_wait(lease.time_left().map(|_| FlowReason::NoMajority.into()));
+            let valid = lease.wait_valid().map(Ok);
             self.batch_has_lease = self.record.until_closed(valid).await == Ok(true);
+            self.set_wait(None);
         }
         self.batch_has_lease
     }
@@ -503,6 +506,28 @@ impl ClientSession for Gateway {
 
     fn on_confirm_sent(&mut self) {
         self.meters.traffic.publishes().confirm += 1;
+    }
+
+    fn on_nack(&self, cause: &FlowCause) {
+        self.cx.totals.discards.add_held(FlowAction::Nack, cause.reason);
+        *self.record.last_nack.lock() = Some(cause.clone());
+    }
+
+    /// A wait is counted once, and lasts until its reason changes.
+    fn set_wait(&self, cause: Option<FlowCause>) {
+        let in_flight = &self.record.handle.in_flight;
+        let is_paused = self.routing.is_paused() || self.vhost_pause().is_some();
+        let is_full = !self.outbox.has_room(in_flight.bytes());
+        let cause = cause
+            .or_else(|| is_paused.then(|| FlowReason::RoutingTime.into()))
+            .or_else(|| is_full.then(|| FlowReason::PublishWindow.into()));
+        let for_window = cause.as_ref().filter(|it| it.reason == FlowReason::PublishWindow);
+        let cause = for_window.and_then(|_| in_flight.outage()).or(cause);
+        let reason = cause.as_ref().map(|cause| cause.reason);
+        let before = std::mem::replace(&mut *self.record.wait.lock(), cause).map(|it| it.reason);
+        if let Some(reason) = reason.filter(|_| reason != before) {
+            self.cx.totals.discards.add_held(FlowAction::Wait, reason);
+        }
     }
 
     fn on_transferred(&mut self, received: u64, sent: u64) {

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use amqp_codec::mqtt::TOPIC_HEADER;
 use amqp_codec::properties::{MessageHeaders as _, Properties};
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, PublishOutcome, Unsettled};
+use client_api::session::ClientSession as _;
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
 use metadata::refusal::Refusal;
 use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
+use model::flow::{FlowCause, FlowReason};
 use model::message::Message;
 use model::mqtt;
 use model::refusal::code;
@@ -26,16 +28,14 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::{Gateway, Kind, VhostSession, reply_to};
 
-const PARTIAL_COMMIT: &str = "partial tx completion";
-
 /// How the outcome of a publish is reported.
 pub(crate) enum ConfirmMode {
     /// The channel is not in confirm mode.
     Disabled,
     /// By a publisher confirm.
     Confirm { channel: ChannelId, number: u64 },
-    /// Through one receiver per routed message, which yields whether all target queues accepted it.
-    Transaction(Vec<oneshot::Receiver<bool>>),
+    /// Through one receiver per routed message, which yields the refusal of a target queue, if any.
+    Transaction(Vec<oneshot::Receiver<Option<FlowCause>>>),
     /// The message is only validated and routed, which has no effect. Receives its targets.
     DryRun(Vec<Target>),
 }
@@ -48,16 +48,19 @@ impl ConfirmMode {
         }
     }
 
-    /// Removes the outcomes that a transaction has so far, and returns whether any is a refusal.
-    fn take_refusal(&mut self) -> bool {
-        let Self::Transaction(receivers) = self else { return false };
-        let mut is_refused = false;
+    /// Removes the outcomes that a transaction has so far, and returns the first refusal among them.
+    fn take_refusal(&mut self) -> Option<FlowCause> {
+        let Self::Transaction(receivers) = self else { return None };
+        let mut refusal = None;
         receivers.retain_mut(|receiver| {
             let outcome = receiver.try_recv();
-            is_refused |= matches!(outcome, Ok(false) | Err(TryRecvError::Closed));
-            outcome == Err(TryRecvError::Empty)
+            let is_pending = outcome == Err(TryRecvError::Empty);
+            if !is_pending && refusal.is_none() {
+                refusal = refusal_of(outcome);
+            }
+            is_pending
         });
-        is_refused
+        refusal
     }
 }
 
@@ -369,9 +372,9 @@ impl Gateway {
             found.extend_from_slice(online.as_deref().unwrap_or(targets));
             return Ok(());
         }
-        if let Some((_, others)) = self.shortage_refusal(&publish, targets) {
+        if let Some((cause, others)) = self.shortage_refusal(&publish, targets) {
             // As with a full queue, the other targets still get the message.
-            self.nack(&publish, DiscardReason::PublishRefused);
+            self.nack(&publish, cause, DiscardReason::Shortage);
             let publish = Publish { confirm: None, mandatory: false, ..publish };
             if others.is_empty() {
                 return Ok(());
@@ -419,14 +422,14 @@ impl Gateway {
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
         publish.confirm.ok_or_else(|| self.outdated_error())?;
-        self.nack(publish, DiscardReason::NoMajority);
+        self.nack(publish, FlowReason::NoMajority.into(), DiscardReason::NoMajority);
         Ok(())
     }
 
-    fn nack(&mut self, publish: &Publish, reason: DiscardReason) {
+    fn nack(&mut self, publish: &Publish, cause: FlowCause, reason: DiscardReason) {
         let (channel, Some(number)) = (publish.channel, publish.confirm) else { return };
         self.cx.totals.discards.add(reason, 1);
-        self.outbox.stage_event(Event::Confirmed { channel, number, accepted: false });
+        self.outbox.stage_event(Event::Nacked { channel, number, cause });
     }
 
     pub(super) fn outdated_error(&self) -> Error {
@@ -500,10 +503,10 @@ impl Gateway {
         self.prepare_and_publish(publish, &mut mode).await?;
         let is_returned = self.outbox.has_returns();
         self.flush_all().await;
-        Ok(match wait_all_accepted(mode).await {
-            true if is_returned => PublishOutcome::Unroutable,
-            true => PublishOutcome::Routed,
-            false => PublishOutcome::Rejected,
+        Ok(match wait_for_refusal(mode).await.inspect(|cause| self.on_nack(cause)) {
+            None if is_returned => PublishOutcome::Unroutable,
+            None => PublishOutcome::Routed,
+            Some(cause) => PublishOutcome::Rejected(cause),
         })
     }
 
@@ -548,17 +551,22 @@ impl Gateway {
                     }
                 }
                 self.flush_all().await;
+                self.set_wait(None);
                 self.outbox.wait_for_window().await;
                 // The limit is for the whole transaction, also if bindings are added meanwhile.
                 self.outbox.copied_bytes = copied_bytes;
-                if mode.take_refusal() {
-                    return Err(Error::precondition(PARTIAL_COMMIT));
-                }
+                self.check_committed(mode.take_refusal())?;
             }
         }
         self.flush_all().await;
-        let is_accepted = wait_all_accepted(mode).await;
-        if is_accepted { Ok(()) } else { Err(Error::precondition(PARTIAL_COMMIT)) }
+        let refusal = wait_for_refusal(mode).await;
+        self.check_committed(refusal)
+    }
+
+    fn check_committed(&self, refusal: Option<FlowCause>) -> Result<(), Error> {
+        let Some(cause) = refusal else { return Ok(()) };
+        self.on_nack(&cause);
+        Err(Error::precondition(format!("partial tx completion: {cause}")))
     }
 
     async fn publish_in_transaction(
@@ -608,13 +616,19 @@ fn check_topic_permissions(
     Ok(())
 }
 
-async fn wait_all_accepted(mode: ConfirmMode) -> bool {
-    let ConfirmMode::Transaction(receivers) = mode else { return true };
-    let mut accepted = true;
+/// Waits for all outcomes of a transaction, and returns the first refusal.
+async fn wait_for_refusal(mode: ConfirmMode) -> Option<FlowCause> {
+    let ConfirmMode::Transaction(receivers) = mode else { return None };
+    let mut refusal = None;
     for receiver in receivers {
-        accepted &= receiver.await.unwrap_or(false);
+        refusal = refusal.or(refusal_of(receiver.await));
     }
-    accepted
+    refusal
+}
+
+/// A shard that has stopped drops its confirms.
+fn refusal_of<E>(outcome: Result<Option<FlowCause>, E>) -> Option<FlowCause> {
+    outcome.unwrap_or_else(|_| Some(FlowReason::QueueUnavailable.into()))
 }
 
 fn parse_properties(message: &Message) -> Result<Properties<'_>, Error> {

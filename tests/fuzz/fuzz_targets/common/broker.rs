@@ -184,7 +184,8 @@ impl<'a> Broker<'a> {
                 let number = self.confirms.remove(self.choices.below(self.confirms.len()));
                 return Some(match kind {
                     16 => Event::ConfirmedUnrouted { channel, number },
-                    _ => Event::Confirmed { channel, number, accepted: kind != 17 },
+                    17 => Event::Nacked { channel, number, cause: FlowReason::QueueFull.into() },
+                    _ => Event::Confirmed { channel, number },
                 });
             }
             24 => return Some(Event::Blocked(FlowReason::MemoryAlarm)),

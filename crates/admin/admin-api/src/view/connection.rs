@@ -32,6 +32,10 @@ pub struct ConnectionInfo {
     /// SASL mechanism, such as `PLAIN`.
     pub auth_mechanism: String,
     pub state: ConnectionState,
+    /// The text of the [`FlowCause`](model::flow::FlowCause) for which publishes wait.
+    pub wait_cause: Option<String>,
+    /// The same for the latest nack.
+    pub last_nack_cause: Option<String>,
     /// Open channels.
     pub channels: u32,
     /// The consumers of all channels.
@@ -66,7 +70,7 @@ impl ConnectionInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConnectionState {
     Running,
-    /// Reading is paused because the client published during a resource alarm.
+    /// Reading is paused because a publish waits for memory, disk space or a majority.
     Blocked,
     /// A resource alarm is in effect, but the client has not published since it began.
     Blocking,

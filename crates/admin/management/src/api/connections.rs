@@ -96,6 +96,10 @@ response! {
         user_provided_name: Value = ["connection_name", "client_id"].into_iter()
             .find_map(|key| info.client_properties.inner().get(key))
             .map(table::value_to_json),
+        /// Why publishes wait, such as `low on disk (node 'a', queue 'orders')`.
+        wait_cause: &'a str = info.wait_cause.as_deref(),
+        /// The cause of the latest nack or failed commit, such as `a queue is full (queue 'orders')`.
+        last_nack_cause: &'a str = info.last_nack_cause.as_deref(),
     }
 }
 

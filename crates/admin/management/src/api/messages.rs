@@ -113,9 +113,9 @@ async fn publish(cx: RequestContext) -> ApiResult {
     match cx.node.publish(request).await.map_err(publish_error)? {
         PublishOutcome::Routed => Ok(ApiResponse::json(&PublishResult { routed: true })),
         PublishOutcome::Unroutable => Ok(ApiResponse::json(&PublishResult { routed: false })),
-        PublishOutcome::Rejected => {
-            Err(ApiError::bad_request("rejected: Unable to publish message. Check queue limits."))
-        }
+        PublishOutcome::Rejected(cause) => Err(ApiError::bad_request(format!(
+            "rejected: Unable to publish message. Check queue limits. Cause: {cause}"
+        ))),
         PublishOutcome::TimedOut => Err(ApiError::bad_request(
             "confirm_timeout: Timed out waiting for the confirmation of the message.",
         )),

@@ -9,6 +9,7 @@ use metadata::state::State;
 use model::cancel::CancelReason;
 use model::counters::{GlobalCounters, MessageCounters};
 use model::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
+use model::flow::FlowReason;
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};
@@ -326,6 +327,12 @@ fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
         DiscardReason::ALL
             .map(|reason| (vec![("reason", reason.label())], counters.discarded[reason as usize])),
     );
+    let held = ["wait", "nack"].into_iter().zip(counters.held).flat_map(|(action, counts)| {
+        let labels = |(_, reason, _)| vec![("reason", reason), ("action", action)];
+        FlowReason::ALL.map(labels).into_iter().zip(counts)
+    });
+    let help = "Total number of times that a publisher began to wait or got a nack";
+    families.counters("leveret_publishes_held_total", help, held);
     let cancelled = |reason: CancelReason| counters.cancelled_consumers[reason as usize];
     families.counters(
         "leveret_consumers_cancelled_total",

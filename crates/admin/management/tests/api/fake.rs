@@ -551,7 +551,7 @@ impl AdminApi for FakeNode {
                 return Ok(PublishOutcome::Blocked(FlowReason::MemoryAlarm.into()));
             }
             if inner.reject {
-                return Ok(PublishOutcome::Rejected);
+                return Ok(PublishOutcome::Rejected(FlowReason::QueueFull.into()));
             }
             inner.counters.clients.publishes.publish += 1;
             for id in &targets {

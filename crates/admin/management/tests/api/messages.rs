@@ -106,7 +106,7 @@ async fn publish_to_full_queue_returns_400() {
     let response = api.post("exchanges/%2F/amq.default/publish", publish_body("x")).await;
     assert_eq!(
         response.refusal(),
-        (400, "rejected: Unable to publish message. Check queue limits.")
+        (400, "rejected: Unable to publish message. Check queue limits. Cause: a queue is full")
     );
 }
 

@@ -287,7 +287,7 @@ pub(super) async fn restore(
     let commands = messages.into_iter().map(to_command).collect();
     node.shards.post(queue, Batch { connection: None, bytes: 0, commands });
     match confirm_rx.await {
-        Ok(true) => Ok(()),
+        Ok(None) => Ok(()),
         _ => Err(Refusal::precondition("the queue did not confirm all messages")),
     }
 }

@@ -176,10 +176,13 @@ fn connection_info(
     status: ConnectionStatus,
 ) -> ConnectionInfo {
     let session = status.session;
+    let wait = record.wait.lock().clone().or_else(|| record.handle.in_flight.outage());
     let state = match session.state {
         "blocked" => ConnectionState::Blocked,
         "blocking" => ConnectionState::Blocking,
         "closing" | "closed" => ConnectionState::Closing,
+        // A shovel, or a connection whose request waits.
+        _ if wait.as_ref().is_some_and(|cause| cause.reason.blocks()) => ConnectionState::Blocked,
         _ if status.is_throttled => ConnectionState::Flow,
         _ => ConnectionState::Running,
     };
@@ -205,6 +208,8 @@ fn connection_info(
         protocol: session.protocol,
         auth_mechanism: session.mechanism.to_owned(),
         state,
+        wait_cause: wait.as_ref().map(ToString::to_string),
+        last_nack_cause: record.last_nack.lock().as_ref().map(ToString::to_string),
         channels: u32::try_from(session.channels.len()).unwrap_or(u32::MAX),
         consumers: session.channels.iter().map(|channel| channel.consumers.len() as u64).sum(),
         channel_max: session.channel_max,

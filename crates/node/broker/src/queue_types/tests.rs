@@ -382,7 +382,7 @@ async fn publishes_time_out_without_majority_unless_they_wait_for_space() {
     }
     full.report_full_journal(full.nodes()[0].local.node);
     let events = clients[1].events(1).await;
-    assert!(matches!(events[..], [Event::Confirmed { number: 5, accepted: false, .. }]));
+    assert!(matches!(events[..], [Event::Nacked { number: 5, .. }]));
     assert!(clients[0].drain_events().await.is_empty());
 }
 
@@ -465,7 +465,7 @@ async fn classic_queue_is_unavailable_without_home_node() {
     assert!(matches!(b.events(1).await[..], [Event::ConsumerCancelled { .. }]));
     assert_eq!(b.consume(QUEUE, ConsumerId(4), Flow::Prefetch(5)).await, ConsumeResult::NoQueue);
     b.publish(QUEUE, 1, b"1");
-    assert!(matches!(b.events(1).await[..], [Event::Confirmed { number: 1, accepted: false, .. }]));
+    assert!(matches!(b.events(1).await[..], [Event::Nacked { number: 1, .. }]));
 }
 
 /// Builds started members from `(node, keyspace)` pairs.

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use admin_api::AdminApi;
 use admin_api::browse::{BrowsedMessage, MessageState};
+use amq_protocol_types::AMQPValue;
 use amqp_codec::properties::Properties;
 use auth::Principal;
 use client_api::request::{Event, Publish, QueueDeclare};
 use client_api::session::ClientSession;
 use gateway::in_process::{LocalConnection, LocalLogin};
+use model::flow::FlowReason;
 use model::id::Seq;
 use model::message::Message;
 
@@ -47,10 +49,7 @@ async fn publish_to_queue_stores_the_message_durably_and_unchanged_or_returns_it
     connection.gateway.publish_to_queue("q", transient_from_alice(3)).await.unwrap();
     connection.gateway.end_of_batch();
     let events = connection.wait(false).await;
-    assert!(
-        matches!(events[..], [Event::Confirmed { number: 3, accepted: true, .. }]),
-        "{events:?}"
-    );
+    assert!(matches!(events[..], [Event::Confirmed { number: 3, .. }]), "{events:?}");
 
     drop(connection);
     let fixture = fixture.restart().await;
@@ -93,4 +92,31 @@ async fn restore_is_refused_during_an_alarm() {
         let result = backend.restore_messages(id, vec![message.clone()]).await;
         assert_eq!((result.is_err(), fixture.view("q").await.ready), (has_alarm, ready));
     }
+}
+
+#[tokio::test]
+async fn each_wait_is_counted_once_and_each_nack_with_its_queue() {
+    let fixture = Fixture::start().await;
+    let mut full = queue("q");
+    full.arguments.insert("x-max-length".into(), AMQPValue::LongInt(0));
+    full.arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+    fixture.client().await.declare(full).await;
+    let mut connection = connect_as_guest(&fixture).await;
+    connection.trust_user_id();
+    connection.gateway.publish_to_queue("q", transient_from_alice(1)).await.unwrap();
+    connection.gateway.end_of_batch();
+    let events = connection.wait(false).await;
+    let cause = FlowReason::QueueFull.of_queue(&"q".into());
+    assert_eq!(events[0].confirm(), Some((1, Some(&cause))));
+
+    let alarm = Some(FlowReason::DiskAlarm);
+    for reason in [alarm, alarm, None, alarm] {
+        connection.gateway.set_wait(reason.map(Into::into));
+    }
+    let node = &fixture.running.node;
+    let [waits, nacks] = node.totals.discards.get().held;
+    assert_eq!([waits[FlowReason::DiskAlarm as usize], nacks[cause.reason as usize]], [2, 1]);
+    let record = node.gateway.connections.all().pop().unwrap();
+    assert_eq!(*record.wait.lock(), alarm.map(Into::into));
+    assert_eq!(*record.last_nack.lock(), Some(cause));
 }

@@ -14,9 +14,8 @@ use crate::frames::Frames as _;
 impl Session {
     pub(super) fn apply_event(&mut self, event: Event) {
         match event {
-            Event::Confirmed { channel, number, accepted } => {
-                self.on_confirmed(channel, number, accepted);
-            }
+            Event::Confirmed { channel, number } => self.on_confirmed(channel, number, true),
+            Event::Nacked { channel, number, .. } => self.on_confirmed(channel, number, false),
             Event::ConfirmedUnrouted { channel, number } => {
                 self.flush_confirms();
                 self.on_confirmed(channel, number, true);

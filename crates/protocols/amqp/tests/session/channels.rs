@@ -179,7 +179,7 @@ fn confirms_are_written_before_close_ok() {
     harness.send_method(1, crate::harness::confirm_select());
     harness.publish(1, "", "q", b"x");
     harness.take_frames();
-    harness.session.on_event(Event::Confirmed { channel: 1, number: 1, accepted: true });
+    harness.session.on_event(Event::Confirmed { channel: 1, number: 1 });
     harness.send_method(1, close());
     assert_eq!(
         harness.take_frames(),
@@ -197,7 +197,7 @@ fn events_for_unknown_channels_and_consumers_are_ignored() {
     harness.take_frames();
     harness.deliver(1, consumer, 1);
     harness.event(Event::ConsumerCancelled { channel: 1, consumer, reason: QueueDeleted });
-    harness.event(Event::Confirmed { channel: 1, number: 1, accepted: true });
+    harness.event(Event::Confirmed { channel: 1, number: 1 });
     assert_eq!(harness.take_frames(), []);
 }
 

@@ -67,8 +67,8 @@ fn open_publish_consume_ack_and_close() {
         published,
         [(Some(1), "q".to_owned(), b"one".to_vec()), (Some(2), "q".to_owned(), b"two".to_vec())]
     );
-    harness.session.on_event(Event::Confirmed { channel: 1, number: 1, accepted: true });
-    harness.event(Event::Confirmed { channel: 1, number: 2, accepted: true });
+    harness.session.on_event(Event::Confirmed { channel: 1, number: 1 });
+    harness.event(Event::Confirmed { channel: 1, number: 2 });
     assert_eq!(harness.take_frames(), [ReceivedFrame::Method(1, ack(2, true))]);
     let consumer = harness.consume("c", false);
     harness.deliver(1, consumer, 1);

@@ -50,7 +50,12 @@ fn multiple_ack_never_covers_refused_publish() {
     let mut harness = with_unconfirmed(6);
     for (number, accepted) in [(2, true), (1, false), (4, true), (3, false), (6, true), (5, false)]
     {
-        harness.session.on_event(Event::Confirmed { channel: 1, number, accepted });
+        let (channel, cause) = (1, FlowReason::QueueFull.into());
+        harness.session.on_event(if accepted {
+            Event::Confirmed { channel, number }
+        } else {
+            Event::Nacked { channel, number, cause }
+        });
     }
     harness.feed(b"");
     let expected = [
@@ -68,10 +73,10 @@ fn multiple_ack_never_covers_refused_publish() {
 #[test]
 fn unroutable_messages_are_confirmed_one_by_one() {
     let mut harness = with_unconfirmed(4);
-    harness.session.on_event(Event::Confirmed { channel: 1, number: 1, accepted: true });
+    harness.session.on_event(Event::Confirmed { channel: 1, number: 1 });
     harness.session.on_event(Event::ConfirmedUnrouted { channel: 1, number: 2 });
     harness.session.on_event(Event::ConfirmedUnrouted { channel: 1, number: 3 });
-    harness.event(Event::Confirmed { channel: 1, number: 4, accepted: true });
+    harness.event(Event::Confirmed { channel: 1, number: 4 });
     assert_eq!(
         harness.take_frames(),
         [1, 2, 3, 4].map(|number| ReceivedFrame::Method(1, ack(number, false)))
@@ -82,7 +87,7 @@ fn unroutable_messages_are_confirmed_one_by_one() {
 fn a_batch_of_confirms_is_one_frame() {
     let mut harness = with_unconfirmed(1000);
     for number in 1..=1000 {
-        harness.session.on_event(Event::Confirmed { channel: 1, number, accepted: true });
+        harness.session.on_event(Event::Confirmed { channel: 1, number });
     }
     harness.feed(b"");
     assert_eq!(harness.take_frames(), [ReceivedFrame::Method(1, ack(1000, true))]);
@@ -103,10 +108,10 @@ fn late_confirm_is_ignored_after_channel_reopens() {
     };
     harness.take_frames();
     for number in [1, 2] {
-        harness.event(Event::Confirmed { channel: 1, number, accepted: true });
+        harness.event(Event::Confirmed { channel: 1, number });
     }
     assert_eq!(harness.take_frames(), []);
-    harness.event(Event::Confirmed { channel: 1, number: new_number, accepted: true });
+    harness.event(Event::Confirmed { channel: 1, number: new_number });
     assert_eq!(harness.take_frames(), [ReceivedFrame::Method(1, ack(1, false))]);
 }
 
@@ -119,7 +124,7 @@ fn a_return_comes_before_its_confirm() {
         reply_text: "NO_ROUTE",
         message: Message::from_parts("x", "k", &[0, 0], b"body"),
     });
-    harness.event(Event::Confirmed { channel: 1, number: 1, accepted: true });
+    harness.event(Event::Confirmed { channel: 1, number: 1 });
     let frames = harness.take_frames();
     assert!(matches!(
         &frames[0],

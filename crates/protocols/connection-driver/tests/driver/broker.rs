@@ -11,7 +11,7 @@ use client_api::request::{
 };
 use client_api::session::{BoxFuture, ClientSession, Hold};
 use model::cancel::CancelReason;
-use model::flow::FlowReason;
+use model::flow::{FlowCause, FlowReason};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
@@ -37,6 +37,8 @@ pub(crate) struct BrokerState {
     pub(crate) outage_ends_at: Mutex<Option<Instant>>,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
+    /// The reason that the driver has reported last.
+    pub(crate) wait: Mutex<Option<FlowReason>>,
 }
 
 impl BrokerState {
@@ -131,7 +133,7 @@ impl ClientSession for EchoBroker {
         if let Some(number) = confirm
             && !self.shared.withholds_confirms.load(Ordering::SeqCst)
         {
-            self.events.push(Event::Confirmed { channel, number, accepted: true });
+            self.events.push(Event::Confirmed { channel, number });
         }
         Ok(())
     }
@@ -238,6 +240,10 @@ impl ClientSession for EchoBroker {
             redelivered: false,
             message,
         }));
+    }
+
+    fn set_wait(&self, cause: Option<FlowCause>) {
+        *self.shared.wait.lock().unwrap() = cause.map(|cause| cause.reason);
     }
 
     fn has_capacity(&self) -> bool {

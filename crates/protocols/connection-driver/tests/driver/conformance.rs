@@ -292,6 +292,7 @@ async fn the_disconnect_of_a_blocked_publisher_is_detected() {
         peer.publish(1, 1).await;
         peer.expect_silence().await;
         assert_eq!(server.status().await.session.state, "blocked");
+        assert_eq!(*server.shared.wait.lock().unwrap(), Some(FlowReason::MemoryAlarm));
         drop(peer);
         // Sooner than the first regular heartbeat.
         server.closed_within(2).await;
@@ -322,7 +323,7 @@ async fn acknowledgements_wait_for_their_confirms_and_keep_their_order() {
         let (mut peer, server) = variant.connect().await;
         server.shared.withholds_confirms.store(true, Ordering::SeqCst);
         let confirm = |number| {
-            server.mailbox.post_one(Event::Confirmed { channel: 1, number, accepted: true });
+            server.mailbox.post_one(Event::Confirmed { channel: 1, number });
         };
         for number in 1..=3 {
             peer.publish(number, 1).await;

@@ -142,6 +142,7 @@ async fn unread_replies_are_bounded() {
     client.stream.write_all(&bytes).await.unwrap();
     // Poll until the driver pauses reading.
     while !server.mailbox.request_status().await.unwrap().is_throttled {}
+    assert_eq!(*server.shared.wait.lock().unwrap(), Some(model::flow::FlowReason::UnreadReplies));
     let get_count =
         || server.shared.log.lock().unwrap().iter().filter(|line| *line == "get").count();
     let capacity = 4 * 1024 * 1024;

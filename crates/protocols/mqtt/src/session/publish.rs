@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use client_api::request::Error;
 use connection_driver::protocol::{Phase, Step};
 use connection_driver::responses::OrderedResponses;
+use model::flow::FlowCause;
 use model::refusal::code;
 use rmqtt_codec::types;
 use rmqtt_codec::v5::{DisconnectReasonCode as Reason, Packet, PublishAckReason, QoS};
@@ -47,6 +48,8 @@ pub(super) struct Publishes {
     acknowledgements: OrderedResponses<Acknowledgement>,
     /// The confirm number of the latest publish.
     last_confirm: Option<u64>,
+    /// The cause of the latest nack, for the log.
+    last_nack: String,
     received: BTreeMap<NonZeroU16, Received>,
     aliases: BTreeMap<NonZeroU16, String>,
 }
@@ -167,15 +170,19 @@ impl Session {
         self.write_acknowledgements();
     }
 
-    pub(super) fn on_confirmed(&mut self, number: u64, accepted: bool, is_routed: bool) {
-        self.counts.confirmed += u64::from(accepted);
+    pub(super) fn on_confirmed(&mut self, number: u64, is_routed: bool) {
+        use PublishAckReason::{NoMatchingSubscribers, Success};
+        self.counts.confirmed += 1;
+        self.acknowledge(number, if is_routed { Success } else { NoMatchingSubscribers });
+    }
+
+    pub(super) fn on_nacked(&mut self, number: u64, cause: &FlowCause) {
+        use PublishAckReason::{ImplementationSpecificError, QuotaExceeded};
+        self.publishes.last_nack = cause.to_string();
+        let is_quota = cause.reason.is_quota();
         self.acknowledge(
             number,
-            match (accepted, is_routed) {
-                (true, true) => PublishAckReason::Success,
-                (true, false) => PublishAckReason::NoMatchingSubscribers,
-                (false, _) => PublishAckReason::QuotaExceeded,
-            },
+            if is_quota { QuotaExceeded } else { ImplementationSpecificError },
         );
     }
 
@@ -212,10 +219,8 @@ impl Session {
         {
             if is_refusal(reason) && self.version != Version::V5 {
                 // MQTT 3 cannot refuse a publish. The client sends it again after it has reconnected.
-                return self.fail(&Failure::new(
-                    Reason::QuotaExceeded,
-                    "a queue is full or unavailable, and has refused a message",
-                ));
+                let text = format!("a message was refused: {}", self.publishes.last_nack);
+                return self.fail(&Failure::new(Reason::UnspecifiedError, text));
             }
             self.write(match kind {
                 AckKind::Ack => Packet::PublishAck(packet::ack(id, reason)),

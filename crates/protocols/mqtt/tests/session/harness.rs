@@ -6,6 +6,7 @@ use bytes::{Buf, BytesMut};
 use client_api::mqtt::{StoredSession, StoredSubscription, Will};
 use client_api::request::{Binding, Delivery, Error, Event, Publish, Reply, Request, Unsettled};
 use connection_driver::session::Session;
+use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use model::mqtt::{TopicCursor, matches, session_queues};
@@ -179,7 +180,14 @@ impl Harness {
     }
 
     pub(crate) fn confirm(&mut self, number: u64, accepted: bool) -> &mut Self {
-        self.post(Event::Confirmed { channel: 1, number, accepted })
+        if !accepted {
+            return self.nack(number, FlowReason::QueueFull);
+        }
+        self.post(Event::Confirmed { channel: 1, number })
+    }
+
+    pub(crate) fn nack(&mut self, number: u64, reason: FlowReason) -> &mut Self {
+        self.post(Event::Nacked { channel: 1, number, cause: reason.into() })
     }
 
     pub(crate) fn deliver(&mut self, consumer: u64, seq: u64, message: &Message) -> &mut Self {

@@ -126,6 +126,20 @@ fn topic_aliases_are_resolved_and_properties_are_checked() {
 }
 
 #[test]
+fn only_a_limit_is_reported_as_quota_exceeded() {
+    use model::flow::FlowReason;
+    for (reason, expected) in [
+        (FlowReason::QueueFull, "PUBACK #1 0x97"),
+        (FlowReason::DiskShortage, "PUBACK #1 0x97"),
+        (FlowReason::QueueUnavailable, "PUBACK #1 0x83"),
+        (FlowReason::NoMajority, "PUBACK #1 0x83"),
+    ] {
+        let mut harness = Harness::connect(5, &[]);
+        assert_eq!(harness.publish(2, 1, "a", &[], "").nack(1, reason).responses(), expected);
+    }
+}
+
+#[test]
 fn mqtt_3_closes_the_connection_where_mqtt_5_refuses_a_publish() {
     for (level, expected) in
         [(4, "PUBACK #1; closed"), (5, "PUBACK #1 0x10; PUBREC #2 0x97; PUBACK #3")]

@@ -2,12 +2,18 @@
 
 use amqp_codec::properties::Properties;
 use client_api::request::Event;
+use model::flow::FlowReason;
 use model::message::Message;
 
 use crate::harness::Harness;
 
 fn confirmed(number: u64, accepted: bool) -> Event {
-    Event::Confirmed { channel: 1, number, accepted }
+    let (channel, cause) = (1, FlowReason::QueueFull.into());
+    if accepted {
+        Event::Confirmed { channel, number }
+    } else {
+        Event::Nacked { channel, number, cause }
+    }
 }
 
 #[test]

@@ -44,6 +44,7 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use model::cancel::CancelReason;
+use model::flow::FlowReason::{QueueDeleted, QueueFull, QueueUnavailable};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
@@ -57,7 +58,6 @@ use crate::discards::DiscardReason;
 use crate::outboxes::Outboxes;
 use crate::rpc::client::failover::Failover;
 use crate::rpc::client::retry::{LostReply, retry_policy};
-use crate::rpc::client::waiter::nack_refused;
 pub use crate::rpc::client::waiter::{PendingPublish, Waiter};
 use crate::rpc::client::window::SendWindow;
 use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
@@ -145,6 +145,7 @@ struct AttachState {
 #[derive(Debug)]
 pub struct QueueClient {
     queue: QueueId,
+    name: Arc<str>,
     local_boot: NodeBoot,
     leader: KnownLeader,
     failover: Failover,
@@ -180,6 +181,7 @@ impl QueueClient {
     pub(super) fn new(spec: &QueueSpec, local_boot: NodeBoot, failover: Failover) -> Self {
         Self {
             queue: spec.id,
+            name: Arc::clone(&spec.name),
             local_boot,
             leader: KnownLeader::None,
             failover,
@@ -584,7 +586,8 @@ impl QueueClient {
                     confirms.bytes += bytes;
                     if refused.contains(&number) {
                         self.refused += u64::from(confirms.connection.is_some());
-                        nack_refused(confirms.connection.as_deref(), confirm);
+                        confirm
+                            .refuse(confirms.connection.as_deref(), QueueFull.of_queue(&self.name));
                         continue;
                     }
                     match confirm {
@@ -797,7 +800,9 @@ impl QueueClient {
     fn fail(&mut self, outboxes: &mut Outboxes, command: QueueCommand, waiter: Waiter) {
         match waiter {
             Waiter::None => {}
-            Waiter::Publisher(publish) => publish.fail(self.is_temporary),
+            Waiter::Publisher(publish) => {
+                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name))
+            }
             Waiter::Reply(reply_to) => {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
             }
@@ -814,7 +819,7 @@ impl QueueClient {
                 break;
             }
             if let (_, Waiter::Publisher(publish)) = pending.withdraw() {
-                publish.fail(self.is_temporary);
+                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
                 refused += 1;
             }
         }
@@ -935,6 +940,9 @@ impl QueueClient {
                     if publish.confirm.accepts_deleted_queue(publish.connection.as_deref()) =>
                 {
                     publish.confirm_dropped(DiscardReason::QueueDeleted);
+                }
+                Waiter::Publisher(publish) => {
+                    publish.fail(self.is_temporary, QueueDeleted.of_queue(&self.name))
                 }
                 waiter => self.fail(outboxes, pending.command, waiter),
             }

@@ -1,5 +1,8 @@
 //! Passes the commands of local connections to a queue's leader.
 
+use std::sync::Arc;
+
+use model::flow::{FlowCause, FlowReason};
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::MAX_CUT_OFF_TIME;
@@ -53,8 +56,9 @@ pub struct QueueProxy {
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
-    /// Whether the queue was available at the end of the last batch.
-    pub(super) was_available: bool,
+    /// Present if the queue was unavailable at the end of the last batch. Its publishers hold weak
+    /// references.
+    pub(super) outage: Option<Arc<FlowCause>>,
     cut_off_since: Option<Timestamp>,
     watched_until: Timestamp,
     next_discard_at: Timestamp,
@@ -73,7 +77,7 @@ impl QueueProxy {
             used_at: now,
             dirty: false,
             deadline: None,
-            was_available: true,
+            outage: None,
             cut_off_since: None,
             watched_until: now,
             next_discard_at: now,
@@ -90,9 +94,12 @@ impl QueueProxy {
     /// Keeps the publishes that wait for an unavailable queue from reducing the windows of other
     /// connections. Call at the end of each batch.
     pub(super) fn check_available(&mut self, now: Timestamp) {
-        let is_available = self.client.is_available(now);
-        if std::mem::replace(&mut self.was_available, is_available) && !is_available {
-            self.client.publishers().for_each(|connection| connection.in_flight.mark_stalled());
+        if self.client.is_available(now) {
+            self.outage = None;
+        } else if self.outage.is_none() {
+            let outage = Arc::new(FlowReason::QueueUnavailable.of_queue(&self.spec.name));
+            self.client.publishers().for_each(|it| it.in_flight.mark_stalled(&outage));
+            self.outage = Some(outage);
         }
     }
 

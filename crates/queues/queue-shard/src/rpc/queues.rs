@@ -109,8 +109,8 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             proxy.client.prompt_election(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        if let Some(connection) = publisher.connection.filter(|_| !proxy.was_available) {
-            connection.in_flight.mark_stalled();
+        if let (Some(connection), Some(outage)) = (publisher.connection, &proxy.outage) {
+            connection.in_flight.mark_stalled(outage);
         }
         let is_forwarded = enqueue.is_forwarded();
         let is_moved =

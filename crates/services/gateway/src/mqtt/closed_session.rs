@@ -112,7 +112,7 @@ impl ClosedSession {
                 gateway.complete_publish(restart_expiry(publish)).await
             };
             match result.await {
-                Ok(PublishOutcome::Rejected) => report_lost_will(&claim, "a queue has refused it"),
+                Ok(PublishOutcome::Rejected(cause)) => report_lost_will(&claim, &cause.to_string()),
                 Ok(_) => {}
                 Err(error) => report_lost_will(&claim, &error.text),
             }

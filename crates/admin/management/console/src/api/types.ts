@@ -202,6 +202,7 @@ export interface Connection {
   connected_at: number;
   frame_max: number;
   host: string;
+  last_nack_cause?: string;
   name: string;
   node: string;
   peer_cert_issuer?: string | null;
@@ -230,6 +231,7 @@ export interface Connection {
   user_provided_name?: unknown;
   user_who_performed_action: string;
   vhost: string;
+  wait_cause?: string;
 }
 
 export interface ConnectionReference {

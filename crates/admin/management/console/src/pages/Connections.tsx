@@ -44,7 +44,20 @@ export function Connections() {
           vhostColumn,
           { title: "User", sort: "user", cell: (row) => <UserLink name={row.user} /> },
           { title: "Protocol", sort: "protocol", cell: (row) => row.protocol },
-          { title: "State", sort: "state", cell: (row) => <State of={row.state} /> },
+          {
+            title: "State",
+            sort: "state",
+            cell: (row) => (
+              <>
+                <State of={row.state} />
+                {row.wait_cause && (
+                  <small>
+                    <Name of={row.wait_cause} />
+                  </small>
+                )}
+              </>
+            ),
+          },
           { title: "Node", sort: "node", cell: (row) => <NodeLink name={row.node} /> },
           numeric("Channels", (row) => count(row.channels), "channels"),
           numeric(
@@ -104,6 +117,10 @@ export function ConnectionPage({ name }: { name: string }) {
                   Node: <NodeLink name={connection.node} />,
                   Protocol: connection.protocol,
                   Connected: dateTime(connection.connected_at),
+                  "Publishes wait": !!connection.wait_cause && <Name of={connection.wait_cause} />,
+                  "Last nack": !!connection.last_nack_cause && (
+                    <Name of={connection.last_nack_cause} />
+                  ),
                   Authentication: connection.auth_mechanism,
                   TLS: connection.ssl ? (connection.ssl_protocol ?? "On") : "Off",
                   "Client certificate": connection.ssl && (

@@ -78,12 +78,19 @@ export const BINDING_ARGUMENTS: Suggestion[] = [
 ];
 
 const TARGET_SIZE: Suggestion = ["target-group-size", "number", "Members of a quorum queue"];
+const SHORTAGE_ACTION: Suggestion = [
+  "shortage-action",
+  "string",
+  "What a publish does without memory or disk space",
+  ["wait", "reject-publish"],
+];
 
 export const POLICY_KEYS = [
   ...QUEUE_SETTINGS,
   ...QUORUM_SETTINGS,
   TARGET_SIZE,
   MAX_AGE,
+  SHORTAGE_ACTION,
   ...DEDUPLICATION,
   JOURNAL,
   ALTERNATE_EXCHANGE,
@@ -93,6 +100,7 @@ export const OPERATOR_POLICY_KEYS = [
     ([key, type]) => type === "number" && key !== "consumer-timeout",
   ),
   MAX_AGE,
+  SHORTAGE_ACTION,
 ];
 
 export const DELAY_HEADERS: Suggestion[] = [

@@ -71,6 +71,8 @@ pub(crate) fn connection(node: &str, port: u16) -> ConnectionInfo {
         protocol: "AMQP 0-9-1".into(),
         auth_mechanism: "PLAIN".into(),
         state: ConnectionState::Running,
+        wait_cause: None,
+        last_nack_cause: None,
         channels: 1,
         consumers: 1,
         channel_max: 2047,

@@ -871,7 +871,7 @@ impl TestClient {
         let events = self.events(count).await;
         let mut numbers = BTreeSet::new();
         for event in events {
-            let Event::Confirmed { number, accepted: true, .. } = event else {
+            let Event::Confirmed { number, .. } = event else {
                 panic!("{event:?} instead of a confirm");
             };
             assert!(numbers.insert(number), "{number} is confirmed twice");

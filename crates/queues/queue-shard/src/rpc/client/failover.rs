@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::mem::discriminant;
 
 use model::cancel::CancelReason;
+use model::flow::FlowReason::QueueUnavailable;
 use model::time::{Millis, Timestamp};
 
 use super::retry::retry_policy;
@@ -155,7 +156,9 @@ impl QueueClient {
             }
             match pending.withdraw() {
                 (_, Waiter::None) => {}
-                (_, Waiter::Publisher(publish)) => publish.fail(self.is_temporary),
+                (_, Waiter::Publisher(publish)) => {
+                    publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name))
+                }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }
         }

@@ -171,10 +171,8 @@ impl Fixture {
     async fn confirmed(&mut self) -> Vec<(u64, bool)> {
         self.mailbox.post_one(Event::Unblocked);
         let events = self.mailbox.recv().await;
-        let confirm = |event: &Event| match event {
-            Event::Confirmed { number, accepted, .. } => Some((*number, *accepted)),
-            _ => None,
-        };
+        let confirm =
+            |event: &Event| event.confirm().map(|(number, nack)| (number, nack.is_none()));
         events.iter().filter_map(confirm).collect()
     }
 
@@ -561,6 +559,24 @@ fn publish_timeout_does_not_expire_requests() {
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
     assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
+}
+
+#[tokio::test]
+async fn a_nack_names_its_reason_and_its_queue() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    fixture.publish(2);
+    assert!(fixture.client.next_batch().is_some());
+    // Command 1 is `Hello`.
+    fixture.receive(response(2, vec![QueueEvent::Refused { number: 2 }]));
+    assert_eq!(fixture.client.expire_publishes(NOW + Millis(1)), 1);
+    fixture.publish(MANDATORY);
+    let Fixture { client, mut outboxes, mailbox, .. } = fixture;
+    client.close(&mut outboxes);
+    let events = mailbox.recv().await;
+    let causes: Vec<_> = events.iter().filter_map(|event| event.confirm()?.1.cloned()).collect();
+    let reasons = [QueueFull, QueueUnavailable, QueueDeleted];
+    assert_eq!(causes, reasons.map(|reason| reason.of_queue(&"q".into())));
 }
 
 /// Every publish is answered once, whether it was enqueued, refused, in flight or unsent. Requests

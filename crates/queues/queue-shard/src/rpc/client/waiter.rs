@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use client_api::request::Event;
+use model::flow::FlowCause;
 
 use crate::command::ConfirmTarget;
 use crate::confirms::PendingConfirms;
@@ -34,14 +34,14 @@ impl PendingPublish {
         matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
     }
 
-    /// Nacks the publish because its queue is unavailable, or skips the queue if it `is_temporary`.
-    pub(super) fn fail(self, is_temporary: bool) {
+    /// Nacks the publish because its queue is unavailable or deleted, or skips the queue if it `is_temporary`.
+    pub(super) fn fail(self, is_temporary: bool, cause: FlowCause) {
         if is_temporary && self.confirm.may_skip_queue(self.connection.as_deref()) {
             return self.confirm_dropped(DiscardReason::TemporaryQueueSkipped);
         }
         // Dropping the receipt makes the forwarder retry.
         if !matches!(self.confirm, ConfirmTarget::Forwarder(_)) {
-            nack_refused(self.connection.as_deref(), self.confirm);
+            self.confirm.refuse(self.connection.as_deref(), cause);
         }
         if let Some(connection) = self.connection {
             connection.totals.discards.add(DiscardReason::QueueUnavailable, 1);
@@ -61,19 +61,5 @@ impl PendingPublish {
             confirms.add(confirm);
         }
         confirms.send();
-    }
-}
-
-/// Nacks a publish that the queue has refused.
-pub(super) fn nack_refused(connection: Option<&ConnectionHandle>, confirm: ConfirmTarget) {
-    match confirm {
-        ConfirmTarget::None => {}
-        ConfirmTarget::Confirm { channel, number, .. } => {
-            if let Some(connection) = connection {
-                connection.sink.post_one(Event::Confirmed { channel, number, accepted: false });
-            }
-        }
-        ConfirmTarget::Fanout(group) => group.complete_one(false),
-        ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
     }
 }

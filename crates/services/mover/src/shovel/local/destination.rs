@@ -62,6 +62,7 @@ pub(in crate::shovel) async fn run_destination(
         }
         connection.channel.unconfirmed = confirms.count as u64;
         connection.gateway.end_of_batch();
+        connection.gateway.set_wait(blocked_by.clone());
         // Returns are posted at once, so the wait below may not yield.
         if bytes > 0 {
             tokio::task::yield_now().await;
@@ -186,9 +187,8 @@ impl PendingConfirms {
                 let is_returned = std::mem::take(&mut self.is_returned);
                 (number, if is_returned { Err(PublishRefusal::Unroutable) } else { Ok(()) })
             }
-            Event::Confirmed { number, accepted, .. } => {
-                (number, if accepted { Ok(()) } else { Err(PublishRefusal::Nacked) })
-            }
+            Event::Confirmed { number, .. } => (number, Ok(())),
+            Event::Nacked { number, .. } => (number, Err(PublishRefusal::Nacked)),
             _ => return None,
         };
         self.count = self.count.saturating_sub(1);
@@ -198,6 +198,8 @@ impl PendingConfirms {
 
 #[cfg(test)]
 mod tests {
+    use model::flow::FlowReason;
+
     use super::*;
 
     #[test]
@@ -205,10 +207,10 @@ mod tests {
         let (channel, message) = (CHANNEL, Message::from_parts("", "q", &[0, 0], b""));
         let events = [
             Event::Returned { channel, reply_code: 312, reply_text: "NO_ROUTE", message },
-            Event::Confirmed { channel, number: 1, accepted: true },
+            Event::Confirmed { channel, number: 1 },
             Event::ConfirmedUnrouted { channel, number: 3 },
             Event::ConfirmedUnrouted { channel, number: 4 },
-            Event::Confirmed { channel, number: 2, accepted: false },
+            Event::Nacked { channel, number: 2, cause: FlowReason::QueueFull.into() },
         ];
         let mut confirms = PendingConfirms { count: 4, is_returned: false };
         let results: Vec<_> = events.iter().filter_map(|event| confirms.on_event(event)).collect();
