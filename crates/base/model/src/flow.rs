@@ -73,6 +73,12 @@ impl FlowReason {
         self <= Self::NoMajority
     }
 
+    /// Whether `action` can have this reason.
+    pub fn can_cause(self, action: FlowAction) -> bool {
+        let is_both = self <= Self::QueueUnavailable && self != Self::StorageLimit;
+        is_both || (action == FlowAction::Nack) == (self >= Self::QueueFull)
+    }
+
     /// Whether a limit on stored messages has been reached.
     pub fn is_quota(self) -> bool {
         self <= Self::StorageLimit || self == Self::QueueFull
@@ -136,9 +142,12 @@ mod tests {
         let lines = section.skip(1).take_while(|line| !line.starts_with('#'));
         let rows: Vec<&str> = lines.filter(|line| line.starts_with("| `")).collect();
         assert_eq!(rows.len(), FlowReason::ALL.len());
-        for (_, label, text) in FlowReason::ALL {
+        for (reason, label, text) in FlowReason::ALL {
             let start = format!("| `{label}` | *{text}*");
-            assert!(rows.iter().any(|row| row.starts_with(&start)), "no row starts with {start}");
+            let row = rows.iter().find(|row| row.starts_with(&start)).expect(label);
+            let effect = row.split('|').nth(4).unwrap().to_lowercase();
+            assert_eq!(!effect.starts_with(" nacked"), reason.can_cause(FlowAction::Wait), "{row}");
+            assert_eq!(effect.contains("nacked"), reason.can_cause(FlowAction::Nack), "{row}");
         }
     }
 }

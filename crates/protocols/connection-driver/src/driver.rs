@@ -513,7 +513,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
 
     /// Tells the broker why no further publishes are read, if so.
     fn report_wait(&self) {
-        let reason = (self.is_waiting_for_memory().then_some(FlowReason::MemoryPool))
+        let for_memory = self.is_waiting_for_memory().then_some(FlowReason::MemoryPool);
+        let reason = for_memory
             .or(self.session.has_response_backlog().then_some(FlowReason::PublishWindow))
             .or(self.session.has_unread_replies().then_some(FlowReason::UnreadReplies));
         let hold = self.session.core().blocked_by.clone();

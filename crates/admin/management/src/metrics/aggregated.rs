@@ -9,7 +9,7 @@ use metadata::state::State;
 use model::cancel::CancelReason;
 use model::counters::{GlobalCounters, MessageCounters};
 use model::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
-use model::flow::FlowReason;
+use model::flow::{FlowAction, FlowReason};
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};
@@ -327,9 +327,11 @@ fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
         DiscardReason::ALL
             .map(|reason| (vec![("reason", reason.label())], counters.discarded[reason as usize])),
     );
-    let held = ["wait", "nack"].into_iter().zip(counters.held).flat_map(|(action, counts)| {
-        let labels = |(_, reason, _)| vec![("reason", reason), ("action", action)];
-        FlowReason::ALL.map(labels).into_iter().zip(counts)
+    let actions = [(FlowAction::Wait, "wait"), (FlowAction::Nack, "nack")];
+    let held = actions.into_iter().flat_map(|(action, name)| {
+        let all = FlowReason::ALL.into_iter().zip(counters.held[action as usize]);
+        let possible = all.filter(move |((reason, ..), _)| reason.can_cause(action));
+        possible.map(move |((_, label, _), sum)| (vec![("reason", label), ("action", name)], sum))
     });
     let help = "Total number of times that a publisher began to wait or got a nack";
     families.counters("leveret_publishes_held_total", help, held);

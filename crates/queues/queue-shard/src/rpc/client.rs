@@ -801,7 +801,7 @@ impl QueueClient {
         match waiter {
             Waiter::None => {}
             Waiter::Publisher(publish) => {
-                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name))
+                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
             }
             Waiter::Reply(reply_to) => {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
@@ -942,7 +942,7 @@ impl QueueClient {
                     publish.confirm_dropped(DiscardReason::QueueDeleted);
                 }
                 Waiter::Publisher(publish) => {
-                    publish.fail(self.is_temporary, QueueDeleted.of_queue(&self.name))
+                    publish.fail(self.is_temporary, QueueDeleted.of_queue(&self.name));
                 }
                 waiter => self.fail(outboxes, pending.command, waiter),
             }

@@ -157,7 +157,7 @@ impl QueueClient {
             match pending.withdraw() {
                 (_, Waiter::None) => {}
                 (_, Waiter::Publisher(publish)) => {
-                    publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name))
+                    publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
                 }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }

@@ -34,7 +34,7 @@ impl PendingPublish {
         matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
     }
 
-    /// Nacks the publish because its queue is unavailable or deleted, or skips the queue if it `is_temporary`.
+    /// Nacks the publish for `cause`, or skips its queue if it `is_temporary`.
     pub(super) fn fail(self, is_temporary: bool, cause: FlowCause) {
         if is_temporary && self.confirm.may_skip_queue(self.connection.as_deref()) {
             return self.confirm_dropped(DiscardReason::TemporaryQueueSkipped);
