@@ -120,6 +120,8 @@ impl Shortage {
 mod tests {
     use super::*;
 
+    const NONE: [u64; 0] = [];
+
     /// A resource of 10,000 bytes, whose reserve is 1,000.
     fn space(headroom: u64) -> Space {
         Space { capacity: 10_000, headroom, min_reserve: 0 }
@@ -135,9 +137,9 @@ mod tests {
     fn the_cause_is_named_at_80_percent_and_marked_at_90() {
         assert!(!space(2000).is_low() && space(1999).is_low());
         let mut shortage = Shortage::default();
-        assert_eq!(step(&mut shortage, 1999, &[10, 7000]), []);
+        assert_eq!(step(&mut shortage, 1999, &[10, 7000]), NONE);
         assert_eq!(shortage.causes(space(1999)), [(QueueId(1), 7000, false)]);
-        assert_eq!(step(&mut shortage, 1000, &[20, 7990]), []);
+        assert_eq!(step(&mut shortage, 1000, &[20, 7990]), NONE);
         assert_eq!(step(&mut shortage, 999, &[20, 7991]), [1]);
         assert_eq!(shortage.causes(space(999)), [(QueueId(1), 7991, true)]);
     }
@@ -146,7 +148,7 @@ mod tests {
     fn small_queues_are_not_blamed_for_other_users_of_the_resource() {
         let mut shortage = Shortage::default();
         step(&mut shortage, 1900, &[0, 0]);
-        assert_eq!(step(&mut shortage, 1, &[30, 30]), []);
+        assert_eq!(step(&mut shortage, 1, &[30, 30]), NONE);
         assert_eq!(shortage.causes(space(1)), []);
     }
 
@@ -166,7 +168,7 @@ mod tests {
             assert_eq!(step(&mut shortage, 900, &[1000]), [0]);
             assert_eq!(step(&mut shortage, 1499, &[1000]), [0]);
             assert_eq!(step(&mut shortage, 900, &[113]), [0]);
-            assert_eq!(step(&mut shortage, headroom, &[size]), []);
+            assert_eq!(step(&mut shortage, headroom, &[size]), NONE);
         }
     }
 
