@@ -8,6 +8,7 @@ mod in_process;
 mod replicated_metadata;
 mod retained;
 mod revocation;
+mod shortage;
 mod shovels;
 mod statistics;
 mod storage_limit;

@@ -394,3 +394,38 @@ pub fn write_auth(families: &mut MetricFamilies, counters: &GlobalCounters) {
         families.counters(&name, help, series);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use admin_api::view::node::FillingQueue;
+    use model::flow::FlowReason;
+
+    use super::*;
+
+    #[test]
+    fn each_queue_that_fills_the_node_has_a_series() {
+        let series = |filling_queues| {
+            let mut families = MetricFamilies::default();
+            write_node(&mut families, &NodeStats { filling_queues, ..NodeStats::default() }, 0);
+            let text = families.encode();
+            let lines =
+                text.lines().filter_map(|it| it.strip_prefix("leveret_shortage_queue_bytes"));
+            lines.map(str::to_owned).collect::<Vec<_>>()
+        };
+        assert!(series(Vec::new()).is_empty());
+        let queues =
+            [("a", FlowReason::DiskShortage, 7, true), ("b", FlowReason::MemoryShortage, 5, false)];
+        let queues = queues.map(|(name, reason, bytes, is_held)| FillingQueue {
+            vhost: "/".into(),
+            name: name.into(),
+            reason,
+            bytes,
+            is_held,
+        });
+        let expected = [
+            r#"{vhost="/",queue="a",reason="disk_shortage",state="blocked"} 7"#,
+            r#"{vhost="/",queue="b",reason="memory_shortage",state="filling"} 5"#,
+        ];
+        assert_eq!(series(queues.into()), expected);
+    }
+}

@@ -1,9 +1,13 @@
+use admin_api::body::health::ProblemSeverity;
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
-use admin_api::view::node::{CertificateFile, Listener, ListenerCertificates, NodeStats};
+use admin_api::view::node::{
+    CertificateFile, FillingQueue, Listener, ListenerCertificates, NodeStats,
+};
 use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
 use metadata::effective::QueueSettings;
 use model::counters::MessageCounters;
+use model::flow::FlowReason;
 use model::holders::{LargestHolder, Report, Usage};
 
 use super::backlog::{self, Throughput};
@@ -60,6 +64,37 @@ fn large_clock_differences_are_reported() {
     assert_eq!(problems(4999, -4999), []);
     assert_eq!(problems(-5000, 0), [ProblemKind::ClockSkew]);
     assert_eq!(problems(0, 5000), [ProblemKind::ClockChanged]);
+}
+
+#[test]
+fn a_queue_that_fills_a_node_is_a_warning_until_its_publishers_are_blocked() {
+    let filling = |name: &str, reason, is_held| FillingQueue {
+        vhost: "/".into(),
+        name: name.into(),
+        reason,
+        bytes: 3 << 20,
+        is_held,
+    };
+    let filling_queues = vec![
+        filling("events", FlowReason::MemoryShortage, false),
+        filling("orders", FlowReason::DiskShortage, true),
+    ];
+    let stats = NodeStats { name: "a".into(), filling_queues, ..NodeStats::default() };
+    let mut findings = Findings::default();
+    check_node_stats(&stats, NOW, &mut findings);
+    let problems = findings.problems(false, |vhost| vhost == "/");
+    let expected = [
+        ("queue_blocked", ProblemSeverity::Critical, "orders", "disk space"),
+        ("queue_filling_node", ProblemSeverity::Warning, "events", "memory"),
+    ];
+    assert_eq!(problems.len(), expected.len());
+    for (problem, (kind, severity, name, resource)) in problems.iter().zip(expected) {
+        assert_eq!((problem.kind.as_str(), problem.severity), (kind, severity));
+        assert_eq!(problem.object.name.as_deref(), Some(name));
+        assert!(problem.cause.contains(&format!("a is running out of {resource}")), "{kind}");
+        assert_eq!(problem.examples[0].detail.as_deref(), Some("takes 3 MiB"));
+    }
+    assert!(findings.problems(false, |_| false).is_empty(), "other virtual hosts see nothing");
 }
 
 #[test]

@@ -136,6 +136,10 @@ pub(super) struct Client {
 }
 
 impl Client {
+    pub(super) fn mailbox(&self) -> &Mailbox {
+        self.origin.sink.mailbox().expect("the connection is local")
+    }
+
     pub(super) async fn call(&mut self, request: Request) -> Reply {
         let reply = self.gateway.call(request).await;
         self.gateway.wait_until_durable().await;

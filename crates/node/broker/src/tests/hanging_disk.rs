@@ -94,7 +94,8 @@ async fn serve_while_the_disk_hangs() {
     assert!(node.metadata_store.read_lease.is_valid());
 
     host.resident.store(u64::MAX, Ordering::Relaxed);
-    node.resource_alarms.subscribe().wait_for(|it| it.all.is_some()).await.unwrap();
+    let mut holds = node.resource_alarms.subscribe();
+    holds.wait_for(|it| it.of_connection(None).is_some()).await.unwrap();
     assert!(node.resource_alarms.local_alarms().memory);
     assert_eq!(*host.hanging_operations.borrow(), 2, "operations do not pile up");
 }

@@ -47,14 +47,15 @@ async fn headers_count_until_their_message_is_acknowledged() {
         client.gateway.publish(publish("large", header, b"")).unwrap();
         let delivery = client.get("q").await.expect("the message is stored");
         let node = &fixture.running.node;
-        // The headers in a Raft log count once the log is compacted.
+        // The headers in a Raft log count once the log is compacted, as it is during a disk alarm.
         if kind == "quorum" {
-            node.cluster.host.set_space_short(false, true);
+            node.resource_alarms.on_named_journal_full(true);
         }
-        assert!(until(async || node.resource_alarms.blocks("/")).await, "{kind}");
-        assert!(!node.resource_alarms.blocks("other"));
+        let is_full = |vhost| node.resource_alarms.holds().of_connection(Some(vhost)).is_some();
+        assert!(until(async || is_full("/")).await, "{kind}");
+        assert!(!is_full("other"));
         client.settle(&delivery, Outcome::Accept);
-        assert!(until(async || !node.resource_alarms.blocks("/")).await, "{kind}");
+        assert!(until(async || !is_full("/")).await, "{kind}");
     }
 }
 

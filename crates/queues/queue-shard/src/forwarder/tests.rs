@@ -357,7 +357,7 @@ fn only_large_fanout_loops_are_cut() {
 #[test]
 fn during_an_alarm_a_letter_for_several_queues_waits() {
     let mut fixture = Fixture::new(true);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, marked: None });
     let (a, _) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(2, 1);
     assert!(fixture.serve(a, Some(true)).is_empty());
@@ -371,7 +371,7 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
     let (a, b) = (fixture.declare("a"), fixture.declare("b"));
     fixture.expire(1, 1);
     fixture.run_batch(1);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, marked: None });
     assert_eq!((fixture.serve(a, Some(false)), fixture.serve(b, Some(false))), (vec![1], vec![1]));
     assert!(fixture.serve(a, Some(true)).is_empty());
     fixture.draining = vec![a];
@@ -383,7 +383,6 @@ fn an_alarm_also_stops_the_copies_that_their_targets_have_refused() {
 fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
     let fixture = Fixture::new(false);
     fixture.declare("a");
-    let restrictions = Restrictions { has_alarm: false, pauses_copies: true };
     let mut message = Message::from_parts("", "a", &[0, 0], b"");
     let exchange = fixture.spec.dead_letter.as_ref().unwrap().exchange.clone();
     let mut hops = 0;
@@ -392,7 +391,7 @@ fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
         let spec = QueueSpec { name, ..QueueSpec::clone(&fixture.spec) };
         let letter = PendingLetter { seq: Seq(1), cause: EXPIRED };
         let routed = RoutedLetter::new(&fixture.cx, &spec, &exchange, letter, &message);
-        if routed.is_restricted(restrictions) || hops == 100 {
+        if routed.is_restricted(&fixture.cx, true) || hops == 100 {
             break;
         }
         (message, hops) = (routed.content.message().clone(), hops + 1);
@@ -403,7 +402,7 @@ fn far_beyond_a_storage_limit_a_retry_loop_continues_but_a_long_chain_waits() {
 #[test]
 fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     let mut fixture = Fixture::new(false);
-    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true, marked: None });
     let a = fixture.declare("a");
     fixture.expire(1, 300_000);
     assert_eq!(fixture.serve(a, Some(true)), [1], "one target needs no more space");
@@ -419,6 +418,45 @@ fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     assert_eq!(fixture.serve(b, Some(true)), [2, 3]);
     fixture.cx.cluster = Arc::new(context::StubCluster::default());
     assert_eq!(fixture.serve(b, Some(true)), [4, 5, 6]);
+}
+
+#[test]
+fn letters_reach_a_marked_target_only_as_fast_as_its_consumers_take_them() {
+    for at_least_once in [false, true] {
+        let mut fixture = Fixture::new(at_least_once);
+        let a = fixture.declare("a");
+        fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false, marked: Some(a) });
+        fixture.expire(5, 300_000);
+        assert!(fixture.serve(a, Some(true)).is_empty());
+        assert_eq!(fixture.queue.dead_letter_count(), 5);
+
+        fixture.draining = vec![a];
+        (0..100).for_each(|_| fixture.run_batch(100));
+        assert_eq!(fixture.pending_receipts.len(), 2, "the allowance is not confirmed yet");
+        assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3, 4, 5]);
+    }
+}
+
+#[test]
+fn a_marked_target_does_not_hold_up_the_others_and_gets_its_letters_when_the_mark_ends() {
+    let mut fixture = Fixture::new(true);
+    let (a, b) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false, marked: Some(a) });
+    fixture.expire(3, 1);
+    assert_eq!(fixture.serve(b, Some(true)), [1, 2, 3]);
+    assert!(fixture.serve(a, Some(true)).is_empty());
+    fixture.cx.cluster = Arc::new(context::StubCluster::default());
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
+    assert_eq!(fixture.queue.dead_letter_count(), 0);
+}
+
+#[test]
+fn a_marked_source_forwards_its_letters() {
+    let mut fixture = Fixture::new(true);
+    let (a, marked) = (fixture.declare("a"), Some(fixture.spec.id));
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false, marked });
+    fixture.expire(3, 1);
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2, 3]);
 }
 
 #[test]

@@ -447,7 +447,7 @@ async fn disk_filling_during_sync_delays_retry() {
         panic!("the copy is not open")
     };
     journal::listener::Listener::on_full(&**listener, true);
-    assert!(!fixture.driver.cx.alarms.blocks_all(), "a full backup does not block publishers");
+    assert!(!fixture.driver.cx.alarms.has_alarm(), "a full backup does not block publishers");
     // The active node times out the backup.
     fixture.driver.step(Event::ActiveLost);
     fixture.expect(Step::Close);
