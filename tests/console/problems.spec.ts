@@ -1,3 +1,4 @@
+import { connect } from "amqplib";
 import { expect, QUORUM, test } from "./fixtures";
 
 test("a killed node is reported until it returns", async ({ ui, page, cluster, amqp }) => {
@@ -53,7 +54,10 @@ test("an alarm is reported, and moves wait until it clears", async ({
 }) => {
   const node = cluster.nodes[2];
   await amqp.assertQueue("waiting");
-  await amqp.assertQueue("target");
+  // An alarm holds only the queues of its node, and a queue is placed where it is declared.
+  const connection = await connect(`amqp://127.0.0.1:${node.ports.amqp}`);
+  await (await connection.createChannel()).assertQueue("target");
+  await connection.close();
   amqp.sendToQueue("waiting", Buffer.from("message"));
   await amqp.waitForConfirms();
   await node.start("disk.free_limit=1000000GiB");
@@ -65,7 +69,7 @@ test("an alarm is reported, and moves wait until it clears", async ({
   const move = async () => {
     await ui.click("Move all");
     await ui.submit("Move", { "Destination queue": "target" });
-    await expect(progress).toContainText(/Waiting.*alarm/);
+    await expect(progress).toContainText(/Waiting.*low on disk/);
   };
   await ui.open("queues/%2F/waiting?tab=messages");
   await move();

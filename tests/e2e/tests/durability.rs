@@ -327,7 +327,7 @@ fn alarms_block_publishers_only() {
     let mut publisher = broker.channel();
     publisher.publish_to_queue(1, "q", "blocked").unwrap();
     let reason = publisher.await_blocked().unwrap();
-    assert_eq!(reason, "low on disk");
+    assert!(reason.starts_with("low on disk (node ") && reason.ends_with("queue 'q')"), "{reason}");
     // Consumers are not blocked.
     let mut consumer = broker.channel();
     consumer.consume(1, "q", "c").unwrap();
@@ -337,7 +337,7 @@ fn alarms_block_publishers_only() {
         consumer.ack(1, message.tag, false).unwrap();
     }
     consumer.round_trip(1).unwrap();
-    // No publish is read, not even the one that triggered `connection.blocked`.
+    // No publish is stored, not even the one that triggered `connection.blocked`.
     publisher.publish_to_queue(1, "q", "waits in the socket").unwrap();
     publisher.flush().unwrap();
     assert_eq!(consumer.inspect_queue(1, "q").unwrap().messages, 0);

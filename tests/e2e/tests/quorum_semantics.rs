@@ -544,7 +544,7 @@ fn queue_churn_during_node_restarts_leaves_no_queues(cluster: &mut Cluster) {
 }
 
 #[test]
-fn publishers_stay_blocked_until_all_alarms_clear() {
+fn publishers_stay_blocked_until_a_majority_has_space() {
     let mut cluster = ClusterBuilder::new()
         .set_on(1, "disk.free_limit", "900TiB")
         .set_on(2, "disk.free_limit", "900TiB")
@@ -554,10 +554,6 @@ fn publishers_stay_blocked_until_all_alarms_clear() {
     }
     cluster.await_formed();
     declare(&cluster, "q", &quorum_arguments());
-    let mut publisher = cluster.channel(0);
-    publisher.publish_to_queue(1, "q", "blocked").unwrap();
-    publisher.flush().unwrap();
-    publisher.await_blocked().unwrap();
     let alarms = |cluster: &Cluster, check: &str| {
         let response = cluster.api(0).get(&format!("health/checks/{check}"));
         let nodes = response.json()["alarms"].as_array().map(|alarms| {
@@ -572,24 +568,21 @@ fn publishers_stay_blocked_until_all_alarms_clear() {
         alarms(&cluster, "alarms")
     });
     assert_eq!(alarms(&cluster, "local-alarms"), (200, vec![]));
-    for node in [1, 2] {
-        publisher.read_available();
-        assert!(
-            !publisher.pending_methods(0).contains(&(10, 61)),
-            "{} still has its alarm",
-            node_name(node)
-        );
-        cluster.node(node).stop();
-        cluster.node(node).set("disk.free_limit", "1MiB");
-        cluster.start(node);
-    }
-    publisher.await_unblocked().unwrap();
-    assert_eq!(alarms(&cluster, "alarms"), (200, vec![]));
+    let mut publisher = cluster.channel(0);
+    publisher.confirm_select(1).unwrap();
+    publisher.publish_to_queue(1, "q", "blocked").unwrap();
+    let reason = publisher.await_blocked().unwrap();
+    assert!(reason.starts_with("low on disk") && reason.ends_with("queue 'q')"), "{reason}");
+
+    cluster.node(1).stop();
     publisher.read_available();
-    assert!(
-        !publisher.pending_methods(0).contains(&(10, 61)),
-        "connection.unblocked must be sent only once"
-    );
+    assert_eq!(publisher.pending_methods(0), [], "a stopped node counts as one with space");
+    cluster.node(1).set("disk.free_limit", "1MiB");
+    cluster.start(1);
+    publisher.await_unblocked().unwrap();
+    assert_eq!(publisher.collect_confirms(1, 1).unwrap().acked(), [1]);
+    assert_eq!(alarms(&cluster, "alarms"), (503, vec![disk_alarm(2)]));
+    assert_eq!(publisher.pending_methods(0), [], "connection.unblocked must be sent only once");
 }
 
 fn vhost_default_queue_type_applies_on_all_nodes(cluster: &Cluster) {

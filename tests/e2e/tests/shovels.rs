@@ -402,7 +402,9 @@ fn alarm_blocks_the_shovel_from_its_first_message(node: &Node) {
         fill_source(node.amqp, 0..5);
         set_limit("900TiB", 503);
         put_shovel(&api, &json!({ "dest-uri": uri }));
-        await_status(&api, |status| reason(status).contains("alarm") && status["pending"] != 0);
+        await_status(&api, |status| {
+            reason(status).contains("low on disk") && status["pending"] != 0
+        });
         assert_eq!(ready(&mut client, "destination"), 0, "{uri}");
         set_limit("0", 200);
         take_exactly(&mut client, "destination", 0..5);

@@ -24,7 +24,7 @@ To try a failure, type a command here, and watch Nodes and Queues in another nod
   kill c    Kill node c. The quorum queues that it led elect new leaders.
   start c   Start it again. It catches up with the other nodes.
   wipe c    Kill it, delete its data and start it. The other nodes restore its replicas.
-  alarm c   Raise its disk alarm, which blocks all publishers.
+  alarm c   Raise its disk alarm, which blocks publishes to its classic queues.
   clear c   Reload its configuration, which ends that alarm.
 Ctrl-C stops all nodes.
 

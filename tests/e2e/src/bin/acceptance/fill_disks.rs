@@ -27,6 +27,8 @@ use crate::full_disk::Tmpfs;
 const DISK_BYTES: u64 = 192 << 20;
 /// Another program takes the free space once each node has this much data.
 const FILL_AT_BYTES: u64 = 100 << 20;
+/// A little less than `disk.free_limit`.
+const ALARM_FREE_BYTES: u64 = 15 << 20;
 /// The largest is almost half a segment, like `limits.message_size` with the default settings.
 const SIZES: [usize; 5] = [1 << 10, 8 << 10, 100 << 10, 512 << 10, 2 << 20];
 const TARGETS: [&str; 4] = ["quorum-1", "quorum-2", "classic", "paired"];
@@ -188,6 +190,12 @@ fn fill(
         }
         publishers.into_iter().flat_map(|publisher| publisher.join().expect("publish")).collect()
     });
+    if route != Route::OtherProgram {
+        // The publishers of a growing queue are blocked before they can raise the alarm.
+        for disk in &disks[..filled] {
+            disk.fill_except(ALARM_FREE_BYTES);
+        }
+    }
     if route == Route::DeadLetters {
         assert!(set_policy(cluster, "source", &json!({ "max-length": 0 })));
     }

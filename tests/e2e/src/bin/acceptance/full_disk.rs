@@ -10,6 +10,7 @@ use e2e::client::confirms::Confirms;
 use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
 use e2e::client::{Client, ClientError};
+use e2e::http::Api;
 use e2e::node::{Node, NodeBuilder};
 use e2e::table;
 
@@ -43,11 +44,19 @@ impl Tmpfs {
         let zeros = vec![0; 1 << 20];
         while file.write_all(&zeros).is_ok() {}
     }
+
+    /// Like [`Self::fill`], but leaves up to `bytes` free.
+    pub(crate) fn fill_except(&self, bytes: u64) {
+        self.fill();
+        let file = File::options().write(true).open(self.filler()).expect("open filler file");
+        let length = file.metadata().expect("measure filler file").len();
+        file.set_len(length.saturating_sub(bytes)).expect("shorten filler file");
+    }
 }
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        Command::new("umount").arg(&self.0).status().ok();
+        Command::new("umount").arg("--lazy").arg(&self.0).status().ok();
         fs::remove_dir(&self.0).ok();
     }
 }
@@ -128,6 +137,24 @@ fn change_metadata(node: &Node) -> Result<(), String> {
     Ok(())
 }
 
+/// Publishes until the node has a disk alarm, which without a limit means that its journal is full.
+/// Each message goes to a new queue, because a queue that has grown is blocked.
+fn reach_alarm(node: &Node) -> Result<(), String> {
+    for number in 0..100 {
+        if Api::new(node.http).get("health/checks/local-alarms").status == 503 {
+            return Ok(());
+        }
+        let (mut client, queue) = (open_channel(node), format!("overflow-{number}"));
+        client.declare_queue(1, &queue, DURABLE, &table! {}).expect("declare");
+        client.confirm_select(1).expect("enable confirms");
+        client.timeout = Duration::from_secs(1);
+        client.publish_to_queue(1, &queue, vec![b'x'; 512 << 10]).expect("publish");
+        // The last message is not confirmed.
+        client.collect_confirms(1, 1).ok();
+    }
+    Err("no alarm on a full disk".into())
+}
+
 fn fill_and_drain(node: &mut Node, tmpfs: &Tmpfs) -> Result<String, String> {
     declare_metadata(&mut open_channel(node));
     let mut publisher = open_channel(node);
@@ -162,6 +189,7 @@ fn fill_and_drain(node: &mut Node, tmpfs: &Tmpfs) -> Result<String, String> {
         return Err(format!("the node exited: {status}"));
     }
     tmpfs.fill();
+    reach_alarm(node)?;
     let started = Instant::now();
     change_metadata(node)?;
     let change_time = started.elapsed();

@@ -33,7 +33,7 @@ pub(crate) fn measure(seconds: usize) -> Measurement {
     }
     let duration = Duration::from_secs(seconds as u64);
     // The consumer speeds up when the time is up, not when the publisher finishes: the publisher
-    // may be blocked by the disk alarm, which only consuming clears.
+    // may be blocked for lack of disk space, which only consuming frees.
     let stop = AtomicBool::new(false);
     let total = AtomicU64::new(u64::MAX);
     let (peak, slowest) = (AtomicU64::new(0), AtomicU64::new(0));
