@@ -2,8 +2,10 @@
 
 mod damage;
 mod exhaustion;
+mod local_alarm;
 mod minority;
 mod short_outage;
+mod shortage;
 pub(crate) mod with_assertions;
 mod wrong_clock;
 
@@ -62,10 +64,14 @@ faults! {
     StartWithoutMajority,
     /// A node boots with a clock that is hours wrong.
     WrongClock,
-    /// Backlogs grow until the disk alarm blocks publishers.
+    /// Backlogs grow unnoticed, until the disk alarm blocks publishers.
     DiskAlarm,
     /// Likewise with the alarm disabled, until the journals are full.
     FullJournal,
+    /// Backlogs grow until their queues are marked, while nodes fail.
+    Shortage,
+    /// One node has a memory alarm, then a disk alarm and a full journal.
+    LocalAlarm,
     Join,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
@@ -105,7 +111,7 @@ impl Fault {
 
     /// Whether the fault brings its own clients, because it must account for all disk usage.
     pub(crate) fn runs_alone(self) -> bool {
-        matches!(self, Self::DiskAlarm | Self::FullJournal)
+        matches!(self, Self::DiskAlarm | Self::FullJournal | Self::Shortage | Self::LocalAlarm)
     }
 
     pub(crate) fn applies_to(self, nodes: usize) -> bool {
@@ -118,6 +124,7 @@ impl Fault {
             | Self::StaleNodeFirst
             | Self::StartWithoutMajority => nodes >= 2,
             Self::Join => nodes < MAX_NODES,
+            Self::Shortage | Self::LocalAlarm => nodes == 3,
             _ => self < Self::BystanderIsolation || nodes >= 3,
         }
     }
@@ -366,6 +373,8 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::HungDisk => return minority::hang_disk(operator).await,
         Fault::ShortOutage => return short_outage::inject(operator).await,
         Fault::DiskAlarm | Fault::FullJournal => exhaustion::run(operator).await,
+        Fault::Shortage => return Box::pin(shortage::run(operator)).await,
+        Fault::LocalAlarm => Box::pin(local_alarm::run(operator)).await,
         Fault::SlowStart => return with_assertions::start_slowly(operator).await,
         Fault::SplitPair => return with_assertions::split_pair(operator).await,
         Fault::InterruptedPromotion => return with_assertions::interrupt_promotion(operator).await,

@@ -94,6 +94,8 @@ pub(crate) struct Host {
     store_writer: Cell<Option<task::Id>>,
     /// The memory usage that the node measures.
     pub(crate) resident_bytes: Cell<u64>,
+    /// The node measures ample disk space until less than this is free.
+    pub(crate) noticed_free_bytes: Cell<u64>,
     /// Delays the next blocking operation that start-up awaits while peers can already connect.
     pub(crate) startup_delay: Cell<Option<Duration>>,
     /// The probability that a task is preempted before it is polled.
@@ -124,6 +126,7 @@ impl Host {
             blocking_caller: Cell::new(None),
             store_writer: Cell::new(None),
             resident_bytes: Cell::new(0),
+            noticed_free_bytes: Cell::new(u64::MAX),
             startup_delay: Cell::new(None),
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),

@@ -73,7 +73,12 @@ struct InFlight {
     is_received: bool,
 }
 
-fn publish_packet(topic: &str, qos: QoS, packet_id: NonZeroU16, payload: Vec<u8>) -> Publish {
+pub(crate) fn publish_packet(
+    topic: &str,
+    qos: QoS,
+    packet_id: NonZeroU16,
+    payload: Vec<u8>,
+) -> Publish {
     let (topic, packet_id, payload) = (topic.into(), Some(packet_id), payload.into());
     Publish { dup: false, retain: false, qos, topic, packet_id, payload, properties: None }
 }

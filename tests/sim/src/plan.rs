@@ -52,7 +52,7 @@ impl Plan {
         };
         let faults: Vec<_> = Fault::ALL.iter().copied().filter(is_enabled).collect();
         let has_disk_alarm = match first_fault {
-            Fault::DiskAlarm => true,
+            Fault::DiskAlarm | Fault::Shortage | Fault::LocalAlarm => true,
             Fault::FullJournal => false,
             _ => one_in(2),
         };
@@ -64,8 +64,9 @@ impl Plan {
         // Short enough that ordinary outages start relocations, and end in the middle of some.
         let has_spare = nodes > group_size;
         let replace_after = if has_spare { pick(&["none", "1s", "1s", "3s"]) } else { "none" };
-        let publish_timeouts: &[u64] =
-            if first_fault == Fault::ShortOutage { &[30] } else { &[3, 30] };
+        let forbids_nacks =
+            matches!(first_fault, Fault::ShortOutage | Fault::Shortage | Fault::LocalAlarm);
+        let publish_timeouts: &[u64] = if forbids_nacks { &[30] } else { &[3, 30] };
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
         let settings = vec![
             format!("node.shards={}", pick(&[1, 2])),
@@ -107,7 +108,8 @@ impl Plan {
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
             stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
-            has_mqtt_and_stomp: protocol_rng.one_in(5),
+            has_mqtt_and_stomp: protocol_rng.one_in(5)
+                || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
             disk_free_limit: if has_disk_alarm { 1536 << 10 } else { 0 },

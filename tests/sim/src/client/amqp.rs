@@ -43,6 +43,16 @@ pub(crate) struct Confirm {
     pub(crate) is_ack: bool,
 }
 
+/// What the broker sends after a publish or commit.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// `basic.ack` or `tx.commit-ok`.
+    Accepted,
+    /// `connection.blocked`, with its reason.
+    Blocked(String),
+    Unblocked,
+}
+
 impl Client {
     /// Logs in with the user name as the password, and opens the channel.
     pub(crate) async fn connect(node: usize, user: &str) -> Result<Self> {
@@ -51,8 +61,17 @@ impl Client {
 
     /// Like [`Self::connect`], for a client that is told when the broker cancels its consumer.
     pub(crate) async fn connect_with_cancel_notify(node: usize, user: &str) -> Result<Self> {
+        Self::connect_with_capability(node, user, "consumer_cancel_notify").await
+    }
+
+    /// Connects as `guest`, for a client that is told when it is blocked; see [`Self::next_answer`].
+    pub(crate) async fn connect_with_blocked_notify(node: usize) -> Result<Self> {
+        Self::connect_with_capability(node, "guest", "connection.blocked").await
+    }
+
+    async fn connect_with_capability(node: usize, user: &str, name: &str) -> Result<Self> {
         let (mut capabilities, mut properties) = (FieldTable::default(), FieldTable::default());
-        capabilities.insert("consumer_cancel_notify".into(), true.into());
+        capabilities.insert(name.into(), true.into());
         properties.insert("capabilities".into(), capabilities.into());
         Self::connect_with(node, user, properties).await
     }
@@ -86,6 +105,11 @@ impl Client {
 
     pub(crate) async fn commit(&mut self) -> Result<()> {
         self.call(method!(Tx, tx::Commit)).await
+    }
+
+    /// Like [`Self::commit`], without waiting for the answer.
+    pub(crate) async fn send_commit(&mut self) -> Result<()> {
+        self.send(method!(Tx, tx::Commit)).await
     }
 
     pub(crate) async fn roll_back(&mut self) -> Result<()> {
@@ -135,6 +159,20 @@ impl Client {
             other => panic!("expected a confirm, got {other:?}"),
         };
         Ok(Confirm { tags: if multiple { 0..=tag } else { tag..=tag }, is_ack })
+    }
+
+    /// For a client with one publish or commit in flight. Fails on a nack.
+    pub(crate) async fn next_answer(&mut self) -> Result<Answer> {
+        Ok(match self.receive().await? {
+            AMQPClass::Basic(basic::AMQPMethod::Ack(_))
+            | AMQPClass::Tx(tx::AMQPMethod::CommitOk(_)) => Answer::Accepted,
+            AMQPClass::Basic(basic::AMQPMethod::Nack(_)) => bail!("a publish was nacked"),
+            AMQPClass::Connection(connection::AMQPMethod::Blocked(blocked)) => {
+                Answer::Blocked(blocked.reason.to_string())
+            }
+            AMQPClass::Connection(connection::AMQPMethod::Unblocked(_)) => Answer::Unblocked,
+            other => panic!("expected the answer to a publish, got {other:?}"),
+        })
     }
 
     pub(crate) async fn consume(&mut self, queue: &str, prefetch: u16) -> Result<()> {

@@ -1,4 +1,7 @@
 //! Fills small disks, and checks that clients can free them without getting more space.
+//!
+//! The nodes do not notice the shortage before the alarm, as if the disks filled up between two
+//! samples. Otherwise they would mark the queues, and never reach an alarm or a full journal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -15,8 +18,8 @@ use runtime::disk::Disk;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::with_assertions::wait_until_unblocked;
-use crate::client::amqp::Client;
+use super::with_assertions;
+use crate::client::amqp::{Answer, Client};
 use crate::client::http;
 use crate::entropy::{one_in, pick};
 use crate::operator::{Operator, QueueKind, eventually, health_check};
@@ -59,11 +62,15 @@ pub(super) async fn run(operator: &Operator) {
     let mut causes =
         [Cause::Publishers, Cause::OtherProgram, Cause::DeadLetters, Cause::DelayedMessages];
     causes.shuffle(&mut rand::rng());
+    let limit = operator.plan.disk_free_limit;
+    for node in operator.nodes() {
+        host(node).noticed_free_bytes.set(limit);
+    }
     for (kind, cause) in kinds.into_iter().zip(causes) {
         Box::pin(Round::declare(operator, kind, cause).await.run()).await;
         baseline::check(operator).await;
     }
-    if operator.plan.disk_free_limit > 0 {
+    if limit > 0 {
         use_many_queues(operator).await;
     }
 }
@@ -178,14 +185,12 @@ impl<'a> Round<'a> {
             health_check(operator.intact_node(), "alarms").await
         })
         .await;
-        join_all(operator.nodes().into_iter().map(async |node| {
-            let unblocked = async || {
-                wait_until_unblocked(node).await;
-                Ok(())
-            };
-            eventually("unblock the publishers", unblocked).await;
-        }))
-        .await;
+        if remedy != Remedy::Delete {
+            for node in operator.nodes() {
+                let publish = async || with_assertions::publish(node, &self.targets[0]).await;
+                eventually("unblock the publishers", publish).await;
+            }
+        }
         operator.wait_until_healthy().await;
         trace::count("full disks freed");
         for node in operator.nodes() {
@@ -204,6 +209,9 @@ impl<'a> Round<'a> {
             for (node, used) in used_bytes(operator).into_iter().enumerate() {
                 if used >= initial[node] + HEADROOM * 3 / 4 {
                     take_free_space(node);
+                } else {
+                    // Publishers are not blocked while a majority of the members has space.
+                    host(node).disk.borrow().set_capacity(used + 2 * HEADROOM + limit);
                 }
             }
         } else {
@@ -238,7 +246,8 @@ impl<'a> Round<'a> {
         sleep(Duration::from_secs(2)).await;
     }
 
-    /// Without consumers, the fan-out must not use the space that the alarm protects.
+    /// Without consumers, a fan-out to queues that an alarm holds must not use the space that the
+    /// alarm protects.
     async fn fan_out_during_alarm(&self) {
         let operator = self.operator;
         // Copies that were sent before the alarm may still be in flight.
@@ -246,11 +255,11 @@ impl<'a> Round<'a> {
             return;
         }
         let before = used_bytes(operator);
-        let probes = operator.nodes().into_iter().map(|node| Box::pin(wait_until_unblocked(node)));
+        let probes = operator.nodes().into_iter().map(|node| Box::pin(self.wait_out_alarm(node)));
         // Compaction can end the alarm, and the fan-out may then run until the next sample.
         let was_unblocked = Cell::new(false);
         let watch = async {
-            select_all(probes).await;
+            drop(select_all(probes).await);
             was_unblocked.set(true);
             std::future::pending::<()>().await;
         };
@@ -271,6 +280,20 @@ impl<'a> Round<'a> {
                 host(node).name
             );
         }
+    }
+
+    /// Completes unless an alarm holds the publishes to the targets through `node`.
+    async fn wait_out_alarm(&self, node: usize) -> Result<()> {
+        let probe = async {
+            let mut client = Client::connect_with_blocked_notify(node).await?;
+            client.select_confirms().await?;
+            client.publish(&self.name, "", body(u64::MAX, self.message_bytes)).await?;
+            let answer = client.next_answer().await?;
+            ensure!(matches!(answer, Answer::Blocked(reason) if reason.starts_with("low on disk")));
+            anyhow::Ok(client)
+        };
+        let mut client = timeout(Duration::from_secs(1), probe).await??;
+        client.next_answer().await.map(drop)
     }
 
     /// Publishes a backlog of `bytes`, or less if publishers are blocked before.
@@ -388,7 +411,7 @@ impl Cause {
     }
 }
 
-fn body(number: u64, bytes: u64) -> Vec<u8> {
+pub(super) fn body(number: u64, bytes: u64) -> Vec<u8> {
     (0..bytes / 8).flat_map(|_| number.to_be_bytes()).collect()
 }
 
@@ -402,20 +425,25 @@ fn capacity(node: usize) -> u64 {
 }
 
 /// Takes all free space, as another program could.
-fn take_free_space(node: usize) {
+pub(super) fn take_free_space(node: usize) {
     let disk = host(node).disk.borrow();
     // Otherwise a power failure could bring back deleted files, which would exceed the capacity.
     disk.sync_dir(Path::new("/")).expect("the disk has no faults");
     disk.set_capacity(disk.used_bytes());
 }
 
-async fn declare_bound(operator: &Operator, exchange: &str, queue: &str, kind: QueueKind) {
+pub(super) async fn declare_bound(
+    operator: &Operator,
+    exchange: &str,
+    queue: &str,
+    kind: QueueKind,
+) {
     operator.declare_queue(queue, kind, operator.full_size(kind)).await;
     operator.apply("POST", &format!("bindings/%2F/e/{exchange}/q/{queue}"), json!({})).await;
 }
 
 /// Consumes until every one of the `confirmed` messages has arrived, and the queue is idle.
-async fn consume(
+pub(super) async fn consume(
     operator: &Operator,
     queue: &str,
     is_stream: bool,

@@ -14,7 +14,7 @@ use crate::entropy::{pick, sleep_up_to};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::world::{self, FOREIGN, host, network};
 
-async fn publish(node: usize, queue: &str) -> Result<()> {
+pub(super) async fn publish(node: usize, queue: &str) -> Result<()> {
     publish_on(Client::connect(node, "guest").await?, queue).await
 }
 
@@ -114,7 +114,7 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
     took_effect
 }
 
-/// An alarm must block a new connection from its first message.
+/// A memory alarm must block a new connection to its node from the first message.
 pub(super) async fn raise_memory_alarm(node: usize) -> bool {
     host(node).resident_bytes.set(u64::MAX / 2);
     // Nodes take a sample at least once per second.
@@ -130,7 +130,7 @@ pub(super) async fn raise_memory_alarm(node: usize) -> bool {
 }
 
 /// Completes once `node` has routed a message. The message is unroutable, so it needs no resources.
-pub(super) async fn wait_until_unblocked(node: usize) {
+async fn wait_until_unblocked(node: usize) {
     while !publish(node, "absent").await.is_err_and(|error| error.to_string() == "NO_ROUTE") {
         sleep(Duration::from_millis(20)).await;
     }

@@ -67,7 +67,9 @@ impl Platform for SimPlatform {
     }
 
     fn free_bytes(&self, data_dir: &Path) -> io::Result<u64> {
-        Ok(disk::current().free_bytes(data_dir)?.min(1 << 40))
+        const AMPLE_BYTES: u64 = 1 << 40;
+        let free = disk::current().free_bytes(data_dir)?.min(AMPLE_BYTES);
+        Ok(if free < world::current().noticed_free_bytes.get() { free } else { AMPLE_BYTES })
     }
 }
 
