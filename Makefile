@@ -96,7 +96,7 @@ activation-check: build-deps ## model-check journal activation with larger bound
 	cargo test --release --locked -p journal-activation --lib check -- --include-ignored --nocapture --test-threads 1
 
 acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-reclaim
-	LEVERET_BIN=$(target)/release/leveret cargo run --release --locked --bin acceptance -- $(SCENARIO) $(ARGS)
+	ulimit -n hard; LEVERET_BIN=$(target)/release/leveret cargo run --release --locked --bin acceptance -- $(SCENARIO) $(ARGS)
 
 chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
 	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'

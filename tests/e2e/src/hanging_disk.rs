@@ -2,6 +2,7 @@
 //! block without an error.
 
 use std::fs::{self, File};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -22,14 +23,31 @@ impl HangingDisk {
     /// # Errors
     /// Returns an error if a step fails. Mounting requires root and a loop device.
     pub fn new() -> Result<Self, String> {
-        let temp_dir = TempDir::new().map_err(|error| error.to_string())?;
+        Self::create(&std::env::temp_dir(), |file| file.set_len(IMAGE_BYTES))
+    }
+
+    /// Like [`Self::new`], with an image of `bytes` in `directory`. This process writes all of it, so
+    /// an image in memory does not count against the cgroup of a node.
+    pub fn allocated_in(directory: &Path, bytes: u64) -> Result<Self, String> {
+        Self::create(directory, |mut file| {
+            io::copy(&mut io::repeat(0).take(bytes), &mut file).map(drop)
+        })
+    }
+
+    fn create(
+        directory: &Path,
+        extend: impl FnOnce(File) -> io::Result<()>,
+    ) -> Result<Self, String> {
+        let temp_dir = TempDir::new_in(directory).map_err(|error| error.to_string())?;
         let disk = Self { temp_dir };
         let image = disk.temp_dir.path().join("image");
-        let created = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
+        let created = File::create(&image).and_then(extend);
         created
             .and_then(|()| fs::create_dir(disk.mount_point()))
             .map_err(|error| error.to_string())?;
-        run(Command::new("mkfs.ext4").args(["-q", "-F", "-m", "0"]).arg(&image))?;
+        run(Command::new("mkfs.ext4")
+            .args(["-q", "-F", "-m", "0", "-E", "nodiscard"])
+            .arg(&image))?;
         run(Command::new("mount").args(["-o", "loop"]).arg(&image).arg(disk.mount_point()))?;
         Ok(disk)
     }

@@ -9,11 +9,11 @@
 #![allow(clippy::missing_errors_doc, reason = "errors are broker responses that the tests inspect")]
 
 pub mod broker;
+pub mod cgroup;
 pub mod client;
 pub mod cluster;
 pub mod codec;
 pub mod content;
-pub mod cpu_quota;
 pub mod ctl;
 pub mod exposition;
 pub mod golden;

@@ -63,7 +63,7 @@ def checks(revision):
         "upgrade": ([OLD_RELEASE], ["make upgrade-test"]),
     }
     for name in names("tests/e2e/src/bin/acceptance/main.rs", r'^ +"([a-z-]+)" =>'):
-        needs = [AS_ROOT] if name in ("resource-limits", "fill-disks", "pair-failover") else []
+        needs = [AS_ROOT] if name in ("resource-limits", "fill-disks", "pair-failover", "containment") else []
         yield f"acceptance/{name}", *special.get(name, (needs, [f"make acceptance SCENARIO={name}"]))
 
     # Mutations come last, because they touch the sources and so invalidate every build.

@@ -5,6 +5,7 @@
 
 mod backlog;
 mod chaos;
+mod containment;
 mod crash_recovery;
 mod damage;
 mod deduplication;
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
             vec![slow_consumer::measure(argument.unwrap_or(600)), full_disk::measure()]
         }
         "chaos" => vec![chaos::measure(argument.unwrap_or(30), seed)],
+        "containment" => containment::measure(&std::env::args().skip(2).collect::<Vec<_>>()),
         "damage" => vec![damage::measure(argument.unwrap_or(100), seed)],
         "fill-disks" => vec![fill_disks::measure(argument.unwrap_or(20), seed)],
         "deduplication" => vec![deduplication::measure(argument.unwrap_or(50))],
@@ -86,7 +88,7 @@ fn main() -> ExitCode {
                  leader-failover, many-queues, quorum-disk-reclaim, ordinary-failures, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
                  restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade, \
-                 soak (see tests/e2e/README.md)"
+                 soak, containment (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }

@@ -9,8 +9,8 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use e2e::cgroup::Cgroup;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name};
-use e2e::cpu_quota::CpuQuota;
 use e2e::hanging_disk::HangingDisk;
 use e2e::wait::until_ok_within;
 use serde_json::json;
@@ -68,7 +68,7 @@ fn faults() -> Vec<(String, Fault)> {
 struct Scenario {
     disks: Vec<HangingDisk>,
     cluster: Cluster,
-    quotas: Vec<CpuQuota>,
+    quotas: Vec<Cgroup>,
     clients: Clients,
 }
 
@@ -116,7 +116,7 @@ fn run(arguments: &[String]) -> Result<Measurement, String> {
             break;
         }
     }
-    let periods: Vec<_> = scenario.quotas.iter().map(CpuQuota::periods).collect();
+    let periods: Vec<_> = scenario.quotas.iter().map(Cgroup::periods).collect();
     let is_valid = passed == faults.len() && periods.iter().all(|(limited, _)| *limited > 0);
     if !is_valid {
         scenario.cluster.save_logs();
@@ -146,7 +146,7 @@ impl Scenario {
         let mut scenario = Self { disks, cluster, quotas: Vec::new(), clients };
         for node in NODES {
             if has_quota {
-                let quota = CpuQuota::apply(scenario.cluster.node(node), 25)
+                let quota = Cgroup::limit_cpu(scenario.cluster.node(node), 25)
                     .map_err(|error| format!("cannot set a CPU quota: {error}"))?;
                 scenario.quotas.push(quota);
             }
