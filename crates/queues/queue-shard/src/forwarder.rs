@@ -498,7 +498,7 @@ impl Forwarder {
                 if let Some(routed) = routed.filter(|it| it.targets.contains(&target))
                     && (is_copy && pauses_copies
                         || needs_pacing(cx, source.spec, target, is_copy)
-                            && !lane.try_acquire(cx, target, routed.bytes()))
+                            && !lane.try_acquire(cx, source.spec.id, target, routed.bytes()))
                 {
                     self.warn_pending(cx, source, WAITS_FOR_CONSUMERS);
                     break;

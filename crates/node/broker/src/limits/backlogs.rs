@@ -64,12 +64,16 @@ pub(crate) async fn run(node: Arc<Node>) {
         // During a disk alarm the local queues wait anyway, and the others may use their majority.
         let has_disk_alarm = node.resource_alarms.local_alarms().disk;
         let is_lasting = std::mem::replace(&mut had_disk_alarm, has_disk_alarm) && has_disk_alarm;
+        let was_short = disk.is_short;
         disk.update(disk_space, sizes, !is_lasting);
         let causes = [
             (FlowReason::MemoryShortage, memory.causes(memory_space)),
             (FlowReason::DiskShortage, disk.causes(disk_space)),
         ];
         publish(&node, &state, &causes, disk.is_short);
+        if disk.is_short != was_short {
+            node.cluster.report_space();
+        }
         drop(state);
 
         if !memory_space.is_low() && !disk_space.is_low() {
@@ -118,7 +122,6 @@ fn publish(node: &Node, state: &State, causes: &[Causes], is_disk_short: bool) {
         queues.iter().filter(|(.., is_marked)| *is_marked).map(|(id, ..)| (*id, *reason))
     });
     node.resource_alarms.set_shortage(marks.collect(), is_disk_short);
-    node.cluster.report_space();
     let mut current = Vec::new();
     for (reason, queues) in causes {
         for &(id, bytes, is_held) in queues.iter().take(MAX_REPORTED) {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use model::flow::FlowReason;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 
@@ -84,7 +85,15 @@ impl Lane {
     }
 
     /// Returns whether a copy of `bytes` may be sent to a held target. If not, the lane pauses.
-    pub(super) fn try_acquire(&mut self, cx: &ShardContext, target: QueueId, bytes: u64) -> bool {
+    pub(super) fn try_acquire(
+        &mut self,
+        cx: &ShardContext,
+        source: QueueId,
+        target: QueueId,
+        bytes: u64,
+    ) -> bool {
+        let is_marked = |queue| cx.cluster.hold_of(queue).is_some_and(FlowReason::is_shortage);
+        self.pacer.ignores_dead_letters = is_marked(source) && is_marked(target);
         let result = self.pacer.try_acquire(cx, &[target], bytes, !self.in_flight.is_empty());
         result.map_err(|at| self.retry_at = at).is_ok()
     }

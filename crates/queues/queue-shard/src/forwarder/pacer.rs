@@ -24,6 +24,9 @@ const MAX_BACKOFF_MS: u64 = 3_000;
 /// Paces the messages of one source by the consumers of their targets.
 #[derive(Debug, Default)]
 pub struct Pacer {
+    /// Whether a target with idle consumers qualifies although its own dead letters wait. They may
+    /// wait for the source, as in a retry loop.
+    pub(super) ignores_dead_letters: bool,
     targets: Vec<QueueId>,
     allowance: u64,
     checks: Vec<oneshot::Receiver<Reply>>,
@@ -44,7 +47,8 @@ impl Pacer {
         is_sending: bool,
     ) -> Result<(), Timestamp> {
         if self.targets != targets {
-            *self = Self { targets: targets.to_vec(), ..Self::default() };
+            let Self { ignores_dead_letters, .. } = *self;
+            *self = Self { ignores_dead_letters, targets: targets.to_vec(), ..Self::default() };
         }
         if self.allowance == 0 || self.is_outdated(cx.now) {
             self.allowance = 0;
@@ -75,7 +79,9 @@ impl Pacer {
     fn poll_checks(&mut self, now: Timestamp) -> Result<(), Timestamp> {
         while let Some(check) = self.checks.last_mut() {
             match check.try_recv() {
-                Ok(Reply::Counted(QueueCounts { is_draining: true, .. })) => {
+                Ok(Reply::Counted(QueueCounts { is_draining, ready, consumers, .. }))
+                    if is_draining || self.ignores_dead_letters && consumers > 0 && ready == 0 =>
+                {
                     self.checks.pop();
                 }
                 Err(TryRecvError::Empty) => {
