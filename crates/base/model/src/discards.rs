@@ -55,7 +55,7 @@ pub enum DiscardReason {
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
