@@ -11,6 +11,7 @@ use metadata::boot::{self, DefaultUser};
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
 use model::flow::FlowReason;
+use model::id::QueueId;
 use model::id::{KeyspaceId, Seq};
 use model::time::{Millis, Timestamp};
 
