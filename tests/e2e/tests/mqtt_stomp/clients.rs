@@ -102,7 +102,8 @@ fn mosquitto_clients() {
             };
             // A stored session lets the programs run one after the other.
             run("sub", &format!("-c -i {id} -E"));
-            run("pub", properties);
+            // An offline session gets no message with QoS 0, except a retained one when it subscribes.
+            run("pub", &format!("{properties}{}", if qos == 0 { " -r" } else { "" }));
             let received = run("sub", &format!("-c -i {id} -C 1 -W 30 -F %t|%q|%p|%C|%P"));
             assert_eq!(received.trim(), format!("t/{id}|{qos}|hello|{expected}"));
         }

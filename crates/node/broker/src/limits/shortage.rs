@@ -46,7 +46,8 @@ impl Space {
 struct Backlog {
     bytes: u64,
     lowest_bytes: u64,
-    is_marked: bool,
+    /// The growth for which the queue was marked.
+    mark: Option<u64>,
 }
 
 impl Backlog {
@@ -73,8 +74,8 @@ impl Shortage {
         let track = |(id, bytes): (QueueId, u64)| {
             let old = self.queues.get(&id);
             let lowest_bytes = old.map_or(bytes, |old| old.lowest_bytes.min(bytes));
-            let is_marked = self.is_short && old.is_some_and(|old| old.is_marked);
-            (id, Backlog { bytes, lowest_bytes, is_marked })
+            let mark = old.and_then(|old| old.mark).filter(|_| self.is_short);
+            (id, Backlog { bytes, lowest_bytes, mark })
         };
         self.queues = sizes.into_iter().map(track).collect();
         if !self.is_short {
@@ -84,16 +85,24 @@ impl Shortage {
         let mut queues: Vec<_> = self.queues.values_mut().collect();
         queues.sort_by_key(|queue| queue.growth());
         let mut unmarked: u64 =
-            queues.iter().filter(|it| !it.is_marked).map(|it| it.growth()).sum();
-        // A mark ends only well below the growth that causes one, so that it does not flap.
-        for queue in queues.iter_mut().filter(|queue| queue.is_marked) {
-            if queue.growth() == 0 || unmarked + queue.growth() <= allowance / 2 {
-                (queue.is_marked, unmarked) = (false, unmarked + queue.growth());
+            queues.iter().filter(|it| it.mark.is_none()).map(|it| it.growth()).sum();
+        // A mark ends only well below the growth that has caused it, so that it does not flap.
+        for queue in &mut queues {
+            let growth = queue.growth();
+            let fits = growth == 0 || unmarked + growth <= allowance / 2;
+            if queue.mark.take_if(|mark| fits && growth <= *mark / 2).is_some() {
+                unmarked += growth;
             }
         }
-        for queue in queues.iter_mut().rev().filter(|queue| may_mark && !queue.is_marked) {
+        // Queues that grow alike are marked together. One by one, each would get a new allowance.
+        let mut smallest_cause = u64::MAX;
+        for queue in queues.iter_mut().rev().filter(|queue| may_mark && queue.mark.is_none()) {
+            let growth = queue.growth();
             if unmarked > allowance {
-                (queue.is_marked, unmarked) = (true, unmarked - queue.growth());
+                smallest_cause = growth;
+            }
+            if growth > smallest_cause / 2 {
+                (queue.mark, unmarked) = (Some(growth), unmarked - growth);
             }
         }
     }
@@ -102,7 +111,7 @@ impl Shortage {
     /// a marked queue, these are the largest ones, unless all queues together are small.
     pub(super) fn causes(&self, space: Space) -> Vec<(QueueId, u64, bool)> {
         let mut queues: Vec<_> =
-            self.queues.iter().map(|(id, it)| (*id, it.bytes, it.is_marked)).collect();
+            self.queues.iter().map(|(id, it)| (*id, it.bytes, it.mark.is_some())).collect();
         queues.sort_by_key(|(_, bytes, _)| std::cmp::Reverse(*bytes));
         if queues.iter().any(|(.., is_marked)| *is_marked) {
             queues.retain(|(.., is_marked)| *is_marked);
@@ -130,7 +139,12 @@ mod tests {
     /// Returns the positions of the marked queues.
     fn step(shortage: &mut Shortage, headroom: u64, sizes: &[u64]) -> Vec<u64> {
         shortage.update(space(headroom), (0..).map(QueueId).zip(sizes.to_vec()).collect(), true);
-        shortage.queues.iter().filter(|(_, queue)| queue.is_marked).map(|(id, _)| id.0).collect()
+        shortage
+            .queues
+            .iter()
+            .filter(|(_, queue)| queue.mark.is_some())
+            .map(|(id, _)| id.0)
+            .collect()
     }
 
     #[test]
@@ -182,7 +196,7 @@ mod tests {
             }
         }
         assert_eq!(step(&mut shortage, headroom, &sizes).len(), 50);
-        assert!(headroom > 250, "{headroom}");
+        assert!(headroom > 900, "{headroom}");
     }
 
     #[test]

@@ -69,7 +69,8 @@ async fn a_connection_gets_no_more_credit_until_it_reads() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_consumers_are_closed_so_that_a_get_is_served() {
-    let memory = budget();
+    // One stalled consumer fills the overflow pool.
+    let memory = MemoryBudget { overflow: Pool::new(512 << 10), ..budget() };
     let mut stalled = Vec::new();
     for _ in 0..30 {
         let (mut client, server) = connect(&memory).await;
