@@ -22,7 +22,7 @@ pub use quota::Quota;
 
 use crate::account::Accounts;
 
-/// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
+/// Pools are sized for at least this limit: a tiny `memory.limit` must stop publishers only.
 const MIN_LIMIT_BYTES: u64 = 64 << 20;
 /// Leaves room for other shovels beside those that hold a message of the default maximum size.
 const MIN_SHOVEL_BYTES: u64 = 40 << 20;

@@ -57,10 +57,14 @@ impl ResourceLimits {
         Self::new(config, available, usage::raise_open_file_limit(), processors)
     }
 
-    /// The sizes for objects. A limit of 0 only blocks publishers, so it is replaced by the
-    /// available memory.
+    /// The bytes from which pools and capacities are derived. A limit of 0 only blocks publishers, so
+    /// it is replaced by the available memory.
+    pub(crate) fn sizing_limit(&self) -> u64 {
+        if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit }
+    }
+
     pub(crate) fn sizes(&self) -> Sizes {
-        Sizes::new(if self.memory_limit == 0 { self.available.bytes } else { self.memory_limit })
+        Sizes::new(self.sizing_limit())
     }
 
     /// Bytes for queues, and as many for other declared objects. The minimum lets consumers declare

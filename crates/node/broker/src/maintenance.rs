@@ -15,6 +15,7 @@ use admin_api::body::cluster::{DrainFailure, DrainReport};
 use metadata::command::Command;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
+use model::id::NodeId;
 
 use crate::node::Node;
 
@@ -32,11 +33,12 @@ pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
         tokio::time::sleep(STALL_CHECK_INTERVAL).await;
         let (state, is_stalled) = (node.router.state(), node.journal.is_stalled());
         // Without a majority that has space, the members would only pass the leadership around.
-        let is_useful = |id| {
-            let has_space = |queue: &Arc<Queue>| node.cluster.alarm_hold(&state, queue).is_none();
-            is_stalled || state.queue_by_id(id).is_some_and(has_space)
-        };
-        if (is_stalled || node.resource_alarms.local_alarms().journal_full)
+        let full = node.resource_alarms.full_journals(node.cluster.local.node);
+        let has_space = |id: &NodeId| !full.contains(id) && node.cluster.boot_of(*id).is_some();
+        let has_majority =
+            |it: &Arc<Queue>| it.nodes().filter(has_space).count() * 2 > it.members.len();
+        let is_useful = |id| is_stalled || state.queue_by_id(id).is_some_and(has_majority);
+        if (is_stalled || full.contains(&node.cluster.local.node))
             && let (moved @ 1.., _) = node.members.transfer_leaders(is_useful).await
         {
             tracing::warn!(

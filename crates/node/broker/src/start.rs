@@ -511,7 +511,7 @@ impl OpenedStorage {
         ));
         let reconciliation = subsystem_config::reconciliation(&config);
         let reconciler = Arc::new(Reconciler::new(Arc::clone(&members), reconciliation));
-        let memory = runtime::memory::MemoryBudget::new(resource_limits.memory_limit);
+        let memory = runtime::memory::MemoryBudget::new(resource_limits.sizing_limit());
         let sockets = SocketBudget::new(resource_limits.open_files, memory.handshakes.clone());
         let retained_reader = LeaderReader::default();
         let gateway = Arc::new(GatewayContext {

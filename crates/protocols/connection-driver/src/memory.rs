@@ -222,6 +222,16 @@ impl ConnectionMemory {
         let needed = if held > UNRESERVED_BYTES { held } else { 0 };
         let is_stalled =
             input.stalled_ms(self.now, input.reserved(), io.read_total) >= STALL_TIMEOUT_MS;
+        // Other queues have space, and the worker that would end the shortage may need the pool.
+        if let Some(cause) = session.core().blocked_by.as_ref().filter(|it| it.reason.is_shortage())
+            && is_stalled
+            && input.pool.is_full()
+        {
+            return Err(format!(
+                "the node's memory for incoming messages is exhausted and this connection holds a \
+                 message that is blocked: {cause}; consume that queue or raise memory.limit"
+            ));
+        }
         // A complete message stays reserved while it is in flight to its queues, but not for as
         // long as a queue may be unavailable.
         if io.holds_publish || (!io.has_capacity && !is_stalled) {

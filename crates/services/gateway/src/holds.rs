@@ -12,12 +12,15 @@ use crate::publish::ConfirmMode;
 
 /// How often a held publish is routed again, because a binding or a policy may have changed.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A deletion with larger properties could add more to its subscribers than it frees.
+const MAX_DELETION_BYTES: usize = 2048;
 
 impl Gateway {
     /// Whether `publish` must wait for memory or disk space. An invalid publish need not.
     pub async fn resource_hold(&mut self, publish: &Publish) -> Option<Hold> {
         let for_connection = self.connection_hold();
-        let is_deletion = publish.deletes_retained();
+        let is_deletion =
+            publish.deletes_retained() && publish.message.encoded_len() <= MAX_DELETION_BYTES;
         if !is_deletion && (for_connection.is_some() || !self.cx.cluster.alarms.may_hold_queues()) {
             return Some(self.hold_for(for_connection?));
         }
@@ -28,6 +31,9 @@ impl Gateway {
             targets.retain(|target| Some(target.id) != store);
             targets.first()?;
             let cause = for_connection.or_else(|| self.queue_hold(&targets, false))?;
+            // The store must have applied this connection's earlier deletion of the same topic.
+            self.flush_all().await;
+            self.record.handle.in_flight.wait_below(1).await;
             (!self.has_retained(store, &publish.message).await).then_some(cause)
         } else {
             self.queue_hold(&targets, self.accepts_nack(publish))

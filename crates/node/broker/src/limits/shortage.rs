@@ -6,7 +6,7 @@
 //!                           80 %   and named       │ that grow are marked │
 //! ```
 //!
-//! A queue is judged by its *growth*: its size minus its lowest size since measuring began. A stream
+//! A queue is judged by its *growth*: its size minus its lowest size since twice the reserve was left. A stream
 //! at its retention limit, or a backlog that is being consumed, is therefore not marked however large
 //! it is. The unmarked queues together may grow by a quarter of what is left, so that each further
 //! cause leaves room for the others.
@@ -71,9 +71,12 @@ impl Shortage {
         let reserve = space.reserve();
         self.is_short =
             space.headroom < if self.is_short { reserve + reserve / 2 } else { reserve };
+        // On a large disk, queues are named long before their growth matters.
+        let is_near = space.headroom < 2 * reserve;
         let track = |(id, bytes): (QueueId, u64)| {
             let old = self.queues.get(&id);
-            let lowest_bytes = old.map_or(bytes, |old| old.lowest_bytes.min(bytes));
+            let lowest_bytes =
+                old.filter(|_| is_near).map_or(bytes, |old| old.lowest_bytes.min(bytes));
             let mark = old.and_then(|old| old.mark).filter(|_| self.is_short);
             (id, Backlog { bytes, lowest_bytes, mark })
         };
@@ -89,7 +92,8 @@ impl Shortage {
         // A mark ends only well below the growth that has caused it, so that it does not flap.
         for queue in &mut queues {
             let growth = queue.growth();
-            let fits = growth == 0 || unmarked + growth <= allowance / 2;
+            // An empty Raft log still takes some space.
+            let fits = growth <= allowance / 16 || unmarked + growth <= allowance / 2;
             if queue.mark.take_if(|mark| fits && growth <= *mark / 2).is_some() {
                 unmarked += growth;
             }
@@ -172,6 +176,26 @@ mod tests {
         step(&mut shortage, 1900, &[7000, 0]);
         step(&mut shortage, 1500, &[6950, 450]);
         assert_eq!(step(&mut shortage, 900, &[7000, 1000]), [1]);
+    }
+
+    #[test]
+    fn growth_long_before_the_shortage_of_a_large_disk_is_forgotten() {
+        const GIB: u64 = 1 << 30;
+        let mut shortage = Shortage::default();
+        for (headroom, stream, backlog) in [(150, 0, 0), (100, 50, 0), (7, 50, 93), (3, 50, 97)] {
+            let space = Space { capacity: 1000 * GIB, headroom: headroom * GIB, min_reserve: 0 };
+            let sizes = [(QueueId(0), stream * GIB), (QueueId(1), backlog * GIB)];
+            shortage.update(space, sizes.into(), true);
+        }
+        assert_eq!(shortage.causes(space(0)), [(QueueId(1), 97 * GIB, true)]);
+    }
+
+    #[test]
+    fn a_drained_queue_is_released_however_much_the_others_have_grown() {
+        let mut shortage = Shortage::default();
+        step(&mut shortage, 1900, &[0, 0]);
+        assert_eq!(step(&mut shortage, 900, &[1000, 200]), [0]);
+        assert_eq!(step(&mut shortage, 900, &[5, 200]), NONE);
     }
 
     #[test]

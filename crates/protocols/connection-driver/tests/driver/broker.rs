@@ -35,6 +35,8 @@ pub(crate) struct BrokerState {
     pub(crate) withholds_confirms: AtomicBool,
     /// Until this time, logins and requests wait and publishes are held.
     pub(crate) outage_ends_at: Mutex<Option<Instant>>,
+    /// Why publishes wait during the outage, if not for a majority.
+    pub(crate) hold_reason: Mutex<Option<FlowReason>>,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
     /// The reason that the driver has reported last.
@@ -104,7 +106,8 @@ impl ClientSession for EchoBroker {
     }
 
     fn hold<'a>(&'a mut self, _: &'a Publish) -> BoxFuture<'a, Option<Hold>> {
-        let cause = FlowReason::NoMajority.into();
+        let cause =
+            self.shared.hold_reason.lock().unwrap().unwrap_or(FlowReason::NoMajority).into();
         Box::pin(std::future::ready(self.shared.outage().map(|release| Hold { cause, release })))
     }
 

@@ -6,6 +6,7 @@ use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
 use client_api::request::{CreditRequest, Error, Event};
 use connection_driver::protocol::Limits;
+use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use runtime::memory::{MemoryBudget, Pool};
 use tokio::io::DuplexStream;
@@ -103,6 +104,25 @@ async fn stalled_consumers_of_a_limited_vhost_do_not_delay_another() {
         request_credit(&server, last).await;
         let delivery = timeout(Duration::from_millis(1), client.next_method()).await;
         assert!(matches!(delivery, Ok(AMQPClass::Basic(basic::AMQPMethod::Deliver(_)))));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_message_for_a_marked_queue_does_not_keep_a_full_pool() {
+    for (reason, is_full, is_closed) in [
+        (FlowReason::DiskShortage, true, true),
+        (FlowReason::DiskShortage, false, false),
+        (FlowReason::NoMajority, true, false),
+    ] {
+        let memory = budget();
+        let (mut client, server) = connect(&memory).await;
+        let end = tokio::time::Instant::now() + Duration::from_hours(1);
+        *server.shared.outage_ends_at.lock().unwrap() = Some(end);
+        *server.shared.hold_reason.lock().unwrap() = Some(reason);
+        client.publish(MIB).await;
+        let _others = memory.incoming.charge(if is_full { 2 << 20 } else { 0 });
+        let code = timeout(Duration::from_secs(8), close_code(&mut client)).await;
+        assert_eq!(code.ok(), is_closed.then_some(506), "{reason:?}, {is_full}");
     }
 }
 
