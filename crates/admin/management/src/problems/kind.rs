@@ -84,7 +84,8 @@ const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages m
 const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
 const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or limit its length with a \
-    policy. For a stream, lower its retention. Otherwise give the node more disk space or memory.";
+    policy. For a stream, lower its retention. For the queue of a delayed exchange, run \
+    `leveretctl purge_delayed_messages`. Otherwise give the node more disk space or memory.";
 const DESCRIPTORS_REMEDY: &str =
     "Close unused connections, or raise the hard limit on open files and restart the node.";
 const CERTIFICATE_REMEDY: &str =

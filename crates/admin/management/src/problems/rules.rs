@@ -253,7 +253,7 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
         let (kind, effect) = if *is_held {
             (ProblemKind::QueueBlocked, "The rest is kept for other queues.")
         } else {
-            (ProblemKind::QueueFillingNode, "Publishers of growing queues will soon be blocked.")
+            (ProblemKind::QueueFillingNode, "Queues that keep growing get blocked.")
         };
         let example = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(queue) };
         let example = example.with_detail(format!("takes {} MiB", bytes.div_ceil(1 << 20)));

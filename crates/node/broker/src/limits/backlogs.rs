@@ -2,19 +2,24 @@
 //! [fill it](super::shortage).
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::view::node::FillingQueue;
+use journal::atomic_file;
 use metadata::state::State;
 use model::flow::FlowReason;
 use model::id::{KeyspaceId, QueueId};
+use runtime::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
-use super::shortage::{Shortage, Space};
+use super::shortage::{SavedMarks, Shortage, Space};
 use super::storage::JournalMeter;
 use crate::node::Node;
 
+/// In the data directory. Holds the queues that are marked for disk space.
+const MARKS_FILE: &str = "marks";
 /// A publisher can fill the reserve of a small disk in a fraction of a second.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Queues are measured again when the journals have written this much, or after [`IDLE_INTERVAL`].
@@ -35,10 +40,13 @@ const MAX_REPORTED: usize = 10;
 
 /// Runs for the lifetime of the node.
 pub(crate) async fn run(node: Arc<Node>) {
-    let (mut memory, mut disk) = (Shortage::default(), Shortage::default());
+    let directory = node.config.data_dir.clone();
+    let mut saved =
+        spawn_blocking(move || load_marks(&directory)).await.ok().flatten().unwrap_or_default();
+    let (mut memory, mut disk) = (Shortage::default(), Shortage::restore(&saved));
     let (mut meter, mut usage) = (JournalMeter::default(), node.usage.clone());
     let journals = || node.subsystems.pairs.journals.total_with(&node.journal);
-    let mut had_disk_alarm = false;
+    let (mut had_disk_alarm, mut was_short) = (false, false);
     // There is no sample before the first change.
     if usage.changed().await.is_err() {
         return;
@@ -64,17 +72,27 @@ pub(crate) async fn run(node: Arc<Node>) {
         // During a disk alarm the local queues wait anyway, and the others may use their majority.
         let has_disk_alarm = node.resource_alarms.local_alarms().disk;
         let is_lasting = std::mem::replace(&mut had_disk_alarm, has_disk_alarm) && has_disk_alarm;
-        let was_short = disk.is_short;
         disk.update(disk_space, sizes, !is_lasting);
         let causes = [
             (FlowReason::MemoryShortage, memory.causes(memory_space)),
             (FlowReason::DiskShortage, disk.causes(disk_space)),
         ];
         publish(&node, &state, &causes, disk.is_short);
-        if disk.is_short != was_short {
+        if std::mem::replace(&mut was_short, disk.is_short) != disk.is_short {
             node.cluster.report_space();
         }
         drop(state);
+        let marks = disk.marks();
+        if marks != saved {
+            let (directory, bytes) = (node.config.data_dir.clone(), model::codec::encode(&marks));
+            let save = move || {
+                atomic_file::replace(&*runtime::disk::current(), &directory, MARKS_FILE, &bytes)
+            };
+            if let Ok(Err(error)) = spawn_blocking(save).await {
+                tracing::warn!(%error, "failed to save the marked queues; a restart would release them");
+            }
+            saved = marks;
+        }
 
         if !memory_space.is_low() && !disk_space.is_low() {
             if usage.changed().await.is_err() {
@@ -89,6 +107,12 @@ pub(crate) async fn run(node: Arc<Node>) {
             sleep(POLL_INTERVAL).await;
         }
     }
+}
+
+/// A file that is missing or damaged only lets the queues grow a little further.
+fn load_marks(directory: &Path) -> Option<SavedMarks> {
+    let bytes = atomic_file::peek(&*runtime::disk::current(), directory, MARKS_FILE).ok()??;
+    model::codec::peek(&bytes).ok()
 }
 
 type Sizes = BTreeMap<QueueId, u64>;

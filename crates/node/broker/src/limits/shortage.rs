@@ -64,15 +64,30 @@ pub(super) struct Shortage {
     pub(super) is_short: bool,
 }
 
+/// The ID, the lowest size and the growth at the time of marking, of each marked queue.
+pub(super) type SavedMarks = Vec<(QueueId, u64, u64)>;
+
 impl Shortage {
+    /// Continues after a restart, which would otherwise give each cause a new allowance.
+    pub(super) fn restore(marks: &SavedMarks) -> Self {
+        let backlog = |&(id, lowest_bytes, mark)| {
+            (id, Backlog { bytes: lowest_bytes, lowest_bytes, mark: Some(mark) })
+        };
+        Self { queues: marks.iter().map(backlog).collect(), is_short: !marks.is_empty() }
+    }
+
+    pub(super) fn marks(&self) -> SavedMarks {
+        self.queues.iter().filter_map(|(id, it)| Some((*id, it.lowest_bytes, it.mark?))).collect()
+    }
+
     /// Takes the sizes of all queues on this node, including the empty ones. Marks no further queue
     /// unless `may_mark`.
     pub(super) fn update(&mut self, space: Space, sizes: BTreeMap<QueueId, u64>, may_mark: bool) {
         let reserve = space.reserve();
-        self.is_short =
-            space.headroom < if self.is_short { reserve + reserve / 2 } else { reserve };
         // On a large disk, queues are named long before their growth matters.
         let is_near = space.headroom < 2 * reserve;
+        // Compaction alone moves the free space by several segments.
+        self.is_short = space.headroom < reserve || (self.is_short && is_near);
         let track = |(id, bytes): (QueueId, u64)| {
             let old = self.queues.get(&id);
             let lowest_bytes =
@@ -199,12 +214,22 @@ mod tests {
     }
 
     #[test]
+    fn a_mark_survives_a_restart() {
+        let mut shortage = Shortage::default();
+        step(&mut shortage, 1900, &[5000, 0]);
+        step(&mut shortage, 900, &[5000, 1000]);
+        let mut restarted = Shortage::restore(&shortage.marks());
+        assert_eq!(step(&mut restarted, 1200, &[5000, 1000]), [1]);
+        assert_eq!(step(&mut restarted, 1200, &[5000, 0]), NONE);
+    }
+
+    #[test]
     fn a_mark_lasts_until_the_shortage_or_the_growth_has_clearly_ended() {
-        for (headroom, size) in [(1500, 1000), (900, 112)] {
+        for (headroom, size) in [(2000, 1000), (900, 112)] {
             let mut shortage = Shortage::default();
             step(&mut shortage, 1900, &[0]);
             assert_eq!(step(&mut shortage, 900, &[1000]), [0]);
-            assert_eq!(step(&mut shortage, 1499, &[1000]), [0]);
+            assert_eq!(step(&mut shortage, 1999, &[1000]), [0]);
             assert_eq!(step(&mut shortage, 900, &[113]), [0]);
             assert_eq!(step(&mut shortage, headroom, &[size]), NONE);
         }
