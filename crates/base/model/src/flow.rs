@@ -37,7 +37,7 @@ pub enum FlowReason {
     QueueDeleted,
 }
 
-/// What happens to a publish for a [`FlowReason`].
+/// The effect of a [`FlowReason`] on a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FlowAction {
     Wait,

@@ -14,10 +14,10 @@ const SMALL_DIVISOR: u64 = 64;
 /// Small holders may exceed the capacity by this fraction of it. Concurrent requests, an import or
 /// a lowered limit can have used up their reserve.
 const EXCESS_DIVISOR: u64 = 4;
-/// Below the use at which anybody is refused.
+/// The use from which the largest holder is reported. Refusals begin only above it.
 const LOW_PERCENT: u64 = 80;
 
-/// Whom a connection or a declared object counts against, as it is displayed: `user 'NAME'`, or
+/// The owner of a connection or a declared object, as it is displayed: `user 'NAME'`, or
 /// `vhost 'NAME'` for an object that records no user.
 pub type Holder = Arc<str>;
 
@@ -35,7 +35,7 @@ pub struct Usage {
 
 impl Usage {
     /// Whether a holder that has `held` may take more. The largest holder is refused first, and
-    /// nobody before the capacity [is low](Self::is_low).
+    /// no holder is refused before the capacity [is low](Self::is_low).
     pub fn admits(self, held: u64) -> bool {
         let Self { used, capacity } = self;
         held / HELD_PER_FREE < capacity.saturating_sub(used)
@@ -66,7 +66,7 @@ impl Usage {
 /// The use of one capacity, for operators.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Report {
-    /// What the capacity is for, such as `connections`.
+    /// The name of the resource, such as `connections`.
     pub resource: String,
     pub usage: Usage,
     /// Present only while the capacity [is low](Usage::is_low).

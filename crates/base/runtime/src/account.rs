@@ -1,4 +1,4 @@
-//! What each virtual host uses on this node.
+//! The memory and time that each virtual host uses on this node.
 //!
 //! A virtual host is *limited* while it has a `max-storage-bytes` limit. Only then is it confined
 //! to shares of the node's memory and time. Any other may use whole pools.

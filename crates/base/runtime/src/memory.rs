@@ -26,7 +26,7 @@ use crate::account::Accounts;
 const MIN_LIMIT_BYTES: u64 = 64 << 20;
 /// Leaves room for other shovels beside those that hold a message of the default maximum size.
 const MIN_SHOVEL_BYTES: u64 = 40 << 20;
-/// What a node needs for itself and its buffers.
+/// The memory of the process and its buffers, without any declared object.
 const BASE_BYTES: u64 = 128 << 20;
 /// The size of RocksDB's block cache, and of each of its two write buffers.
 pub const ROCKSDB_BUFFER_BYTES: usize = 1 << 20;

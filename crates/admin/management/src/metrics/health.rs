@@ -27,9 +27,9 @@ pub fn write(families: &mut MetricFamilies, node: &NodeStats, listeners: &[Liste
     families.gauge("rabbitmq_process_max_tcp_sockets", help, node.amqp_socket_limit);
 
     // Prometheus treats an empty label as absent.
-    let nobody = LargestHolder::default();
+    let no_holder = LargestHolder::default();
     let capacities = node.capacities.iter().map(|Report { resource, usage, largest }| {
-        let holder = largest.as_ref().unwrap_or(&nobody);
+        let holder = largest.as_ref().unwrap_or(&no_holder);
         let labels = vec![
             ("resource", resource.as_str()),
             ("holder", holder.name.as_str()),

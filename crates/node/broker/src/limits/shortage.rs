@@ -23,9 +23,9 @@ const NAMED_QUEUES: usize = 3;
 /// The state of a resource, in bytes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Space {
-    /// What the node uses, plus `headroom`.
+    /// The bytes that the node uses, plus `headroom`.
     pub(super) capacity: u64,
-    /// What is left until the alarm.
+    /// The bytes that are left until the alarm.
     pub(super) headroom: u64,
     /// The lowest useful reserve.
     pub(super) min_reserve: u64,

@@ -16,7 +16,7 @@ use super::connect;
 
 /// No queue has this in its name, so `doctor` prints it only if it names the user.
 pub(super) const USER: &str = "careless";
-/// The queue or delayed exchange that nobody consumes.
+/// The queue or delayed exchange that has no consumer.
 const BACKLOG: &str = "abandoned";
 /// The queue whose consumer does not acknowledge.
 const HOARD: &str = "hoard";
@@ -24,7 +24,7 @@ const BACKLOG_BODY_BYTES: usize = 8 << 10;
 /// The unconfirmed messages of a publisher. They fit into the socket buffers when it is blocked.
 const WINDOW: usize = 64;
 /// After this time without progress, a client looks for `connection.blocked`.
-const PATIENCE: Duration = Duration::from_secs(1);
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECTION_BLOCKED: (u16, u16) = (10, 60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Mistake {
             }
         }
         client.confirm_select(1)?;
-        client.timeout = PATIENCE;
+        client.timeout = STALL_TIMEOUT;
         Ok(Box::new(Backlog { mistake: self, client, published: 0, confirms: Confirms::default() }))
     }
 }
@@ -102,7 +102,7 @@ impl Mistake {
 /// Connects, declares a queue and gets a message through it.
 pub(super) fn work_again(address: SocketAddr) -> ClientResult<()> {
     let mut client = connect(address, USER)?;
-    client.timeout = PATIENCE;
+    client.timeout = STALL_TIMEOUT;
     let queue = client.declare_queue(1, "", EXCLUSIVE, &table! {})?.name;
     client.consume(1, &queue, "probe")?;
     client.publish_to_queue(1, &queue, "probe")?;
@@ -234,9 +234,9 @@ impl Application for UnacknowledgedLeak {
         } else {
             let mut client = connect(self.address, USER)?;
             client.consume(1, HOARD, "hoarder")?;
-            client.timeout = PATIENCE;
+            client.timeout = STALL_TIMEOUT;
             // A blocked connection is not read.
-            client.stream().set_write_timeout(Some(PATIENCE)).expect("set the write timeout");
+            client.stream().set_write_timeout(Some(STALL_TIMEOUT)).expect("set the write timeout");
             client
         };
         let is_stopped = match Self::take_messages(&mut client) {

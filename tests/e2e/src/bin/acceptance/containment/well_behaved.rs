@@ -25,7 +25,7 @@ pub(super) struct WellBehaved {
     thread: JoinHandle<Report>,
 }
 
-/// What the application has experienced. It ends at its first error.
+/// The record of the application's requests. It ends at its first error.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     pub(super) requests: u64,
