@@ -223,7 +223,8 @@ impl<'a> Round<'a> {
         } else {
             drain.await;
             if is_stream {
-                set_policy(operator, name, json!({"max-length-bytes": MESSAGE_BYTES})).await;
+                // A size limit keeps the last second of messages, which is much on so small a disk.
+                set_policy(operator, name, json!({"max-age": "1s"})).await;
             }
             await_confirms.await;
         }
