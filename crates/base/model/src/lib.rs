@@ -18,6 +18,7 @@ pub mod mqtt;
 pub mod packed;
 pub mod position;
 pub mod refusal;
+pub mod scheduling;
 pub mod sequencing;
 pub mod settings;
 pub mod stream;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::Seq;
 use crate::time::Millis;
 
 /// Behaviour when a publish exceeds a length limit.
@@ -30,28 +31,47 @@ impl Overflow {
     }
 }
 
-/// Linear backoff for requeued messages.
+/// The back-off of requeued messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DelayedRetry {
     pub retry_type: RetryType,
-    /// Delay per failed delivery, and the delay of a message that never failed.
+    /// The delay after the first failed delivery, and that of a message that never failed.
     pub min: Millis,
     /// Upper bound of the delay.
     pub max: Millis,
+    /// Each further failure multiplies the delay by this, and `basic.nack` with requeue counts as
+    /// a failure. With `None`, each one adds `min`, as in RabbitMQ.
+    pub multiplier: Option<u8>,
+    /// By how much a delay may be shorter, from 0 to 100.
+    pub jitter_percent: u8,
 }
 
 impl DelayedRetry {
-    /// The delay for a requeued message with `delivery_count` failures, or `None` if the retry type
-    /// does not cover this requeue.
+    /// RabbitMQ's back-off.
+    pub fn linear(retry_type: RetryType, min: Millis, max: Millis) -> Self {
+        Self { retry_type, min, max, multiplier: None, jitter_percent: 0 }
+    }
+
+    /// The delay for the requeued message `seq` with `delivery_count` failures, or `None` if the
+    /// retry type does not cover this requeue.
     #[must_use]
-    pub fn delay(&self, failed: bool, delivery_count: u32) -> Option<Millis> {
+    pub fn delay(&self, seq: Seq, failed: bool, delivery_count: u32) -> Option<Millis> {
         let applies = match self.retry_type {
             RetryType::Failed => failed,
             RetryType::Returned => !failed,
             RetryType::All => true,
         };
-        let delay = self.min.0.saturating_mul(delivery_count.max(1).into());
-        applies.then_some(Millis(delay.min(self.max.0)))
+        let failures = delivery_count.max(1);
+        let factor = match self.multiplier {
+            Some(multiplier) => u64::from(multiplier).saturating_pow(failures - 1),
+            None => failures.into(),
+        };
+        let delay = self.min.0.saturating_mul(factor).min(self.max.0);
+        let max_jitter = delay.saturating_mul(self.jitter_percent.min(100).into()) / 100;
+        // All members must agree on the jitter. Fibonacci hashing spreads consecutive messages evenly.
+        let hash = (seq.0 ^ (u64::from(failures) << 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let jitter = ((u128::from(hash) * u128::from(max_jitter)) >> 64) as u64;
+        applies.then_some(Millis(delay - jitter))
     }
 }
 
@@ -119,4 +139,55 @@ pub struct Retention {
     pub max_age: Option<Millis>,
     /// While set, nothing is removed. Only version 0.3.0 sets it, and its logs must replay unchanged.
     pub is_suspended: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINEAR: DelayedRetry = DelayedRetry {
+        retry_type: RetryType::Failed,
+        min: Millis(10),
+        max: Millis(45),
+        multiplier: None,
+        jitter_percent: 0,
+    };
+
+    fn delays(retry: DelayedRetry) -> [u64; 6] {
+        [0, 1, 2, 3, 4, u32::MAX].map(|count| retry.delay(Seq(1), true, count).unwrap().0)
+    }
+
+    #[test]
+    fn a_retry_delay_grows_linearly_or_by_its_multiplier_up_to_the_maximum() {
+        assert_eq!(delays(LINEAR), [10, 10, 20, 30, 40, 45]);
+        assert_eq!(
+            delays(DelayedRetry { multiplier: Some(2), ..LINEAR }),
+            [10, 10, 20, 40, 45, 45]
+        );
+        assert_eq!(delays(DelayedRetry { multiplier: Some(1), ..LINEAR }), [10; 6]);
+        assert_eq!(delays(DelayedRetry { max: Millis(5), ..LINEAR }), [5; 6]);
+    }
+
+    #[test]
+    fn the_retry_type_selects_the_requeues_that_are_delayed() {
+        let is_delayed = |retry_type| {
+            let retry = DelayedRetry { retry_type, ..LINEAR };
+            [true, false].map(|failed| retry.delay(Seq(1), failed, 1).is_some())
+        };
+        assert_eq!(is_delayed(RetryType::Failed), [true, false]);
+        assert_eq!(is_delayed(RetryType::Returned), [false, true]);
+        assert_eq!(is_delayed(RetryType::All), [true, true]);
+    }
+
+    #[test]
+    fn jitter_spreads_messages_that_fail_together_over_its_whole_range() {
+        let retry =
+            DelayedRetry { min: Millis(1000), max: Millis(1000), jitter_percent: 20, ..LINEAR };
+        let mut counts = [0; 10];
+        for seq in 1..=1000 {
+            let shorter_by = 1000 - retry.delay(Seq(seq), true, 1).unwrap().0;
+            counts[usize::try_from(shorter_by / 20).unwrap()] += 1;
+        }
+        assert!(counts.iter().all(|count| (90..110).contains(count)), "{counts:?}");
+    }
 }

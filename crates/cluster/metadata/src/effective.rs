@@ -11,6 +11,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use amq_protocol_types::FieldTable;
+use model::scheduling::Scheduling;
 use model::settings::{Deduplication, DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
@@ -47,8 +48,8 @@ pub struct QueueSettings {
     pub dead_letters_at_least_once: bool,
     /// Maximum number of times a message may be requeued; `None` means unlimited.
     pub delivery_limit: Option<u64>,
-    /// `None` redelivers requeued messages immediately.
-    pub delayed_retry: Option<DelayedRetry>,
+    /// Delayed retries, delivery limits and message groups.
+    pub scheduling: Scheduling,
     /// `None` disables priorities.
     pub max_priority: Option<u8>,
     pub single_active_consumer: bool,
@@ -276,7 +277,7 @@ fn resolve_settings(
         let min = Millis(u64::try_from(min).ok()?);
         let max =
             millis("x-delayed-retry-max", "delayed-retry-max").map_or(min, |max| max.max(min));
-        Some(DelayedRetry { retry_type, min, max })
+        Some(DelayedRetry::linear(retry_type, min, max))
     };
     // An explicit negative limit disables the default.
     let has_explicit_limit = arguments::integer(arguments, "x-delivery-limit").is_some()
@@ -316,7 +317,10 @@ fn resolve_settings(
             (kind.capabilities().default_delivery_limit && !has_explicit_limit)
                 .then_some(DEFAULT_QUORUM_DELIVERY_LIMIT)
         }),
-        delayed_retry: delayed_retry().filter(|_| kind.capabilities().delayed_retry),
+        scheduling: Scheduling {
+            retry: delayed_retry().filter(|_| kind.capabilities().delayed_retry),
+            ..Scheduling::default()
+        },
         max_priority: arguments::integer(arguments, "x-max-priority")
             .filter(|_| kind.capabilities().max_priority)
             .and_then(|value| u8::try_from(value).ok())

@@ -139,6 +139,7 @@ impl ClassicQueue {
             properties_bytes: message.properties().len(),
             priority: enqueue.priority,
             ttl: enqueue.ttl,
+            group: None,
             restored: enqueue.restored,
         };
         let reply = self.state_machine.apply(cx.now, CoreCommand::Enqueue(entry), &mut cx.effects);

@@ -251,7 +251,9 @@ impl ClassicQueue {
         };
         let maybe_delivered =
             self.persistence.previous_boot.is_some_and(|boot| seq <= boot.highest_delivered);
-        if is_spilled || self.state_machine.restore_message(seq, &meta, maybe_delivered).is_err() {
+        if is_spilled
+            || self.state_machine.restore_message(seq, &meta, None, maybe_delivered).is_err()
+        {
             return false;
         }
         if let Some(reason) = meta.dead_letter_reason {

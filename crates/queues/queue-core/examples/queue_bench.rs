@@ -59,6 +59,7 @@ fn enqueue_command(seq: u64) -> Command {
         properties_bytes: 0,
         priority,
         ttl: None,
+        group: None,
         restored: None,
     })
 }
@@ -223,7 +224,7 @@ fn bench_backlog(name: &str, messages: u64) {
     let meta = restored.initial_meta(NOW, &incoming);
     let start = Instant::now();
     for seq in 0..messages {
-        restored.restore_message(Seq(seq), &meta, true).expect("the sequence numbers ascend");
+        restored.restore_message(Seq(seq), &meta, None, true).expect("the sequence numbers ascend");
     }
     report(&format!("backlog of {name}: restore"), messages, start);
     let start = Instant::now();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::scheduling::GroupId;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +63,9 @@ pub enum Command {
     Acquire { seq: Seq },
     /// Releases an acquired message. No-op for any other message.
     RemoveAcquired { seq: Seq },
+    /// Removes a ready or delayed message, like a purge. Replies [`Reply::Count`] with 1, or with 0
+    /// for any other message.
+    Remove { seq: Seq },
     /// Settles a range of messages. Messages that the holder does not hold are skipped, since
     /// sessions validate delivery tags themselves.
     Settle {
@@ -134,6 +138,8 @@ pub struct NewMessage {
     pub priority: Option<u8>,
     /// The `expiration` property.
     pub ttl: Option<Millis>,
+    /// The hash of the group key. Ignored unless the queue has groups.
+    pub group: Option<GroupId>,
     /// Set for a message from a backup. Like a requeued message, it is never refused, and `ttl` is
     /// its remaining TTL regardless of the queue's TTL.
     pub restored: Option<RestoredState>,
@@ -208,6 +214,8 @@ pub enum Outcome {
     Return,
     /// Requeue and count a failed delivery.
     Retry,
+    /// Like `Retry` if retries have a multiplier, and otherwise like `Return`.
+    Nack,
     /// Drop the message, or dead-letter it as rejected.
     Discard,
     /// Requeue after the loss of a channel or connection. Counts as a failed delivery.
@@ -219,7 +227,7 @@ pub enum Outcome {
 pub enum Reply {
     Done,
     Enqueued,
-    /// The queue is full and the publisher must be nacked. With `reject-publish-dlx` the message
+    /// The queue or the message's group is full, and the publisher must be nacked. With `reject-publish-dlx` the message
     /// becomes a pending dead letter; otherwise it is not stored and no `Effect::Release` follows.
     Rejected,
     /// The sequence number is not higher than the last one enqueued. Nothing changed.
@@ -237,7 +245,7 @@ pub enum Reply {
     },
     /// The message is held until it is removed or detached.
     Acquired,
-    /// No message is ready for `basic.get`, or the message cannot be acquired.
+    /// No message may be delivered by `basic.get`, or the message cannot be acquired.
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,

@@ -319,6 +319,11 @@ impl Consumers {
         self.groups[self.group_index(*self.ready_priorities.last()?)].ring.front().copied()
     }
 
+    /// Whether a consumer can receive a message, or would be asked for a grant.
+    pub(crate) fn is_any_waiting(&self) -> bool {
+        !self.ready_priorities.is_empty() || self.awaiting_demand > 0
+    }
+
     /// The consumer to assign a message to beyond its window: by priority, then least loaded.
     pub(crate) fn next_for_burst(&mut self, now: Timestamp) -> Option<ConsumerSlot> {
         self.no_full_window = self.no_full_window || !self.iter().any(Consumer::is_window_full);

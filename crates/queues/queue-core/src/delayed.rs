@@ -61,7 +61,11 @@ impl DelayedMessages {
         self.remove(seq)
     }
 
-    fn remove(&mut self, seq: Seq) -> Option<Message> {
+    pub(crate) fn due_at(&self, seq: Seq) -> Option<Timestamp> {
+        self.due_by_seq.get(&seq).copied()
+    }
+
+    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
         let due = self.due_by_seq.remove(&seq)?;
         let message = self.waiting.remove(&(due, seq))?;
         self.next_due = self.waiting.first_key_value().map_or(NEVER, |((due, _), _)| *due);

@@ -17,10 +17,11 @@
 //! ```
 //!
 //! With `no_ack`, a message goes directly from ready to `Release`. A new message bypasses the ready
-//! state if no other message is ready and a consumer can receive it.
+//! state if no other message is ready, a consumer can receive it and the queue has no limits.
 //!
 //! Invariants between calls to [`Queue::apply`]:
-//! - If a message is ready, no consumer can receive one (except after a settlement with `more`).
+//! - If a message [may be delivered](select), no consumer can receive one (except after a
+//!   settlement with `more`).
 //! - No message at the head of its priority level has expired.
 //! - With `DropHead`, the queue is within its length limits or no message is ready.
 //! - Every unsettled message is held by a known consumer, was fetched by `basic.get` or is
@@ -33,13 +34,16 @@ pub mod browse;
 mod flow;
 mod lifecycle;
 pub mod paging;
+pub mod select;
 mod settle;
 mod snapshot;
 
 use model::id::{ConsumerId, Seq};
+use model::scheduling::GroupId;
 use model::settings::Overflow;
 use model::time::Timestamp;
 
+use self::select::{LimitedTime, Limits};
 use crate::arrivals::ArrivalIndex;
 use crate::command::{
     Command, Detach, NODE_LOSS_GRACE, NewMessage, Reply, RestoredState, Subscription,
@@ -73,6 +77,7 @@ pub struct UnsettledDelivery {
 pub struct Queue {
     settings: Settings,
     ready: ReadyMessages,
+    limits: Limits,
     arrivals: ArrivalIndex,
     delayed: DelayedMessages,
     dead_letters: PendingDeadLetters,
@@ -103,6 +108,8 @@ pub struct Queue {
     redelivery_loop: Option<(Seq, u32)>,
     /// For metrics only; not part of the snapshot.
     removals: Option<Box<Removals>>,
+    /// For metrics only; not part of the snapshot.
+    limited_time: Option<Box<LimitedTime>>,
 }
 
 impl Queue {
@@ -111,8 +118,11 @@ impl Queue {
         let settings = settings.normalize();
         let mut consumers = Consumers::default();
         consumers.set_single_active(Self::single_active_policy(&settings));
+        let mut ready = ReadyMessages::new(settings.semantics);
+        ready.configure_groups(now, settings.scheduling.groups.as_ref().map(|it| it.rules));
         Self {
-            ready: ReadyMessages::new(settings.semantics),
+            ready,
+            limits: Limits::default(),
             arrivals: ArrivalIndex::default(),
             delayed: DelayedMessages::default(),
             dead_letters: PendingDeadLetters::default(),
@@ -133,6 +143,7 @@ impl Queue {
             dropping_up_to: None,
             redelivery_loop: None,
             removals: None,
+            limited_time: None,
         }
     }
 
@@ -147,6 +158,7 @@ impl Queue {
         &mut self,
         seq: Seq,
         meta: &MessageMeta,
+        group: Option<GroupId>,
         redelivered: bool,
     ) -> Result<(), DecodeError> {
         if !self.is_new_seq(seq) {
@@ -155,9 +167,10 @@ impl Queue {
         self.last_seq = Some(seq);
         let mut message = Message::from_meta(seq, meta);
         message.delivered |= redelivered;
-        match meta.dead_letter_reason {
-            Some(reason) => self.dead_letters.push(message, reason),
-            None => self.ready.push(message),
+        match (meta.dead_letter_reason, group) {
+            (Some(reason), _) => self.dead_letters.push(message, reason),
+            (None, Some(group)) => self.ready.push_keyed(message, group),
+            (None, None) => self.ready.push(message),
         }
         Ok(())
     }
@@ -169,6 +182,21 @@ impl Queue {
     /// with earlier ones. If `now` runs backwards, the only consequence is that deadlines fire
     /// late.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
+        let was_limited = self.is_limited();
+        if was_limited {
+            self.advance_limits(now);
+        }
+        let reply = self.execute(now, command, effects);
+        // Almost any command can lift a limit.
+        if (was_limited || self.is_limited()) && !self.dispatch_deferred {
+            self.catch_up(now, effects);
+            self.record_wait(now);
+        }
+        reply
+    }
+
+    #[inline]
+    fn execute(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
         let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
         if needs_catch_up && !matches!(command, Command::Settle { .. } | Command::Configure(_)) {
             self.catch_up(now, effects);
@@ -191,6 +219,7 @@ impl Queue {
             Command::Get { no_ack } => return self.get(now, no_ack, effects),
             Command::Acquire { seq } => return self.acquire(now, seq, effects),
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
+            Command::Remove { seq } => return self.remove(now, seq, effects),
             Command::Consume(subscription) => return self.consume(now, subscription, effects),
             Command::Cancel { consumer } => self.cancel(now, consumer, effects),
             Command::Detach(detach) => self.detach(now, &detach, effects),
@@ -418,7 +447,7 @@ impl Queue {
         self.ready.nth(position)?.ok().map(|message| (message.seq, message.meta()))
     }
 
-    /// The ready messages in delivery order, as far as they are in memory.
+    /// The ready messages that are likely to be delivered next, as far as they are in memory.
     pub fn upcoming(&self) -> impl Iterator<Item = (Seq, MessageMeta)> {
         self.ready.upcoming().map(|message| (message.seq, message.meta()))
     }
@@ -456,6 +485,12 @@ impl Queue {
             return Reply::Enqueued;
         }
         let burst_consumer = self.assign_burst(now, &message, effects);
+        let group = new.group.filter(|_| self.settings.scheduling.groups.is_some());
+        if new.restored.is_none()
+            && group.zip(self.ready.groups()).is_some_and(|(id, it)| it.is_full(id))
+        {
+            return Reply::Rejected;
+        }
         if self.settings.overflow != Overflow::DropHead
             && new.restored.is_none()
             && self.exceeds_limits(Some(&message))
@@ -468,6 +503,21 @@ impl Queue {
         }
         self.last_seq = Some(new.seq);
         self.record_arrival(new.seq, now);
+        if self.is_limited() {
+            match group {
+                Some(group) => self.ready.push_keyed(message, group),
+                None => self.ready.push(message),
+            }
+            if let Some(slot) = burst_consumer.or(self.consumers.next())
+                && let Some(message) = self.take_new(now, new.seq)
+            {
+                self.assign(now, slot, message, effects);
+                if burst_consumer.is_none() {
+                    self.consumers.on_served(slot);
+                }
+            }
+            return Reply::Enqueued;
+        }
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
             return Reply::Enqueued;
@@ -492,11 +542,11 @@ impl Queue {
             return Reply::SingleActiveConsumer;
         }
         self.mark_used(now);
-        self.expire(now, effects);
-        let Some(message) = self.ready.pop() else { return Reply::Empty };
+        let Some(message) = self.take_next(now, effects) else { return Reply::Empty };
         let (seq, redelivered) = (message.seq, message.delivered);
         self.highest_delivered = self.highest_delivered.max(Some(seq));
         if no_ack {
+            self.ready.on_finished(seq);
             release(effects, seq);
         } else {
             self.unsettled_count += 1;
@@ -622,8 +672,7 @@ impl Queue {
     fn dispatch(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         while !self.ready.is_empty() {
             let Some(slot) = self.consumers.next() else { return };
-            self.expire(now, effects);
-            let Some(message) = self.ready.pop() else { return };
+            let Some(message) = self.take_next(now, effects) else { return };
             self.assign(now, slot, message, effects);
             self.consumers.on_served(slot);
         }
@@ -654,6 +703,7 @@ impl Queue {
                 u64::from(message.bytes) + u64::from(Subscription::DELIVERY_OVERHEAD);
         }
         if consumer.subscription.no_ack {
+            self.ready.on_finished(message.seq);
             deliver_and_release(effects, delivery, message.seq);
         } else {
             effects.push(delivery);
@@ -675,6 +725,9 @@ impl Queue {
         self.dispatch_deferred = false;
         while let Some(message) = self.delayed.pop_due(now) {
             self.ready.requeue(message);
+        }
+        if self.is_limited() {
+            self.advance_limits(now);
         }
         self.expire(now, effects);
         // If requeues exceed the length limit, a classic queue drops before it redelivers; a quorum
@@ -739,6 +792,7 @@ impl Queue {
     /// Dead-letters a removed message, or releases it if there is no dead letter exchange.
     fn discard(&mut self, message: Message, reason: DeadLetterReason, effects: &mut Vec<Effect>) {
         let seq = message.seq;
+        self.ready.on_finished(seq);
         self.evicted +=
             u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
         let removals = self.removals.get_or_insert_default();
@@ -756,7 +810,7 @@ impl Queue {
 
     #[inline]
     fn signal_demand(&mut self, effects: &mut Vec<Effect>) {
-        if !self.ready.is_empty() && !self.ready.is_head_paged() {
+        if self.has_deliverable() {
             self.consumers.signal_demand(|consumer| effects.push(Effect::Demand { consumer }));
         }
     }

@@ -13,6 +13,8 @@
 //! of the backlog. Only a move removes messages from the middle of a backlog or puts them back
 //! there, which rewrites one chunk.
 //!
+//! Messages with a group key are not in these lists, but in [`Groups`].
+//!
 //! A classic queue keeps only the ends of a backlog in memory; see [`crate::queue::paging`].
 
 pub(crate) mod backlog;
@@ -22,8 +24,10 @@ mod snapshot;
 use std::collections::BTreeMap;
 
 use model::id::Seq;
+use model::scheduling::{GroupId, GroupRules};
 use model::time::Timestamp;
 
+use crate::groups::{Groups, Next, Removal};
 use crate::message::{Message, NEVER, SortedRun};
 use crate::queue::paging::{DEFAULT_RESIDENT_MESSAGES, Page};
 use crate::ready::backlog::Backlog;
@@ -38,6 +42,8 @@ pub(crate) struct ReadyMessages {
     requeued: IndexedFifo,
     /// Highest priority first; levels appear when they are first used.
     levels: Vec<PriorityLevel>,
+    /// Exists while the queue has groups, or a message with a key.
+    groups: Option<Box<Groups>>,
     len: u64,
     bytes: u64,
     /// Number of messages with a TTL.
@@ -53,6 +59,7 @@ impl ReadyMessages {
             semantics,
             requeued: IndexedFifo::default(),
             levels: Vec::new(),
+            groups: None,
             len: 0,
             bytes: 0,
             expiring: 0,
@@ -88,6 +95,48 @@ impl ReadyMessages {
         self.track(&message);
         let resident = self.resident;
         self.level_mut(message.priority).backlog.push(&message, resident);
+    }
+
+    /// Like [`Self::push`], for a message with a key.
+    pub(crate) fn push_keyed(&mut self, message: Message, group: GroupId) {
+        self.track(&message);
+        self.groups.get_or_insert_default().push(message, group);
+    }
+
+    #[inline]
+    pub(crate) fn groups(&self) -> Option<&Groups> {
+        self.groups.as_deref()
+    }
+
+    /// Applies the rules of the queue's groups, or `None` if it has no groups.
+    pub(crate) fn configure_groups(&mut self, now: Timestamp, rules: Option<GroupRules>) {
+        if rules.is_some() || self.groups.is_some() {
+            let rules = rules.unwrap_or(GroupRules::UNLIMITED);
+            self.groups.get_or_insert_default().configure(now, rules);
+        }
+    }
+
+    /// See [`Groups::advance`]. Unless the queue `has_groups`, they end with their last message.
+    pub(crate) fn advance(&mut self, now: Timestamp, has_groups: bool) {
+        self.groups.take_if(|groups| !has_groups && groups.is_unused());
+        if let Some(groups) = &mut self.groups {
+            groups.advance(now);
+        }
+    }
+
+    /// See [`Groups::on_delayed`].
+    pub(crate) fn on_delayed(&mut self, seq: Seq) {
+        if let Some(groups) = &mut self.groups {
+            groups.on_delayed(seq);
+        }
+    }
+
+    /// See [`Groups::on_finished`].
+    #[inline]
+    pub(crate) fn on_finished(&mut self, seq: Seq) {
+        if let Some(groups) = &mut self.groups {
+            groups.on_finished(seq);
+        }
     }
 
     /// Like [`Self::push`], for the messages of a page.
@@ -128,13 +177,17 @@ impl ReadyMessages {
 
     /// Requeues a popped message as the queue type prescribes.
     pub(crate) fn requeue(&mut self, message: Message) {
-        match self.semantics {
-            Semantics::Classic => self.requeue_in_place(message),
-            Semantics::Quorum => {
-                self.track(&message);
-                self.requeued.push(message);
-            }
+        if self.semantics == Semantics::Classic {
+            return self.requeue_in_place(message);
         }
+        self.track(&message);
+        if !self.return_to_group(message) {
+            self.requeued.push(message);
+        }
+    }
+
+    fn return_to_group(&mut self, message: Message) -> bool {
+        self.groups.as_mut().is_some_and(|groups| groups.put_back(message))
     }
 
     /// Sorts the requeued messages of a quorum queue by priority, then age.
@@ -150,6 +203,9 @@ impl ReadyMessages {
     /// Requeues a popped or removed message at its original position.
     pub(crate) fn requeue_in_place(&mut self, message: Message) {
         self.track(&message);
+        if self.return_to_group(message) {
+            return;
+        }
         let level = self.level_mut(message.priority);
         if level.backlog.front_seq().is_some_and(|front| front < message.seq) {
             return level.backlog.insert(&message);
@@ -158,7 +214,32 @@ impl ReadyMessages {
         debug_assert!(previous.is_none(), "message requeued twice");
     }
 
-    /// Removes the next message to deliver, without checking its TTL. Returns `None` while that is
+    /// Chooses among the ready messages, of which there must be one. `unsettled` is the queue's
+    /// count. Returns `None` if the groups allow no delivery.
+    pub(crate) fn select(&self, unsettled: u64) -> Option<Next> {
+        let Some(groups) = &self.groups else { return Some(Next::Keyless) };
+        groups.select(self.oldest_keyless(), unsettled)
+    }
+
+    /// The selected message, unless it is paged out.
+    pub(crate) fn get(&self, next: Next) -> Option<Message> {
+        match next {
+            Next::Keyless => self.nth(0)?.ok(),
+            Next::Keyed(seq) => self.groups()?.find(seq),
+        }
+    }
+
+    /// Removes the selected message for its delivery, unless it is paged out.
+    pub(crate) fn take(&mut self, next: Next) -> Option<Message> {
+        match (next, &mut self.groups) {
+            (Next::Keyed(seq), _) => return self.remove_keyed(seq, Removal::Delivery),
+            (Next::Keyless, Some(groups)) => groups.on_keyless_delivery(),
+            (Next::Keyless, None) => {}
+        }
+        self.pop()
+    }
+
+    /// Removes the first message without a key, whatever its TTL. Returns `None` while that is
     /// paged out.
     pub(crate) fn pop(&mut self) -> Option<Message> {
         let message = match self.requeued.pop() {
@@ -170,19 +251,30 @@ impl ReadyMessages {
     }
 
     /// Removes a message from any position.
-    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
-        let message = match self.requeued.remove(seq) {
-            Some(message) => message,
-            None => self.levels.iter_mut().find_map(|level| level.remove(seq))?,
+    pub(crate) fn remove(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
+        let in_level = || self.levels.iter_mut().find_map(|level| level.remove(seq));
+        let Some(message) = self.requeued.remove(seq).or_else(in_level) else {
+            return self.remove_keyed(seq, removal);
         };
         self.untrack(&message);
         Some(message)
     }
 
-    /// Removes an expired message from the head of any level.
+    fn remove_keyed(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
+        self.groups.as_mut()?.remove(seq, removal).inspect(|message| self.untrack(message))
+    }
+
+    fn oldest_keyed(&self) -> Option<Message> {
+        self.groups()?.oldest()
+    }
+
+    /// Removes an expired message from the head of any level, or the oldest one with a key.
     pub(crate) fn pop_expired(&mut self, now: Timestamp) -> Option<Message> {
         if self.expiring == 0 {
             return None;
+        }
+        if let Some(message) = self.oldest_keyed().filter(|message| message.expires_at <= now) {
+            return self.remove_keyed(message.seq, Removal::Discard);
         }
         let message = if self.requeued.front().is_some_and(|message| message.expires_at <= now) {
             self.requeued.pop()?
@@ -194,8 +286,12 @@ impl ReadyMessages {
     }
 
     /// Removes the message to drop on overflow: the first requeued message of a quorum queue,
-    /// otherwise the oldest message of the lowest priority. Ignores messages after `last`.
+    /// otherwise the oldest message of the lowest priority. A message with a key goes first if it is
+    /// the oldest of all. Ignores messages after `last`.
     pub(crate) fn drop_head(&mut self, last: Seq) -> Option<Message> {
+        if let Some(message) = self.oldest_keyed().filter(|it| Some(it.seq) == self.oldest()) {
+            return self.remove_keyed(message.seq, Removal::Discard);
+        }
         let message = match self.requeued.pop() {
             Some(message) => message,
             None => self.levels.iter_mut().rfind(|level| level.has_message_up_to(last))?.pop()?,
@@ -215,23 +311,38 @@ impl ReadyMessages {
         if self.expiring == 0 {
             return NEVER;
         }
-        let requeued = self.requeued.front().map_or(NEVER, |message| message.expires_at);
-        self.levels.iter().map(PriorityLevel::deadline).fold(requeued, Timestamp::min)
+        let heads = self.requeued.front().copied().into_iter().chain(self.oldest_keyed());
+        let levels = self.levels.iter().map(PriorityLevel::deadline);
+        heads.map(|message| message.expires_at).chain(levels).fold(NEVER, Timestamp::min)
     }
 
     /// The lowest sequence number.
     pub(crate) fn oldest(&self) -> Option<Seq> {
+        self.oldest_keyed()
+            .map(|message| message.seq)
+            .into_iter()
+            .chain(self.oldest_keyless())
+            .min()
+    }
+
+    fn oldest_keyless(&self) -> Option<Seq> {
         let requeued = self.requeued.oldest();
         self.levels.iter().filter_map(PriorityLevel::oldest).chain(requeued).min()
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
-        self.requeued.find(seq).or_else(|| self.levels.iter().find_map(|level| level.find(seq)))
+        let in_level = || self.levels.iter().find_map(|level| level.find(seq));
+        self.requeued.find(seq).or_else(in_level).or_else(|| self.groups()?.find(seq))
+    }
+
+    fn keyed_from(&self, first: Seq) -> impl Iterator<Item = Message> {
+        self.groups().into_iter().flat_map(move |groups| groups.iter_from(first))
     }
 
     /// The messages from sequence number `first` on.
     pub(crate) fn runs_from(&self, first: Seq) -> Vec<SortedRun<'_>> {
-        let mut runs: Vec<SortedRun<'_>> = vec![Box::new(self.requeued.iter_from(first))];
+        let mut runs: Vec<SortedRun<'_>> =
+            vec![Box::new(self.requeued.iter_from(first)), Box::new(self.keyed_from(first))];
         for level in &self.levels {
             runs.push(Box::new(level.requeued.range(first..).map(|(_, message)| *message)));
             runs.push(Box::new(level.backlog.iter_from(first, level.priority)));
@@ -239,15 +350,20 @@ impl ReadyMessages {
         runs
     }
 
-    /// The messages in delivery order. Ends at the first page.
+    /// The messages in delivery order, which is an estimate for groups. Ends at the first page.
     pub(crate) fn upcoming(&self) -> impl Iterator<Item = Message> {
         let levels = self.levels.iter().flat_map(|level| {
             level.requeued.values().copied().map(Some).chain(level.backlog.in_order(level.priority))
         });
-        self.requeued.iter().copied().chain(levels.map_while(|message| message))
+        let mut keyless = self.requeued.iter().copied().chain(levels.map_while(|message| message));
+        let mut keyed = self.groups().into_iter().flat_map(Groups::upcoming);
+        // Either kind may be served next.
+        let pairs = std::iter::repeat_with(move || [keyless.next(), keyed.next()]);
+        pairs.take_while(|pair| *pair != [None, None]).flatten().flatten()
     }
 
     /// The message at the zero-based `position` in delivery order, or the page that has it.
+    /// Messages with a key follow the others, in order of arrival.
     pub(crate) fn nth(&self, position: u64) -> Option<Result<Message, Page>> {
         let mut remaining = usize::try_from(position).ok()?;
         if let Some(message) = self.requeued.iter().nth(remaining) {
@@ -263,27 +379,26 @@ impl ReadyMessages {
                 return Some(found);
             }
         }
-        None
+        self.keyed_from(Seq(0)).nth(remaining).map(Ok)
     }
 
     /// Removes all messages, passing their sequence numbers to `on_removed` in ascending order,
-    /// except those that are paged out.
+    /// except those that are paged out. The groups also forget their delayed messages.
     pub(crate) fn clear(&mut self, mut on_removed: impl FnMut(Seq)) {
-        if let [level] = &mut self.levels[..]
-            && level.requeued.is_empty()
-            && self.requeued.is_empty()
+        if let [level] = &self.levels[..]
+            && level.backlog.len() == self.len
         {
             level.backlog.seqs().for_each(on_removed);
         } else {
-            let mut seqs: Vec<Seq> = self.requeued.seqs().collect();
-            for level in &self.levels {
-                seqs.extend(level.requeued.keys());
-                seqs.extend(level.backlog.seqs());
-            }
+            let mut seqs: Vec<Seq> = self.seqs().collect();
             seqs.sort_unstable();
             seqs.into_iter().for_each(&mut on_removed);
         }
-        *self = Self { resident: self.resident, ..Self::new(self.semantics) };
+        if let Some(groups) = &mut self.groups {
+            groups.clear();
+        }
+        let groups = self.groups.take();
+        *self = Self { resident: self.resident, groups, ..Self::new(self.semantics) };
     }
 
     fn track(&mut self, message: &Message) {
@@ -488,7 +603,7 @@ mod tests {
         for seq in 0..3 {
             ready.push(message(seq));
         }
-        assert_eq!(ready.remove(Seq(1)), Some(message(1)));
+        assert_eq!(ready.remove(Seq(1), Removal::Move), Some(message(1)));
         assert!(ready.level_lengths().eq([(0, 2)]));
         ready.requeue_in_place(message(1));
         assert!(ready.level_lengths().eq([(0, 3)]));

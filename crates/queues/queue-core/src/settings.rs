@@ -1,6 +1,7 @@
 //! Effective queue settings: declaration arguments merged with policies.
 
-use model::settings::{DelayedRetry, Overflow};
+use model::scheduling::Scheduling;
+use model::settings::Overflow;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
 
@@ -36,9 +37,8 @@ pub struct Settings {
     /// Maximum number of failed deliveries (`x-delivery-limit`): with 3, the fourth failure
     /// discards the message. `None` means no limit.
     pub delivery_limit: Option<u32>,
-    /// Delay before requeued messages are redelivered (`x-delayed-retry-type`, `-min` and `-max`).
-    /// Quorum queues only.
-    pub delayed_retry: Option<DelayedRetry>,
+    /// Delayed retries, delivery limits and message groups.
+    pub scheduling: Scheduling,
     /// The highest priority of a classic queue (`x-max-priority`); higher ones are capped.
     /// `None`: priorities are ignored. Quorum queues always have 32 levels.
     pub max_priority: Option<u8>,
@@ -60,7 +60,7 @@ pub struct Settings {
 /// | requeued messages | return to their original position | are delivered first, in requeue order |
 /// | priorities | up to `max_priority`, default 0 | 0 to 31, default 4 |
 /// | consumer timeout | requeues all of the consumer's messages as failed | requeues the overdue messages without a failure |
-/// | delayed retry | no | yes |
+/// | message groups | no | yes |
 /// | unsettled messages prevent queue expiry | no | yes |
 /// | length limit after a requeue | applies before redelivery | applies after redelivery |
 /// | single active consumer | highest priority, then oldest; never preempted | highest priority, then oldest; preempted by a higher priority once its messages are settled |
@@ -86,7 +86,7 @@ impl Settings {
             dead_letter: false,
             at_least_once: false,
             delivery_limit: None,
-            delayed_retry: None,
+            scheduling: Scheduling::default(),
             max_priority: None,
             single_active_consumer: false,
             consumer_timeout: None,
@@ -102,7 +102,7 @@ impl Settings {
             self.overflow = Overflow::DropHead;
         }
         if self.semantics == Semantics::Classic {
-            self.delayed_retry = None;
+            self.scheduling.groups = None;
         }
         self.at_least_once = self.is_at_least_once();
         self
@@ -120,6 +120,17 @@ impl Settings {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx
     }
 
+    /// Whether retries back off exponentially.
+    pub(crate) fn has_retry_multiplier(&self) -> bool {
+        self.scheduling.retry.is_some_and(|retry| retry.multiplier.is_some())
+    }
+
+    /// Whether [`MAX_DELAYED`](crate::queue::select::MAX_DELAYED) applies. RabbitMQ's linear
+    /// back-off in quorum queues has no such limit.
+    pub(crate) fn limits_delayed_messages(&self) -> bool {
+        self.semantics == Semantics::Classic || self.has_retry_multiplier()
+    }
+
     /// Maps a message's `priority` property to a priority level of this queue.
     pub fn priority_level(&self, priority: Option<u8>) -> u8 {
         match (self.semantics, self.max_priority) {
@@ -132,26 +143,5 @@ impl Settings {
     /// The lower of the queue's message TTL and the per-message TTL.
     pub fn effective_ttl(&self, per_message: Option<Millis>) -> Option<Millis> {
         self.message_ttl.into_iter().chain(per_message).min()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use model::settings::RetryType;
-
-    use super::*;
-
-    #[test]
-    fn retry_delay_grows_linearly_up_to_max() {
-        let retry = |retry_type| DelayedRetry { retry_type, min: Millis(10), max: Millis(25) };
-        let failed = retry(RetryType::Failed);
-        let delays = [0, 1, 2, 3, u32::MAX].map(|count| failed.delay(true, count).unwrap().0);
-        assert_eq!(delays, [10, 10, 20, 25, 25]);
-        assert_eq!(failed.delay(false, 1), None);
-        assert_eq!(retry(RetryType::Returned).delay(true, 1), None);
-        assert_eq!(retry(RetryType::Returned).delay(false, 2), Some(Millis(20)));
-        assert_eq!(retry(RetryType::All).delay(false, 0), retry(RetryType::All).delay(true, 1));
-        let small = DelayedRetry { max: Millis(5), ..failed };
-        assert_eq!(small.delay(true, 1), Some(Millis(5)));
     }
 }

@@ -90,6 +90,10 @@ impl<'a> Reader<'a> {
         codec::decode(self.bytes(len)?).map_err(|error| DecodeError::Value(error.0))
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
     /// Fails if there are trailing bytes.
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
         match self.remaining.len() {

@@ -113,6 +113,8 @@ pub(crate) struct BodyIndex {
     free: Vec<Seq>,
     /// Total size of the live bodies, as last reported by the replica.
     body_bytes: u64,
+    /// Whether the queue has message groups, as last reported by the replica.
+    pub(crate) has_groups: bool,
 }
 
 impl BodyIndex {

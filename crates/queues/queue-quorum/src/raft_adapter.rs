@@ -32,7 +32,8 @@ pub(crate) struct RaftAdapter {
     pub(crate) keyspace: KeyspaceId,
     /// Whether the queue has the type `stream`.
     pub(crate) is_stream_queue: bool,
-    /// Whether messages leave in another order than they arrive, whatever their priorities.
+    /// Whether messages leave in another order than they arrive, whatever their priorities and
+    /// groups.
     pub(crate) is_unordered: bool,
     pub(crate) shards: Arc<Shards>,
     /// Shared with the replica in the shard.
@@ -81,8 +82,8 @@ impl StateMachine for RaftAdapter {
     }
 
     fn parts(&self, payload: &[u8]) -> Option<Vec<Range<u32>>> {
-        let scattered =
-            || queue_shard::rpc::command::scattered_publishes(payload, self.is_unordered);
+        let is_unordered = self.is_unordered || self.body_index.lock().has_groups;
+        let scattered = || queue_shard::rpc::command::scattered_publishes(payload, is_unordered);
         (!self.is_stream_queue).then(scattered)?
     }
 

@@ -35,6 +35,7 @@ use model::DecodeError;
 use model::cancel::CancelReason;
 use model::id::{ConsumerId, KeyspaceId, NodeId, QueueId, Seq};
 use model::message::Message;
+use model::scheduling::WaitReason;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
@@ -555,10 +556,12 @@ impl Replica {
                 && let Some(queue) = self.machine.queue()
             {
                 let counters = self.machine.stats();
+                // Holding confirms cannot help consumers that a limit keeps waiting.
+                let is_deliverable = queue.waiting_for() == Some(WaitReason::Consumers);
                 let progress = Progress {
                     enqueued: counters.enqueued,
                     delivered: counters.delivered,
-                    ready: queue.ready_count(),
+                    ready: if is_deliverable { queue.ready_count() } else { 0 },
                     unsettled: queue.unsettled_count(),
                 };
                 leader.priority.on_commit(Instant::now(), latency, progress);
@@ -1094,7 +1097,10 @@ impl Replica {
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
         let before = std::mem::replace(&mut self.reported_memory, self.bodies.usage());
         cx.usage.apply_change(before, self.reported_memory);
-        self.body_index.lock().set_body_bytes(self.machine.store().body_bytes());
+        let mut body_index = self.body_index.lock();
+        body_index.set_body_bytes(self.machine.store().body_bytes());
+        body_index.has_groups = self.machine.queue().is_some_and(Queue::has_groups);
+        drop(body_index);
         if self.leader.is_some() {
             cx.pending_counters.add_difference(&self.counters(), &self.reported);
         }

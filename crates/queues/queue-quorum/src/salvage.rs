@@ -15,6 +15,7 @@ use bytes::Bytes;
 use client_api::request::Outcome;
 use model::id::Seq;
 use model::message::Message;
+use model::scheduling::GroupId;
 use model::time::Timestamp;
 use queue_core::command::Command;
 use queue_core::meta::MessageMeta;
@@ -114,8 +115,8 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &TypeSettings) -> io:
     let FoundMessages { settings, store, last_seq, .. } = found;
     let store = match store {
         FoundStore::Queue(mut queue, messages) => {
-            for (seq, meta) in messages {
-                queue.restore_message(seq, &meta, true).map_err(io::Error::other)?;
+            for (seq, (meta, group)) in messages {
+                queue.restore_message(seq, &meta, group, true).map_err(io::Error::other)?;
             }
             Store::Queue(Box::new(QueueStore::new(*queue)))
         }
@@ -143,7 +144,7 @@ struct FoundMessages {
 
 enum FoundStore {
     /// An empty queue, and the messages to restore in it. Settlements can still remove them.
-    Queue(Box<Queue>, BTreeMap<Seq, MessageMeta>),
+    Queue(Box<Queue>, BTreeMap<Seq, (MessageMeta, Option<GroupId>)>),
     Stream(StreamStore),
     Delay(DelayStore),
     Retained(RetainedStore),
@@ -164,7 +165,9 @@ impl FoundMessages {
                 let stored = store.queue().browse(Seq(0)).filter(|(seq, ..)| is_stored(*seq));
                 FoundStore::Queue(
                     Box::new(empty),
-                    stored.map(|(seq, meta, _)| (seq, meta)).collect(),
+                    stored
+                        .map(|(seq, meta, _)| (seq, (meta, store.queue().group_of(seq))))
+                        .collect(),
                 )
             }
             Store::Stream(store) => {
@@ -211,7 +214,7 @@ impl FoundMessages {
             // and a TTL does not apply.
             self.add_publish(self.now, &publish);
             if let FoundStore::Queue(_, messages) = &mut self.store {
-                messages.entry(self.last_seq).and_modify(|meta| meta.expires_at = None);
+                messages.entry(self.last_seq).and_modify(|(meta, _)| meta.expires_at = None);
             }
             return Ok(());
         }
@@ -273,7 +276,8 @@ impl FoundMessages {
         let seq = self.last_seq;
         match &mut self.store {
             FoundStore::Queue(queue, messages) => {
-                messages.insert(seq, queue.initial_meta(timestamp, &new_message(seq, publish)));
+                let new = new_message(queue, seq, publish);
+                messages.insert(seq, (queue.initial_meta(timestamp, &new), new.group));
             }
             FoundStore::Stream(store) => store.append(timestamp, seq, publish),
             FoundStore::Delay(store) => store.add_salvaged(timestamp, seq, publish),

@@ -284,6 +284,7 @@ impl From<Settlement> for queue_core::command::Outcome {
             Settlement::Client(Outcome::Accept) | Settlement::AutoAck => Self::Accept,
             Settlement::Client(Outcome::Return) => Self::Return,
             Settlement::Client(Outcome::Retry) => Self::Retry,
+            Settlement::Client(Outcome::Nack) => Self::Nack,
             Settlement::Client(Outcome::Discard) => Self::Discard,
         }
     }

@@ -30,6 +30,7 @@ pub mod dead_letter;
 pub mod discards;
 pub mod event_sink;
 pub mod forwarder;
+pub mod group_key;
 pub mod head_timestamp;
 pub mod inbox;
 pub mod memory;

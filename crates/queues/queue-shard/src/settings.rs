@@ -78,7 +78,7 @@ impl TypeSettings {
             delivery_limit: effective
                 .delivery_limit
                 .map(|limit| u32::try_from(limit).unwrap_or(u32::MAX)),
-            delayed_retry: effective.delayed_retry,
+            scheduling: effective.scheduling.clone(),
             max_priority: effective.max_priority,
             single_active_consumer: effective.single_active_consumer,
             consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),

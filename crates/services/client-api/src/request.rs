@@ -322,12 +322,14 @@ pub struct Unsettled {
 pub enum Outcome {
     /// Acknowledged (`basic.ack`).
     Accept,
-    /// Requeued without counting a failed delivery (`basic.nack` with requeue, `basic.recover`).
+    /// Requeued without counting a failed delivery (`basic.recover`, or the broker's own requeue).
     Return,
     /// Requeued and counted as a failed delivery (`basic.reject` with requeue).
     Retry,
     /// Dropped or dead-lettered (`basic.nack` and `basic.reject` without requeue).
     Discard,
+    /// Requeued by `basic.nack`. Counts as a failed delivery if the queue's retries have a multiplier.
+    Nack,
 }
 
 /// A queue's request to send deliveries beyond a consumer's base credit.

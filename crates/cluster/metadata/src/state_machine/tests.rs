@@ -234,7 +234,7 @@ fn delayed_retry_comes_from_arguments_and_both_policies() {
         let declare = DeclareQueue { arguments: table, ..queue("q") };
         let queue = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap();
         let settings = state.effective_queue(&queue);
-        settings.delayed_retry.map(|retry| (retry.retry_type, retry.min.0, retry.max.0))
+        settings.scheduling.retry.map(|retry| (retry.retry_type, retry.min.0, retry.max.0))
     };
     let (retry_type, min, max) =
         ("x-delayed-retry-type", "x-delayed-retry-min", "x-delayed-retry-max");

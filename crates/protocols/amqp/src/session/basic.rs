@@ -109,7 +109,7 @@ impl Session {
         let (tag, multiple, outcome) = match settlement {
             Settlement::Ack { delivery_tag, multiple } => (delivery_tag, multiple, Outcome::Accept),
             Settlement::Nack { delivery_tag, multiple, requeue } => {
-                (delivery_tag, multiple, if requeue { Outcome::Return } else { Outcome::Discard })
+                (delivery_tag, multiple, if requeue { Outcome::Nack } else { Outcome::Discard })
             }
             Settlement::Reject { delivery_tag, requeue } => {
                 (delivery_tag, false, if requeue { Outcome::Retry } else { Outcome::Discard })

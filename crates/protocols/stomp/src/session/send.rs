@@ -128,7 +128,7 @@ impl Session {
         let acknowledgement = self.subscriptions.find(frame, self.version)?;
         let outcome = match frame.command {
             "ACK" => Outcome::Accept,
-            _ if frame.value("requeue")?.unwrap_or(self.config.nack_requeue) => Outcome::Return,
+            _ if frame.value("requeue")?.unwrap_or(self.config.nack_requeue) => Outcome::Nack,
             _ => Outcome::Discard,
         };
         if let Some(transaction) = self.join_transaction(frame, 0)? {

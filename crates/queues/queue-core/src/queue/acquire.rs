@@ -1,4 +1,4 @@
-//! Messages that are held by sequence number while they are moved to another queue.
+//! Moves and deletions, which select messages by sequence number.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use model::time::Timestamp;
 use super::{Queue, release};
 use crate::command::Reply;
 use crate::effect::Effect;
+use crate::groups::Removal;
 use crate::message::Message;
 
 impl Queue {
@@ -20,7 +21,9 @@ impl Queue {
         self.mark_used(now);
         // Expiry only removes messages at the head, so `ready` can contain expired messages.
         let live = self.ready.find(seq).filter(|message| message.expires_at > now);
-        let Some(message) = live.and_then(|_| self.ready.remove(seq)) else { return Reply::Empty };
+        let Some(message) = live.and_then(|_| self.ready.remove(seq, Removal::Move)) else {
+            return Reply::Empty;
+        };
         self.unsettled_count += 1;
         self.unsettled_bytes += u64::from(message.bytes);
         self.acquired.insert(message, now);
@@ -30,8 +33,21 @@ impl Queue {
 
     pub(super) fn remove_acquired(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) {
         if self.take_acquired(now, seq).is_some() {
+            self.ready.on_finished(seq);
             release(effects, seq);
         }
+    }
+
+    pub(super) fn remove(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) -> Reply {
+        if self.ready.remove(seq, Removal::Discard).or_else(|| self.delayed.remove(seq)).is_none() {
+            return Reply::Count(0);
+        }
+        self.ready.on_finished(seq);
+        self.removals.get_or_insert_default().purged += 1;
+        self.evicted += 1;
+        release(effects, seq);
+        self.expire(now, effects);
+        Reply::Count(1)
     }
 
     /// Makes the acquired messages among `seqs` ready again, in order of arrival.

@@ -16,7 +16,7 @@ impl Queue {
     /// return now, or 0 if there is none. Like a command, this call may expire messages.
     pub fn next_size(&mut self, now: Timestamp, effects: &mut Vec<Effect>) -> u64 {
         self.catch_up(now, effects);
-        self.ready.nth(0).and_then(Result::ok).map_or(0, |message| message.size())
+        self.offer(now, effects).map_or(0, |(_, message)| message.size())
     }
 
     /// The unanswered [`Effect::CreditRequest`] of a consumer, to repeat after a leader change.
@@ -25,7 +25,7 @@ impl Queue {
         Some(Effect::CreditRequest { consumer, last, bytes })
     }
 
-    /// Whether a consumer would receive the next message at once.
+    /// Whether a consumer can take a message now.
     pub fn has_available_consumer(&self) -> bool {
         self.consumers.next().is_some()
     }
@@ -120,7 +120,7 @@ impl Queue {
             && (incoming.expires_at <= now + SHORT_TTL || self.exceeds_limits(Some(incoming)))
         {
             let slot = self.consumers.next_for_burst(now)?;
-            let Some(message) = self.ready.pop() else { return Some(slot) };
+            let Some(message) = self.take_next(now, effects) else { return Some(slot) };
             self.assign(now, slot, message, effects);
             self.expire(now, effects);
         }

@@ -17,7 +17,8 @@ impl Queue {
     /// after every command. The deadline may be early, in which case the tick does nothing.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let next_message = self.ready.deadline().min(self.delayed.deadline());
-        let next = next_message.min(self.next_timeout).min(self.idle_deadline());
+        let limits = if self.is_limited() { self.limits_deadline() } else { NEVER };
+        let next = next_message.min(limits).min(self.next_timeout).min(self.idle_deadline());
         (next != NEVER).then_some(next)
     }
 
@@ -64,6 +65,9 @@ impl Queue {
         for consumer in self.consumers.iter().filter(|consumer| !consumer.cancelled) {
             effects.push(Effect::ConsumerCancelled { consumer: consumer.subscription.consumer });
         }
+        for message in self.unsettled_messages() {
+            self.ready.on_finished(message.seq);
+        }
         self.ready.clear(|_| {});
         self.delayed = DelayedMessages::default();
         self.removals.get_or_insert_default().deleted += count + self.unsettled_count;
@@ -87,6 +91,9 @@ impl Queue {
         let semantics = self.settings.semantics;
         let settings = Settings { semantics, ..settings.clone() }.normalize();
         let previous = std::mem::replace(&mut self.settings, settings);
+        let scheduling = &self.settings.scheduling;
+        self.limits.rate.on_rate_changed(now, scheduling.rate);
+        self.ready.configure_groups(now, scheduling.groups.as_ref().map(|it| it.rules));
         // Idle time before the change must not count towards the new `x-expires`.
         if previous.expires != self.settings.expires {
             self.mark_used(now);

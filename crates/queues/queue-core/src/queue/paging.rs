@@ -128,11 +128,6 @@ impl Queue {
         self.ready.is_head_paged()
     }
 
-    /// Whether a consumer can take a message now.
-    pub fn has_waiting_consumer(&self) -> bool {
-        self.consumers.next().is_some()
-    }
-
     pub(super) fn has_pages(&self) -> bool {
         self.ready.backlogs().any(Backlog::has_pages)
     }
@@ -177,10 +172,12 @@ impl Queue {
         self.pages_from(seq).map(|page| page.first.max(seq)).min()
     }
 
-    /// Removes the ready messages. The sequence numbers in a page are unknown, so this releases all
-    /// except those of unsettled messages.
+    /// Removes the ready and delayed messages. The sequence numbers in a page are unknown, so this
+    /// releases all except those of unsettled messages.
     pub(super) fn purge_pages(&mut self, effects: &mut Vec<Effect>) {
-        let (Some(mut first), Some(last)) = (self.ready.oldest(), self.last_seq) else { return };
+        let delayed = std::mem::take(&mut self.delayed);
+        let oldest = self.ready.oldest().into_iter().chain(delayed.seqs().next()).min();
+        let (Some(mut first), Some(last)) = (oldest, self.last_seq) else { return };
         self.ready.clear(|_| {});
         let mut kept: Vec<Seq> = self.unsettled_messages().iter().map(|it| it.seq).collect();
         kept.sort_unstable();
@@ -274,7 +271,15 @@ mod tests {
         let mut driver = Driver::new(1, Some(2), Some(20));
         for seq in (1..=40).map(Seq) {
             let (priority, ttl, restored) = (None, None, None);
-            let new = NewMessage { seq, bytes: 1, properties_bytes: 0, priority, ttl, restored };
+            let new = NewMessage {
+                seq,
+                bytes: 1,
+                properties_bytes: 0,
+                priority,
+                ttl,
+                group: None,
+                restored,
+            };
             driver.run(Timestamp(0), Command::Enqueue(new));
             driver.queue.page_out(seq, |_| true);
         }
@@ -292,13 +297,14 @@ mod tests {
                 properties_bytes: 0,
                 priority,
                 ttl,
+                group: None,
                 restored,
             })
         };
         for seq in 1..=40 {
             driver.apply(Timestamp(0), enqueue(seq, 10, 2));
         }
-        let settings = Settings { max_length_bytes: Some(25), ..driver.queue.settings };
+        let settings = Settings { max_length_bytes: Some(25), ..driver.queue.settings.clone() };
         driver.run(Timestamp(0), Command::Configure(settings));
         driver.run(Timestamp(0), enqueue(41, 5, 0));
         driver.load_head(Timestamp(0));
@@ -324,6 +330,7 @@ mod tests {
                         properties_bytes: 0,
                         priority: Some(action / 30),
                         ttl: (value > 40).then_some(Millis(value)),
+                        group: None,
                         restored: None,
                     }),
                     70..78 => Command::Get { no_ack: value > 20 },

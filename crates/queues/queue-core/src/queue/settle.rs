@@ -9,7 +9,7 @@ use crate::command::{Detach, Outcome};
 use crate::consumers::ConsumerSlot;
 use crate::effect::{DeadLetterReason, Effect};
 use crate::message::{Message, NEVER};
-use crate::settings::Semantics;
+use crate::settings::{Semantics, Settings};
 
 impl Queue {
     #[expect(clippy::too_many_arguments, reason = "mirrors the fields of Command::Settle")]
@@ -40,6 +40,7 @@ impl Queue {
             unsettled.take(first, last, |message| {
                 messages += 1;
                 bytes += u64::from(message.bytes);
+                self.ready.on_finished(message.seq);
                 release(effects, message.seq);
             });
             self.unsettled_count -= messages;
@@ -47,7 +48,8 @@ impl Queue {
         } else {
             let mut requeued = std::mem::take(&mut self.requeue_buffer);
             unsettled.take(first, last, |message| requeued.push(*message));
-            let failed = matches!(outcome, Outcome::Retry | Outcome::Lost);
+            let failed = matches!(outcome, Outcome::Retry | Outcome::Lost)
+                || (outcome == Outcome::Nack && self.settings.has_retry_multiplier());
             for message in requeued.drain(..) {
                 self.untrack_unsettled(&message);
                 if outcome == Outcome::Discard {
@@ -239,20 +241,22 @@ impl Queue {
         if message.acquired_count >= super::LOOPING_REQUEUES {
             self.redelivery_loop = Some((message.seq, message.acquired_count));
         }
+        let Settings { delivery_limit, semantics, .. } = self.settings;
+        let retry = self.settings.scheduling.retry;
         if failed {
             message.delivery_count = message.delivery_count.saturating_add(1);
-            if let Some(limit) = self.settings.delivery_limit {
-                if message.delivery_count > limit {
-                    return self.discard(message, DeadLetterReason::DeliveryLimit, effects);
-                }
-                if self.settings.semantics == Semantics::Classic {
-                    effects.push(Effect::MetaChanged { seq: message.seq });
-                }
+            if delivery_limit.is_some_and(|limit| message.delivery_count > limit) {
+                return self.discard(message, DeadLetterReason::DeliveryLimit, effects);
+            }
+            if semantics == Semantics::Classic && (delivery_limit.is_some() || retry.is_some()) {
+                effects.push(Effect::MetaChanged { seq: message.seq });
             }
         }
-        let retry = self.settings.delayed_retry;
-        match retry.and_then(|retry| retry.delay(failed, message.delivery_count)) {
-            Some(delay) => self.delayed.push(message, now + delay),
+        match retry.and_then(|retry| retry.delay(message.seq, failed, message.delivery_count)) {
+            Some(delay) => {
+                self.ready.on_delayed(message.seq);
+                self.delayed.push(message, now + delay);
+            }
             None => self.ready.requeue(message),
         }
     }

@@ -3,7 +3,10 @@
 //! ```text
 //!  header · arrival times · ready messages · delayed messages · consumers
 //!  unsettled `basic.get` messages · pending dead letters · acquired messages
+//!  [state of the limits · groups]
 //! ```
+//!
+//! The last part is omitted while it has its default, as in every snapshot of version 0.3.0.
 //!
 //! A decoded queue behaves exactly like the original and encodes to the same bytes. Memory layout
 //! and spare capacity are omitted, so replicas with the same history produce identical snapshots.
@@ -13,6 +16,7 @@ use model::time::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::Queue;
+use super::select::Limits;
 use crate::arrivals::ArrivalIndex;
 use crate::consumers::Consumers;
 use crate::dead_letters::PendingDeadLetters;
@@ -20,7 +24,7 @@ use crate::delayed::DelayedMessages;
 use crate::error::DecodeError;
 use crate::message::Message;
 use crate::ready::ReadyMessages;
-use crate::settings::{Semantics, Settings};
+use crate::settings::Settings;
 use crate::unsettled::Unsettled;
 use crate::varint::{self, Reader};
 
@@ -78,6 +82,9 @@ impl Queue {
         self.unsettled_gets.encode(out);
         self.dead_letters.encode(out);
         self.acquired.encode(out);
+        if self.limits != Limits::default() || self.has_groups() {
+            varint::put_derived(out, &(self.limits, self.ready.groups()));
+        }
     }
 
     /// Decodes a snapshot written by [`Queue::encode`].
@@ -92,14 +99,21 @@ impl Queue {
             return Err(DecodeError::Value("sequence numbers are exhausted"));
         }
         let arrivals = ArrivalIndex::decode(reader)?;
-        let ready = ReadyMessages::decode(settings.semantics, reader)?;
+        let mut ready = ReadyMessages::decode(settings.semantics, reader)?;
         let delayed = DelayedMessages::decode(reader)?;
         let consumers =
             Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
         let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
         let dead_letters = PendingDeadLetters::decode(reader)?;
         let acquired = Unsettled::decode(unsettled_count, reader)?;
+        let (limits, groups) =
+            if reader.is_empty() { (Limits::default(), None) } else { reader.take_derived()? };
         reader.finish()?;
+        match groups {
+            Some(groups) => ready.restore_groups(groups),
+            None if settings.scheduling.groups.is_some() => return Err(DecodeError::Truncated),
+            None => {}
+        }
         let mut queue = Self {
             last_seq,
             highest_delivered: header.highest_delivered,
@@ -107,6 +121,7 @@ impl Queue {
             expired: header.expired,
             next_timeout: header.next_timeout,
             ready,
+            limits,
             arrivals,
             delayed,
             dead_letters,
@@ -123,9 +138,6 @@ impl Queue {
         }
         queue.unsettled_bytes =
             unsettled_messages.iter().map(|message| u64::from(message.bytes)).sum();
-        if queue.settings.semantics == Semantics::Classic && !queue.delayed.is_empty() {
-            return Err(DecodeError::Value("classic queue has delayed messages"));
-        }
         let mut not_ready = unsettled_messages;
         not_ready.extend(queue.delayed.iter());
         not_ready.sort_unstable_by_key(|message| message.seq);

@@ -1,4 +1,4 @@
-//! Snapshot encoding of the ready messages.
+//! Snapshot encoding of the ready messages without a key.
 //!
 //! ```text
 //!  total count · requeued count, runs · level count · per level, highest first:
@@ -12,6 +12,7 @@ use model::id::Seq;
 
 use super::{PriorityLevel, ReadyMessages};
 use crate::error::DecodeError;
+use crate::groups::Groups;
 use crate::message::{Message, NEVER};
 use crate::run_length;
 use crate::settings::Semantics;
@@ -22,7 +23,7 @@ const OUT_OF_ORDER: DecodeError = DecodeError::Value("messages are not in order"
 
 impl ReadyMessages {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        varint::put(out, self.len);
+        varint::put(out, self.len - self.groups().map_or(0, Groups::len));
         varint::put_len(out, self.requeued.len());
         run_length::encode(out, 0, self.requeued.iter().map(|message| (*message, NEVER)));
         let levels = self.levels.iter().filter(|level| level.oldest().is_some());
@@ -98,6 +99,12 @@ impl ReadyMessages {
         Ok(ready)
     }
 
+    /// Adds deserialized groups.
+    pub(crate) fn restore_groups(&mut self, mut groups: Box<Groups>) {
+        groups.rebuild(|message| self.track(message));
+        self.groups = Some(groups);
+    }
+
     /// Checks the ready messages against `not_ready`, which must be sorted. Every message must
     /// occur once and be no newer than `last_seq`.
     pub(crate) fn validate(
@@ -122,7 +129,8 @@ impl ReadyMessages {
 
     /// Sequence numbers in no particular order.
     pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
-        self.requeued.seqs().chain(self.levels.iter().flat_map(PriorityLevel::seqs))
+        let keyed = self.keyed_from(Seq(0)).map(|message| message.seq);
+        self.requeued.seqs().chain(self.levels.iter().flat_map(PriorityLevel::seqs)).chain(keyed)
     }
 
     /// Checks that no ready message occurs twice.

@@ -60,6 +60,7 @@ fn restored_messages_keep_their_state_and_are_not_refused() {
             properties_bytes: 0,
             priority: None,
             ttl: Some(Millis(70)),
+            group: None,
             restored: Some(RestoredState {
                 delivered: true,
                 delivery_count: 3,

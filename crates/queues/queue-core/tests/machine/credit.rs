@@ -95,13 +95,14 @@ fn large_properties_need_credit_also_after_a_restart() {
         properties_bytes: 100_000,
         priority: None,
         ttl: None,
+        group: None,
         restored: None,
     };
     fixture.apply(Command::Enqueue(incoming));
     reload(&mut fixture);
     let meta = fixture.queue.message_meta(Seq(1)).unwrap();
     let mut fixture = Fixture::new(classic());
-    fixture.queue.restore_message(Seq(1), &meta, false).unwrap();
+    fixture.queue.restore_message(Seq(1), &meta, None, false).unwrap();
     assert_eq!(fixture.consume(limited_subscription()), [credit_request(1, (128 << 10) + 64)]);
 }
 

@@ -1,6 +1,7 @@
 //! Delayed retry and other timing rules specific to quorum queues.
 
 use model::id::ConsumerId;
+use model::scheduling::Scheduling;
 use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Outcome, Reply, Subscription};
@@ -12,8 +13,8 @@ use crate::fixture::{
 };
 
 fn retry_settings(retry_type: RetryType) -> Settings {
-    let delayed_retry = Some(DelayedRetry { retry_type, min: Millis(100), max: Millis(250) });
-    Settings { delayed_retry, ..quorum() }
+    let retry = Some(DelayedRetry::linear(retry_type, Millis(100), Millis(250)));
+    Settings { scheduling: Scheduling { retry, ..Scheduling::default() }, ..quorum() }
 }
 
 fn timed_out(consumer: u64, returned: u64) -> Effect {
@@ -169,12 +170,13 @@ fn purge_and_delete_include_delayed_messages() {
 }
 
 #[test]
-fn classic_queue_ignores_delayed_retry() {
-    let delayed_retry = retry_settings(RetryType::All).delayed_retry;
-    let mut fixture = Fixture::new(Settings { delayed_retry, ..classic() });
+fn classic_queue_delays_a_retry() {
+    let scheduling = retry_settings(RetryType::All).scheduling;
+    let mut fixture = Fixture::new(Settings { scheduling, ..classic() });
     fixture.publish();
     fixture.consume(subscription(1));
-    assert_eq!(fixture.settle(1, 1, Outcome::Return), [redeliver(1, 1, 0)]);
+    assert_eq!(fixture.settle(1, 1, Outcome::Return), []);
+    assert_eq!(fixture.advance(100), [redeliver(1, 1, 0)]);
 }
 
 #[test]

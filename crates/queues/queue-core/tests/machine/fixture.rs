@@ -123,6 +123,7 @@ impl Fixture {
             properties_bytes: 0,
             priority,
             ttl: ttl.map(Millis),
+            group: None,
             restored: None,
         }));
         assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));
@@ -232,7 +233,7 @@ impl Fixture {
         let mut restored = Queue::new(self.queue.settings().clone(), Timestamp(self.now));
         for seq in 1..self.next_seq {
             if let Some(meta) = self.queue.message_meta(Seq(seq)) {
-                restored.restore_message(Seq(seq), &meta, false).unwrap();
+                restored.restore_message(Seq(seq), &meta, None, false).unwrap();
             }
         }
         self.queue = restored;

@@ -82,13 +82,9 @@ impl Model {
         }
     }
 
-    /// Quorum queues do not support `reject-publish-dlx`, and classic queues do not support delayed
-    /// retry. At-least-once dead-lettering needs a quorum queue with an exchange and
-    /// `reject-publish`.
+    /// Quorum queues do not support `reject-publish-dlx`. At-least-once dead-lettering needs a
+    /// quorum queue with an exchange and `reject-publish`.
     fn normalize(mut settings: Settings) -> Settings {
-        if settings.semantics == Semantics::Classic {
-            settings.delayed_retry = None;
-        }
         if settings.semantics == Semantics::Quorum
             && settings.overflow == Overflow::RejectPublishDlx
         {
@@ -388,14 +384,16 @@ impl Model {
             if limit.is_some_and(|limit| message.meta.delivery_count > limit) {
                 return self.discard(seq, DeadLetterReason::DeliveryLimit);
             }
-            if limit.is_some() && self.settings.semantics == Semantics::Classic {
+            if (limit.is_some() || self.settings.scheduling.retry.is_some())
+                && self.settings.semantics == Semantics::Classic
+            {
                 self.effects.push(Effect::MetaChanged { seq });
             }
         }
         self.counter += 1;
         let order = self.counter;
         let quorum = self.settings.semantics == Semantics::Quorum;
-        if let Some(retry) = self.settings.delayed_retry {
+        if let Some(retry) = self.settings.scheduling.retry {
             let is_delayed = match retry.retry_type {
                 RetryType::Failed => failed,
                 RetryType::Returned => !failed,
@@ -564,6 +562,7 @@ impl Model {
                 self.catch_up();
                 Reply::Done
             }
+            Command::Remove { .. } => unreachable!("the model of scheduling covers it"),
             Command::Touch => {
                 self.mark_used();
                 Reply::Done
@@ -771,7 +770,7 @@ impl Model {
                     self.remove(seq);
                     self.effects.push(Effect::Release { first: seq, last: seq });
                 }
-                Outcome::Return => self.requeue(seq, false),
+                Outcome::Return | Outcome::Nack => self.requeue(seq, false),
                 Outcome::Retry | Outcome::Lost => self.requeue(seq, true),
                 Outcome::Discard => self.discard(seq, DeadLetterReason::Rejected),
             }

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::scheduling::Scheduling;
 use model::settings::{DelayedRetry, Overflow, RetryType};
 use model::time::{Millis, Timestamp};
 use proptest::collection::vec;
@@ -74,12 +75,13 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         message_ttl: times.0,
         expires: times.1,
         consumer_timeout: times.2,
-        delayed_retry: times.3.map(|(retry_type, min, max)| DelayedRetry {
-            retry_type: [RetryType::Failed, RetryType::Returned, RetryType::All]
-                [usize::from(retry_type)],
-            min: Millis(min),
-            max: Millis(max),
-        }),
+        scheduling: Scheduling {
+            retry: times.3.map(|(index, min, max)| {
+                let types = [RetryType::Failed, RetryType::Returned, RetryType::All];
+                DelayedRetry::linear(types[usize::from(index)], Millis(min), Millis(max))
+            }),
+            ..Scheduling::default()
+        },
         auto_delete: rest.0,
         delivery_limit: rest.1,
         max_priority: rest.2,
@@ -215,6 +217,7 @@ impl Harness {
                     properties_bytes: 0,
                     priority,
                     ttl: ttl.map(Millis),
+                    group: None,
                     restored: None,
                 })
             }
@@ -444,7 +447,7 @@ impl Harness {
                 .message_meta(message.seq)
                 .expect("the queue has every message of the model");
             let delivered = message.meta.delivered;
-            restored.restore_message(message.seq, &meta, delivered).unwrap();
+            restored.restore_message(message.seq, &meta, None, delivered).unwrap();
         }
         self.queue = restored;
         self.replica = None;
@@ -471,6 +474,7 @@ fn exercise(mut queue: Queue) {
             properties_bytes: 0,
             priority: Some(1),
             ttl: None,
+            group: None,
             restored: None,
         }),
     );

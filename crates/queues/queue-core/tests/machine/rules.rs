@@ -155,6 +155,7 @@ fn releases_are_merged_across_commands() {
             properties_bytes: 0,
             priority: None,
             ttl: None,
+            group: None,
             restored: None,
         };
         fixture.queue.apply(Timestamp(1_000), Command::Enqueue(incoming), &mut effects);
@@ -877,10 +878,11 @@ fn restore_can_force_redelivered_flag() {
         properties_bytes: 0,
         priority: None,
         ttl: None,
+        group: None,
         restored: None,
     };
     let meta = queue.initial_meta(Timestamp(0), &incoming);
-    queue.restore_message(Seq(7), &meta, true).unwrap();
+    queue.restore_message(Seq(7), &meta, None, true).unwrap();
     let mut effects = Vec::new();
     queue.apply(Timestamp(0), Command::Consume(subscription(1)), &mut effects);
     assert_eq!(effects, [redeliver(1, 7, 0)]);
@@ -897,12 +899,13 @@ fn duplicate_seq_is_ignored() {
         properties_bytes: 0,
         priority: None,
         ttl: None,
+        group: None,
         restored: None,
     };
     assert_eq!(fixture.apply(Command::Enqueue(duplicate)), []);
     assert_eq!((fixture.reply, fixture.counts()), (Reply::Duplicate, (2, 0)));
     let meta = fixture.queue.initial_meta(Timestamp(0), &duplicate);
-    assert!(fixture.queue.restore_message(Seq(2), &meta, false).is_err());
+    assert!(fixture.queue.restore_message(Seq(2), &meta, None, false).is_err());
 }
 
 #[test]

@@ -71,8 +71,8 @@ impl Deferral {
     ) -> bool {
         // Only quorum queues replicate reports and acknowledgements.
         let Some(queue) = machine.queue() else { return false };
-        let needs_acks =
-            !queue.has_available_consumer() && (queue.ready_count() > 0 || has_uncommitted);
+        let needs_acks = (queue.counts_unacknowledged() || !queue.has_available_consumer())
+            && (queue.ready_count() > 0 || has_uncommitted);
         self.is_urgent = self.is_urgent
             || now >= *self.deadline.get_or_insert(now + delay)
             || (self.has_acks && needs_acks)

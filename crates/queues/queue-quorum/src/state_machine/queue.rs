@@ -18,6 +18,7 @@ use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, MoveCommand, MoveStep, Settlement,
 };
 use queue_shard::forwarder::{Backlog, Cause};
+use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{
     AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
@@ -30,14 +31,17 @@ use super::stats::Stats;
 use super::store::{Context, MessageStore, Owner, Published};
 use super::{GetDelivery, Output};
 
-/// Describes a publish to `queue-core`.
-pub(crate) fn new_message(seq: Seq, publish: &PublishedMessage) -> NewMessage {
+/// Describes a publish to `queue`.
+pub(crate) fn new_message(queue: &Queue, seq: Seq, publish: &PublishedMessage) -> NewMessage {
+    let groups = queue.settings().scheduling.groups.as_ref();
+    let key = groups.and_then(|groups| group_key(&groups.by, &publish.message));
     NewMessage {
         seq,
         bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
         properties_bytes: publish.message.properties().len(),
         priority: publish.priority,
         ttl: publish.ttl,
+        group: key.as_deref().map(group_id),
         restored: publish.restored,
     }
 }
@@ -212,7 +216,7 @@ impl MessageStore for QueueStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        let enqueue = Command::Enqueue(new_message(seq, &publish));
+        let enqueue = Command::Enqueue(new_message(&self.queue, seq, &publish));
         let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
         {
             Published::Refused

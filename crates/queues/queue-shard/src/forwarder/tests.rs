@@ -120,6 +120,7 @@ impl Fixture {
                 properties_bytes: 0,
                 priority: None,
                 ttl: Some(Millis(0)),
+                group: None,
                 restored: None,
             };
             self.queue.apply(self.cx.now, QueueCommand::Enqueue(enqueue), &mut Vec::new());

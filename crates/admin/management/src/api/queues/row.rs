@@ -93,12 +93,14 @@ response! {
             .then(|| NumberOrText::new(settings.delivery_limit, "unlimited")),
         /// The redelivery delay settings of a quorum queue, as text.
         delayed_retry: String =
-            queue.kind.capabilities().delayed_retry.then(|| describe_retry(settings.delayed_retry)),
+            queue.kind.capabilities().delayed_retry.then(|| describe_retry(settings.scheduling.retry)),
     }
 }
 
 fn describe_retry(retry: Option<DelayedRetry>) -> String {
-    let Some(DelayedRetry { retry_type, min, max }) = retry else { return "disabled".to_owned() };
+    let Some(DelayedRetry { retry_type, min, max, .. }) = retry else {
+        return "disabled".to_owned();
+    };
     format!("{} (min: {}ms, max: {}ms)", retry_type.as_str(), min.0, max.0)
 }
 

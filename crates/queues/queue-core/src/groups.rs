@@ -1,0 +1,440 @@
+//! The messages that have a group key, and the choice of the group that is served next.
+//!
+//! ```text
+//!  messages   a1 b2 a3 a4 c5 │ d6 a7 e8      ready, in order of arrival
+//!                            └ cursor        waits at a new key while the table is full
+//!  table      a: 1 3 4   b: 2   c: 5         the messages before the cursor, by group
+//!  eligible   b c                            groups within their limits, in serving order
+//! ```
+//!
+//! The table limits the look-ahead in keys, not in messages, so no number of messages of one key
+//! hides another. The cursor *admits* messages to it strictly in order, so a group's first message
+//! in the table is its oldest.
+
+mod listing;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use model::capacity::shrink_if_sparse;
+use model::id::Seq;
+use model::packed::{PackedMap, Row};
+use model::scheduling::{GroupId, GroupMode, GroupRules};
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::message::Message;
+use crate::meta::SizeClass;
+use crate::rate::RateLimiter;
+
+/// Bounds the work of one step. A tick continues it.
+const MAX_ADMITTED_AT_ONCE: u32 = 4096;
+
+/// The source of the next delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Next {
+    /// The first of the messages without a key.
+    Keyless,
+    Keyed(Seq),
+}
+
+/// Why a message stops being ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// It leaves the queue.
+    Discard,
+    /// It occupies its group, but does not count towards the rate.
+    Move,
+    Delivery,
+}
+
+/// The state of a message that has been taken from its group, and may return to it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Hold {
+    Unsettled,
+    Delayed,
+}
+
+/// Groups with a lower rank are served first.
+type Rank = (u64, u64);
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Status {
+    /// Only a change of the group's messages can make it eligible.
+    #[default]
+    Blocked,
+    Eligible(Rank),
+    /// The group waits for its rate. An empty one is kept until then, because a publisher could
+    /// otherwise evade the rate with one message at a time.
+    Timed(Timestamp),
+    Unused,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+struct Group {
+    /// The value of [`Groups::turns`] when the group was created or last served.
+    turn: u64,
+    limiter: RateLimiter,
+    /// Since when the group has been served without finishing a message.
+    busy_since: Option<Timestamp>,
+    /// The admitted ready messages, oldest first.
+    #[serde(skip)]
+    ready: VecDeque<Seq>,
+    #[serde(skip)]
+    unsettled: u64,
+    #[serde(skip)]
+    delayed: u64,
+    #[serde(skip)]
+    status: Status,
+}
+
+impl Group {
+    fn count_mut(&mut self, hold: Hold) -> &mut u64 {
+        match hold {
+            Hold::Unsettled => &mut self.unsettled,
+            Hold::Delayed => &mut self.delayed,
+        }
+    }
+
+    fn is_at_concurrency(&self, rules: &GroupRules) -> bool {
+        match rules.concurrency {
+            // The next message must not overtake a retry.
+            Some(1) => self.unsettled + self.delayed > 0,
+            limit => limit.is_some_and(|limit| self.unsettled >= limit.into()),
+        }
+    }
+
+    fn classify(&self, rules: &GroupRules, now: Timestamp) -> Status {
+        let after = |time, status| if time > now { Status::Timed(time) } else { status };
+        match self.ready.front() {
+            None if self.unsettled + self.delayed == 0 => {
+                after(self.limiter.idle_at(), Status::Unused)
+            }
+            Some(&oldest) if !self.is_at_concurrency(rules) => after(
+                rules.rate.map_or(now, |rate| self.limiter.allowed_at(rate)),
+                Status::Eligible(rank(rules, oldest, self.unsettled, self.turn)),
+            ),
+            _ => Status::Blocked,
+        }
+    }
+
+    fn insert(&mut self, seq: Seq) {
+        // Doubling would waste up to eight bytes per message.
+        if self.ready.len() == self.ready.capacity() {
+            self.ready.reserve_exact(self.ready.len() / 4 + 4);
+        }
+        match self.ready.back() {
+            Some(newest) if *newest > seq => {
+                self.ready.insert(self.ready.partition_point(|other| *other < seq), seq);
+            }
+            _ => self.ready.push_back(seq),
+        }
+    }
+}
+
+fn rank(rules: &GroupRules, oldest: Seq, unsettled: u64, turn: u64) -> Rank {
+    match rules.mode {
+        GroupMode::Ordered => (0, oldest.0),
+        GroupMode::Fair => (unsettled, turn),
+    }
+}
+
+/// A ready message and its group.
+#[derive(Debug, Clone, Copy)]
+struct Keyed(Message, GroupId);
+
+impl Row<5> for Keyed {
+    fn to_columns(self) -> [u64; 5] {
+        let Self(message, group) = self;
+        let flags = [message.properties.0, message.priority, message.delivered.into(), 0];
+        let pair = |low: u32, high: u32| u64::from(low) | (u64::from(high) << 32);
+        let counts = pair(message.delivery_count, message.acquired_count);
+        let sizes = pair(message.bytes, u32::from_le_bytes(flags));
+        [message.seq.0, group.0, sizes, message.expires_at.0, counts]
+    }
+
+    fn from_columns([seq, group, sizes, expires_at, counts]: [u64; 5]) -> Self {
+        let split = |pair: u64| ((pair & 0xffff_ffff) as u32, (pair >> 32) as u32);
+        let ((bytes, flags), (delivery_count, acquired_count)) = (split(sizes), split(counts));
+        let [class, priority, delivered, _] = flags.to_le_bytes();
+        let message = Message {
+            seq: Seq(seq),
+            expires_at: Timestamp(expires_at),
+            bytes,
+            properties: SizeClass(class & 31),
+            delivery_count,
+            acquired_count,
+            priority,
+            delivered: delivered != 0,
+        };
+        Self(message, GroupId(group))
+    }
+}
+
+/// The keyed messages of a queue. Call [`Self::rebuild`] after deserializing it.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Groups {
+    rules: GroupRules,
+    /// The time of the last [`Self::advance`].
+    now: Timestamp,
+    messages: PackedMap<Keyed, 5>,
+    /// The messages from this one on are not admitted yet. `None` if all are.
+    cursor: Option<Seq>,
+    table: BTreeMap<GroupId, Group>,
+    held: BTreeMap<Seq, (GroupId, Hold)>,
+    /// Counts deliveries and new groups.
+    turns: u64,
+    /// The messages without a key take turns like one group.
+    keyless_turn: u64,
+    /// The number of [`Hold::Unsettled`] in `held`.
+    #[serde(skip)]
+    unsettled: u64,
+    #[serde(skip)]
+    eligible: BTreeSet<(Rank, GroupId)>,
+    #[serde(skip)]
+    timers: BTreeSet<(Timestamp, GroupId)>,
+}
+
+impl Default for Groups {
+    fn default() -> Self {
+        Self {
+            rules: GroupRules::UNLIMITED,
+            now: Timestamp(0),
+            messages: PackedMap::default(),
+            cursor: None,
+            table: BTreeMap::new(),
+            held: BTreeMap::new(),
+            turns: 0,
+            keyless_turn: 0,
+            unsettled: 0,
+            eligible: BTreeSet::new(),
+            timers: BTreeSet::new(),
+        }
+    }
+}
+
+impl Groups {
+    /// The number of ready messages.
+    pub(crate) fn len(&self) -> u64 {
+        self.messages.len()
+    }
+
+    /// Whether there are no messages in any state.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.messages.is_empty() && self.held.is_empty()
+    }
+
+    pub(crate) fn oldest(&self) -> Option<Message> {
+        self.messages.first().map(|Keyed(message, _)| message)
+    }
+
+    pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
+        self.messages.get([seq.0]).map(|Keyed(message, _)| message)
+    }
+
+    /// The ready messages from `first` on.
+    pub(crate) fn iter_from(&self, first: Seq) -> impl Iterator<Item = Message> {
+        self.messages.iter_from([first.0]).map(|Keyed(message, _)| message)
+    }
+
+    /// Whether the group has reached its length limit.
+    pub(crate) fn is_full(&self, id: GroupId) -> bool {
+        let len = || self.table.get(&id).map_or(0, |group| group.ready.len() as u64);
+        self.rules.max_length.is_some_and(|max| len() >= max)
+    }
+
+    /// Chooses between the eligible groups and the messages without a key, of which
+    /// `oldest_keyless` is the oldest ready one. `unsettled` counts messages of both kinds.
+    pub(crate) fn select(&self, oldest_keyless: Option<Seq>, unsettled: u64) -> Option<Next> {
+        let keyless = oldest_keyless.map(|oldest| {
+            rank(&self.rules, oldest, unsettled.saturating_sub(self.unsettled), self.keyless_turn)
+        });
+        match self.eligible.first() {
+            Some((rank, id)) if keyless.is_none_or(|keyless| *rank < keyless) => {
+                self.table[id].ready.front().copied().map(Next::Keyed)
+            }
+            _ => keyless.map(|_| Next::Keyless),
+        }
+    }
+
+    /// When the rate of a group next lets it be served or forgotten.
+    pub(crate) fn next_timer(&self) -> Option<Timestamp> {
+        self.timers.first().map(|(time, _)| *time)
+    }
+
+    pub(crate) fn configure(&mut self, now: Timestamp, rules: GroupRules) {
+        if std::mem::replace(&mut self.rules, rules) != rules {
+            self.now = self.now.max(now);
+            self.update_all(|group| group.limiter.on_rate_changed(now, rules.rate));
+        }
+    }
+
+    /// Runs the timers that are due, and admits further messages.
+    pub(crate) fn advance(&mut self, now: Timestamp) {
+        self.now = self.now.max(now);
+        while let Some(&(_, id)) = self.timers.first().filter(|(time, _)| *time <= self.now) {
+            self.update(id, |_| {});
+        }
+        for _ in 0..self.rules.max_groups.min(MAX_ADMITTED_AT_ONCE) {
+            match self.at_cursor() {
+                None => return self.cursor = None,
+                Some(Keyed(_, id)) if !self.has_room_for(id) => return,
+                Some(Keyed(message, id)) => {
+                    self.update(id, |group| group.insert(message.seq));
+                    self.cursor = Some(message.seq.next());
+                }
+            }
+        }
+    }
+
+    /// Whether [`Self::advance`] has left messages that it could admit.
+    pub(crate) fn can_admit(&self) -> bool {
+        self.at_cursor().is_some_and(|Keyed(_, id)| self.has_room_for(id))
+    }
+
+    fn at_cursor(&self) -> Option<Keyed> {
+        self.messages.iter_from([self.cursor?.0]).next()
+    }
+
+    fn has_room_for(&self, id: GroupId) -> bool {
+        self.table.len() < self.rules.max_groups as usize || self.table.contains_key(&id)
+    }
+
+    fn is_admitted(&self, seq: Seq) -> bool {
+        self.cursor.is_none_or(|cursor| seq < cursor)
+    }
+
+    /// Adds a message that is newer than all others.
+    pub(crate) fn push(&mut self, message: Message, id: GroupId) {
+        self.messages.insert(Keyed(message, id));
+        if self.cursor.is_none() && self.has_room_for(id) {
+            self.update(id, |group| group.insert(message.seq));
+        } else {
+            self.cursor.get_or_insert(message.seq);
+        }
+    }
+
+    /// Removes a ready message. A move enters its group in the table even if that is full, because
+    /// the cursor may pass the message before it returns.
+    pub(crate) fn remove(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
+        let Keyed(message, id) = self.messages.remove([seq.0])?;
+        if removal != Removal::Discard {
+            self.held.insert(seq, (id, Hold::Unsettled));
+            self.unsettled += 1;
+        }
+        self.turns += 1;
+        let (now, turn, rate) = (self.now, self.turns, self.rules.rate);
+        self.update(id, |group| {
+            if let Ok(index) = group.ready.binary_search(&seq) {
+                group.ready.remove(index);
+                shrink_if_sparse(&mut group.ready);
+            }
+            match removal {
+                Removal::Discard if group.unsettled + group.delayed == 0 => group.busy_since = None,
+                Removal::Discard => {}
+                Removal::Move => group.unsettled += 1,
+                Removal::Delivery => {
+                    group.unsettled += 1;
+                    group.turn = turn;
+                    group.limiter.charge(now, rate);
+                    group.busy_since.get_or_insert(now);
+                }
+            }
+        });
+        Some(message)
+    }
+
+    pub(crate) fn on_keyless_delivery(&mut self) {
+        self.turns += 1;
+        self.keyless_turn = self.turns;
+    }
+
+    /// Records that an unsettled message waits for a retry. Ignores a message without a key.
+    pub(crate) fn on_delayed(&mut self, seq: Seq) {
+        if let Some(id) = self.end_hold(seq, |group| group.delayed += 1) {
+            self.held.insert(seq, (id, Hold::Delayed));
+        }
+    }
+
+    /// Returns an unsettled or delayed message to its position in its group. Returns `false` if it
+    /// has no key.
+    pub(crate) fn put_back(&mut self, message: Message) -> bool {
+        let is_admitted = self.is_admitted(message.seq);
+        let id = self.end_hold(message.seq, |group| {
+            if is_admitted {
+                group.insert(message.seq);
+            }
+        });
+        id.inspect(|id| _ = self.messages.insert(Keyed(message, *id))).is_some()
+    }
+
+    /// Records that a message that was not ready has left the queue or become a dead letter.
+    pub(crate) fn on_finished(&mut self, seq: Seq) {
+        let now = self.now;
+        self.end_hold(seq, |group| {
+            group.busy_since = (group.unsettled + group.delayed > 0).then_some(now);
+        });
+    }
+
+    fn end_hold(&mut self, seq: Seq, then: impl FnOnce(&mut Group)) -> Option<GroupId> {
+        let (id, hold) = self.held.remove(&seq)?;
+        self.unsettled -= u64::from(hold == Hold::Unsettled);
+        self.update(id, |group| {
+            *group.count_mut(hold) -= 1;
+            then(group);
+        });
+        Some(id)
+    }
+
+    /// Removes the ready and the delayed messages.
+    pub(crate) fn clear(&mut self) {
+        (self.messages, self.cursor) = (PackedMap::default(), None);
+        self.held.retain(|_, (_, hold)| *hold == Hold::Unsettled);
+        self.update_all(|group| {
+            (group.ready, group.delayed) = (VecDeque::new(), 0);
+            group.busy_since = group.busy_since.filter(|_| group.unsettled > 0);
+        });
+    }
+
+    /// Restores what a snapshot omits, and passes each ready message to `visit`.
+    pub(crate) fn rebuild(&mut self, mut visit: impl FnMut(&Message)) {
+        for Keyed(message, id) in self.messages.iter() {
+            visit(&message);
+            if self.is_admitted(message.seq) {
+                self.table.entry(id).or_default().insert(message.seq);
+            }
+        }
+        for (id, hold) in self.held.values() {
+            *self.table.entry(*id).or_default().count_mut(*hold) += 1;
+            self.unsettled += u64::from(*hold == Hold::Unsettled);
+        }
+        self.update_all(|_| {});
+    }
+
+    fn update_all(&mut self, change: impl Fn(&mut Group)) {
+        for id in self.table.keys().copied().collect::<Vec<_>>() {
+            self.update(id, &change);
+        }
+    }
+
+    /// Changes a group, and files it under its new status. Nothing else changes a status.
+    fn update(&mut self, id: GroupId, change: impl FnOnce(&mut Group)) {
+        let group = self.table.entry(id).or_insert_with(|| {
+            self.turns += 1;
+            Group { turn: self.turns, ..Group::default() }
+        });
+        change(group);
+        let status = group.classify(&self.rules, self.now);
+        match std::mem::replace(&mut group.status, status) {
+            previous if previous == status => return,
+            Status::Eligible(rank) => _ = self.eligible.remove(&(rank, id)),
+            Status::Timed(time) => _ = self.timers.remove(&(time, id)),
+            Status::Blocked | Status::Unused => {}
+        }
+        match status {
+            Status::Eligible(rank) => _ = self.eligible.insert((rank, id)),
+            Status::Timed(time) => _ = self.timers.insert((time, id)),
+            Status::Unused => drop(self.table.remove(&id)),
+            Status::Blocked => {}
+        }
+    }
+}
