@@ -40,13 +40,8 @@ struct Message {
 }
 
 impl Message {
-    /// The cluster time gains on world time when a majority restarts with later clocks, and by 1%
-    /// while it slews. Without a clock jump there is no tolerance.
     fn earliest_due_time(&self, operator: &Operator) -> u64 {
-        let (lowest, highest) = operator.clock_skew_range.get();
-        let spread = highest.abs_diff(lowest);
-        let tolerance = if spread == 0 { 0 } else { spread + self.delay.div_ceil(100) };
-        self.sent_at + self.delay.saturating_sub(tolerance)
+        self.sent_at + self.delay.saturating_sub(operator.max_clock_gain(self.delay))
     }
 
     fn was_removed_in_time(&self, operator: &Operator) -> bool {

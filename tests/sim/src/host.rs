@@ -106,6 +106,8 @@ pub(crate) struct Host {
     pub(crate) logged: Notify,
     /// Notified when a new process starts.
     pub(crate) started: Notify,
+    /// The number of processes that have started.
+    pub(crate) starts: Cell<u64>,
     /// A world time and the matching reading of the process's clock.
     clock: Cell<(u64, Instant)>,
     cluster_time: Clock,
@@ -132,6 +134,7 @@ impl Host {
             clock_skew: Cell::new(0),
             logged: Notify::new(),
             started: Notify::new(),
+            starts: Cell::new(0),
             clock: Cell::new((0, Instant::now())),
             cluster_time: Clock::new(Timestamp(START_TIME)),
             signals: RefCell::default(),
@@ -149,6 +152,7 @@ impl Host {
         self.process.replace(Some(Process::new(main)));
         self.state.set(State::Running);
         world::network().set_powered(self.index, true);
+        self.starts.update(|count| count + 1);
         self.started.notify_waiters();
     }
 

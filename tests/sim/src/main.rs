@@ -11,6 +11,7 @@
 //!                                             ├─ stream
 //!                                             ├─ mqtt
 //!                                             ├─ stomp
+//!                                             ├─ work_queues
 //!                                             ├─ faults
 //!                                             ├─ baseline
 //!                                             └─ operator
@@ -36,6 +37,7 @@ mod stomp;
 mod stream;
 mod sweep;
 mod trace;
+mod work_queues;
 mod workload;
 mod world;
 

@@ -114,6 +114,15 @@ impl Operator {
         (self.plan.victim + 1) % self.plan.nodes
     }
 
+    /// Returns how many milliseconds the cluster time can gain on world time within `millis`. It
+    /// gains when a majority restarts with later clocks, and by 1% while it slews. Without a clock
+    /// jump it gains nothing.
+    pub(crate) fn max_clock_gain(&self, millis: u64) -> u64 {
+        let (lowest, highest) = self.clock_skew_range.get();
+        let spread = highest.abs_diff(lowest);
+        if spread == 0 { 0 } else { spread + millis.div_ceil(100) }
+    }
+
     pub(crate) fn random_kind(&self) -> QueueKind {
         let paired = self.plan.pair.map_or(QueueKind::Quorum, |_| QueueKind::Paired);
         pick(&[QueueKind::Classic, QueueKind::Quorum, paired])

@@ -35,6 +35,7 @@ pub(crate) struct Plan {
     pub(crate) stream_seed: Option<u64>,
     /// Whether the run includes the MQTT and STOMP listeners and workloads.
     pub(crate) has_mqtt_and_stomp: bool,
+    pub(crate) has_work_queues: bool,
     pub(crate) segment_size: u64,
     /// The threshold of the disk alarm in bytes, or 0 if it is disabled.
     pub(crate) disk_free_limit: u64,
@@ -110,11 +111,17 @@ impl Plan {
             stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
             has_mqtt_and_stomp: protocol_rng.one_in(5)
                 || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
+            has_work_queues: Self::includes_work_queues(seed),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
             disk_free_limit: if has_disk_alarm { 1536 << 10 } else { 0 },
             settings,
         }
+    }
+
+    /// Whether `seed` includes the work-queue workload. A sweep asks this without making a plan.
+    pub(crate) fn includes_work_queues(seed: u64) -> bool {
+        SimRng((!seed).rotate_left(40) ^ u64::from_be_bytes(*b"workjobs")).one_in(4)
     }
 
     /// Returns the time after which a quorum queue nacks a publish, in milliseconds.

@@ -4,7 +4,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join5};
+use futures_util::future::{join_all, join3, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -22,6 +22,7 @@ use crate::plan::Plan;
 use crate::shovel::ShovelFlow;
 use crate::stomp::StompFlow;
 use crate::stream::StreamFlow;
+use crate::work_queues::WorkQueueFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
 
@@ -58,6 +59,7 @@ async fn run_workloads(operator: &Operator) {
     let stream = Box::pin(StreamFlow::declare(operator)).await;
     let mqtt = Box::pin(MqttFlow::declare(operator)).await;
     let stomp = Box::pin(StompFlow::declare(operator)).await;
+    let work_queues = Box::pin(WorkQueueFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -80,9 +82,10 @@ async fn run_workloads(operator: &Operator) {
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
-            join(
+            join3(
                 join_all(mqtt.iter().map(MqttFlow::run)),
                 join_all(stomp.iter().map(StompFlow::run)),
+                join_all(work_queues.iter().map(WorkQueueFlow::run)),
             ),
         ),
     );
@@ -107,6 +110,9 @@ async fn run_workloads(operator: &Operator) {
         if let Some(stomp) = &stomp {
             stomp.is_publishing.set(false);
         }
+        if let Some(work_queues) = &work_queues {
+            work_queues.is_publishing.set(false);
+        }
         if let Some(stream) = &stream {
             stream.is_publishing.set(false);
             // Before the redundancy check, whose node failure would reconnect a stuck reader.
@@ -128,6 +134,9 @@ async fn run_workloads(operator: &Operator) {
         }
         if let Some(stomp) = &stomp {
             Box::pin(stomp.check_outcome()).await;
+        }
+        if let Some(work_queues) = &work_queues {
+            Box::pin(work_queues.check_outcome()).await;
         }
     };
     tokio::select! {

@@ -7,6 +7,7 @@ use std::process::{Command, ExitCode};
 use parking_lot::Mutex;
 
 use crate::faults::Fault;
+use crate::plan::Plan;
 
 /// The number of further seeds that may be run for each kind of fault that has had no effect.
 const EXTRA_SEEDS: u64 = 4;
@@ -22,6 +23,9 @@ pub(crate) struct Options {
     /// Run only seeds that begin with this kind of fault, such as `DiskAlarm`.
     #[arg(long, env = "SIM_FAULT", value_parser = parse_fault)]
     fault: Option<Fault>,
+    /// Run only seeds that include the work-queue workload.
+    #[arg(long, env = "SIM_WORK_QUEUES")]
+    work_queues: bool,
     /// Stop after the first failure.
     #[arg(long, env = "SIM_FAIL_FAST")]
     fail_fast: bool,
@@ -38,11 +42,13 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     let (end, kinds) = (options.first + options.count, Fault::ALL.len() as u64);
     let is_selected = |fault| options.fault.is_none_or(|selected| selected == fault);
     let seeds = (options.first..).filter(|seed| is_selected(Fault::first_for_seed(*seed)));
+    let seeds = seeds.filter(|seed| !options.work_queues || Plan::includes_work_queues(*seed));
     let seeds = Mutex::new(seeds.zip(0..options.count).map(|(seed, _)| seed));
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
-    let is_expected = |fault| options.fault.map_or(options.count >= kinds, |only| only == fault);
+    let has_all_kinds = options.count >= kinds && !options.work_queues;
+    let is_expected = |fault| options.fault.map_or(has_all_kinds, |only| only == fault);
     let is_missed =
         |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));
     let run_and_count = |seed| {
