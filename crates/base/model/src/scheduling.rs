@@ -263,6 +263,13 @@ pub struct GroupTotals {
     pub blocked_since: Option<Timestamp>,
 }
 
+impl GroupTotals {
+    /// The estimated memory of the group table, in bytes.
+    pub fn table_bytes(self) -> u64 {
+        self.groups * 200
+    }
+}
+
 /// Selects the groups to list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GroupSelection {

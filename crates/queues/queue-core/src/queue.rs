@@ -110,6 +110,8 @@ pub struct Queue {
     removals: Option<Box<Removals>>,
     /// For metrics only; not part of the snapshot.
     limited_time: Option<Box<LimitedTime>>,
+    /// One bit for each of the last publishes. For problems only; not part of the snapshot.
+    recent_without_key: u64,
 }
 
 impl Queue {
@@ -144,6 +146,7 @@ impl Queue {
             redelivery_loop: None,
             removals: None,
             limited_time: None,
+            recent_without_key: 0,
         }
     }
 
@@ -504,6 +507,8 @@ impl Queue {
         self.last_seq = Some(new.seq);
         self.record_arrival(new.seq, now);
         if self.is_limited() {
+            let lacks_key = group.is_none() && new.restored.is_none();
+            self.record_publish(lacks_key && self.settings.scheduling.groups.is_some());
             match group {
                 Some(group) => self.ready.push_keyed(message, group),
                 None => self.ready.push(message),

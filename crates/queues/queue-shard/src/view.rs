@@ -3,8 +3,10 @@
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
+use model::scheduling::{GroupTotals, WaitReason};
 use model::stream::StreamStats;
 use queue_core::queue::Queue;
+use queue_core::queue::select::LimitedTime;
 
 use crate::capacity::ConsumerCapacity;
 use crate::head_timestamp::HeadTimestamp;
@@ -20,8 +22,7 @@ pub struct QueueView {
     pub unsettled_bytes: u64,
     /// See [`Queue::ready_by_priority`]. Empty for a classic queue.
     pub ready_by_priority: Vec<(u8, u64)>,
-    /// Requeued messages of a quorum queue that are waiting for delayed redelivery, or the pending
-    /// messages of a delay queue.
+    /// Requeued messages that are waiting for a retry, or the pending messages of a delay queue.
     pub delayed: u64,
     pub delayed_bytes: u64,
     /// Dead letters or due messages that their targets have not confirmed yet.
@@ -33,6 +34,14 @@ pub struct QueueView {
     pub duplicates: u64,
     /// See [`Queue::evicted_count`].
     pub evicted: u64,
+    /// See [`Queue::waiting_for`].
+    pub waiting_for: Option<WaitReason>,
+    /// A wait can outlast the queue's last command, so the reader supplies the time.
+    pub limited_time: LimitedTime,
+    /// See [`Queue::group_totals`].
+    pub groups: Option<GroupTotals>,
+    /// See [`Queue::recent_without_key`].
+    pub recent_without_key: u64,
     /// Set for a stream. Its retained messages count as ready.
     pub stream: Option<StreamStats>,
     /// Messages whose bodies are in memory.
@@ -98,6 +107,10 @@ impl QueueView {
             dead_letter_bytes: queue.dead_letter_bytes(),
             counters_id: id.0,
             evicted: queue.evicted_count(),
+            waiting_for: queue.waiting_for(),
+            limited_time: queue.limited_time(),
+            groups: queue.group_totals(),
+            recent_without_key: queue.recent_without_key(),
             oldest_ready_at: arrived_at.map(|at| at.0),
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
             unsettled_by_consumer: ids

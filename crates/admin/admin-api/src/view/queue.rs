@@ -2,6 +2,7 @@
 
 use model::counters::MessageCounters;
 use model::is_zero;
+use model::scheduling::{GroupTotals, WaitReason};
 use model::stream::StreamStats;
 use serde::{Deserialize, Serialize};
 
@@ -52,6 +53,18 @@ pub struct QueueStats {
     /// Messages that a TTL, a length limit or a purge has removed.
     #[serde(skip_serializing_if = "is_zero")]
     pub evicted: u64,
+    /// Why the ready messages are not being delivered. `None` if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<WaitReason>,
+    /// For how long each of [`WaitReason::LIMITS`] has held back messages. `None` if all are zero.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limited_seconds: Option<[u64; WaitReason::LIMITS.len()]>,
+    /// Present while the queue has message groups. Its time is a wall-clock time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub groups: Option<GroupTotals>,
+    /// How many of the last 64 publishes lacked the key by which the queue groups messages.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub recent_without_key: u64,
     /// Messages in any state that survive a restart.
     #[serde(skip_serializing_if = "is_zero")]
     pub persistent: u64,
@@ -150,6 +163,11 @@ impl QueueStats {
     /// Body bytes of all messages.
     pub fn message_bytes(&self) -> u64 {
         self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes
+    }
+
+    /// Whether the ready messages wait for a pause or a limit, so that more consumers would not help.
+    pub fn is_held_by_limit(&self) -> bool {
+        self.waiting_for.is_some_and(|reason| reason != WaitReason::Consumers)
     }
 
     /// The number of dropped duplicates, if deduplication is in effect.

@@ -20,7 +20,9 @@ use model::counters::{
     AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
     MessageSizes, QueueExchangeCounter,
 };
+use model::scheduling::GroupTotals;
 use model::settings::Deduplication;
+use model::time::Timestamp;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
 use runtime::clock;
@@ -33,6 +35,8 @@ use crate::node::{BoundListener, Node};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A queue that has been unused for this long is reported as idle.
 const IDLE_THRESHOLD_MS: u64 = 10_000;
+/// The further memory that a ready message takes if it has a group key.
+const GROUP_KEY_BYTES: u64 = 12;
 
 pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let now = clock::now();
@@ -44,6 +48,12 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let key_memory = view.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
     // A stream keeps no state per message.
     let ready_memory = view.stream.map_or(view.ready * 9, |stream| stream.segments * 50);
+    let group_memory = view.groups.map_or(0, |groups| {
+        groups.table_bytes() + view.ready.saturating_sub(groups.without_key) * GROUP_KEY_BYTES
+    });
+    // Whole seconds, because an entry that is still being committed can end a wait slightly before
+    // `now`, and a counter must not decrease.
+    let limited_seconds = view.limited_time.totals(now).map(|total| total.0 / 1000);
     QueueStats {
         ready: view.ready,
         unsettled: view.unsettled,
@@ -57,6 +67,13 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         deduplication_keys: view.deduplication_keys,
         duplicates: view.duplicates,
         evicted: view.evicted,
+        waiting_for: view.waiting_for,
+        limited_seconds: limited_seconds.iter().any(|total| *total > 0).then_some(limited_seconds),
+        groups: view.groups.map(|groups| GroupTotals {
+            blocked_since: groups.blocked_since.map(|at| Timestamp(clock::to_wall_time(at.0))),
+            ..groups
+        }),
+        recent_without_key: view.recent_without_key,
         counters_id: view.counters_id,
         persistent,
         persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
@@ -66,6 +83,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
         memory: ready_memory
             + key_memory
+            + group_memory
             + (view.unsettled + view.delayed + view.dead_letters) * 40
             + 1024,
         idle_since_ms: idle.then(|| clock::to_wall_time(view.last_used_at)),

@@ -208,6 +208,16 @@ impl Queue {
         self.limited_time.as_deref().copied().unwrap_or_default()
     }
 
+    pub(super) fn record_publish(&mut self, lacks_key: bool) {
+        self.recent_without_key = (self.recent_without_key << 1) | u64::from(lacks_key);
+    }
+
+    /// How many of the last 64 publishes had no key although the queue had groups. Unlike the ready
+    /// messages without a key, this ignores a backlog that predates the groups.
+    pub fn recent_without_key(&self) -> u64 {
+        self.recent_without_key.count_ones().into()
+    }
+
     /// Whether the queue has message groups, or messages that have kept their keys.
     pub fn has_groups(&self) -> bool {
         self.ready.groups().is_some()
