@@ -595,6 +595,20 @@ export interface MemberRequest {
   node: string;
 }
 
+export interface MessageGroups {
+  blocked_since?: number;
+  burst?: number;
+  by: string;
+  concurrency?: number;
+  count: number;
+  eligible: number;
+  max_length?: number;
+  messages_without_key: number;
+  mode: string;
+  rate?: string;
+  table_full: boolean;
+}
+
 export interface MessageHolder {
   channel?: number | null;
   connection_name?: string | null;
@@ -919,12 +933,14 @@ export interface PolicyDryRun {
 }
 
 export interface PolicyEffect {
+  changes: Array<string>;
   dropped: number;
   is_exchange: boolean;
   may_lose_more: boolean;
   name: string;
   other_policy?: string | null;
   result: PolicyResult;
+  warnings: Array<string>;
 }
 
 export type PolicyResult = "removed" | "overridden" | "unsupported" | "applies";
@@ -987,7 +1003,9 @@ export interface Queue {
   deduplication_keys?: number;
   delayed_exchange?: string;
   delayed_retry?: string;
+  delivery_burst?: number;
   delivery_limit?: NumberOrText;
+  delivery_rate?: string;
   durable: boolean;
   effective_policy_definition: Record<string, unknown>;
   exclusive: boolean;
@@ -998,6 +1016,7 @@ export interface Queue {
   idle_since?: string;
   leader?: string | null;
   max_lag?: number;
+  max_unacked?: number;
   members: Array<string>;
   memory?: number;
   message_bytes?: number;
@@ -1007,6 +1026,7 @@ export interface Queue {
   message_bytes_ram?: number;
   message_bytes_ready?: number;
   message_bytes_unacknowledged?: number;
+  message_groups?: MessageGroups;
   message_stats?: MessageStats;
   messages?: number;
   messages_by_priority?: Record<string, number>;
@@ -1040,6 +1060,7 @@ export interface Queue {
   type: string;
   user_who_performed_action: string;
   vhost: string;
+  waiting_for?: string;
 }
 
 export interface QueueAction {

@@ -15,6 +15,7 @@ import { StartedMoves } from "../parts/moves";
 import { QueueProblems } from "../parts/Problems";
 import { Publish } from "../parts/Publish";
 import { QueueState, QueueStateNotice } from "../parts/QueueState";
+import { DeliverySettings, WaitNotice } from "../parts/scheduling";
 import { Retention, StreamCounts, TrackedOffsets } from "../parts/streams";
 import { Unacknowledged } from "../parts/Unacknowledged";
 import { Confirm } from "../ui/dialog";
@@ -128,6 +129,7 @@ function Summary({ queue }: { queue: Queue }) {
   const isStream = queue.type === "stream";
   return (
     <>
+      <WaitNotice queue={queue} />
       {queue.delayed_exchange ? (
         <>
           <Notice tone="idle">
@@ -154,6 +156,7 @@ function Summary({ queue }: { queue: Queue }) {
           of={{
             Ready: count(queue.messages_ready),
             Unacknowledged: count(queue.messages_unacknowledged),
+            "Awaiting retry": !!queue.messages_delayed && count(queue.messages_delayed),
             Consumers: count(queue.consumers),
             "Oldest ready": age(queue.oldest_ready_at),
             "Oldest unacked": age(queue.oldest_unacknowledged_at),
@@ -166,6 +169,7 @@ function Summary({ queue }: { queue: Queue }) {
         <RateChart of={queue.message_stats} />
       </Activity>
       {isStream && <Retention stream={queue} />}
+      <DeliverySettings queue={queue} />
       <Section title="Details">
         <Facts
           of={{

@@ -85,12 +85,32 @@ function Effects({
               ),
             },
             { title: "Effect", kind: "prose", cell: (row) => <Effect {...row} /> },
+            objects.some((row) => row.changes.length > 0) && {
+              title: "Changes",
+              kind: "prose",
+              cell: (row) => <Changes {...row} />,
+            },
             queues_losing_messages > 0 &&
               numeric("Dropped", (row) => (row.may_lose_more ? "Unknown" : count(row.dropped))),
           ]}
         />
       )}
       {total > objects.length && <small>And {count(total - objects.length)} more.</small>}
+    </>
+  );
+}
+
+function Changes({ changes, warnings }: PolicyEffect) {
+  return (
+    <>
+      {changes.map((change) => (
+        <div key={change}>{visible(change)}</div>
+      ))}
+      {warnings.map((warning) => (
+        <div key={warning}>
+          <strong>{warning}</strong>
+        </div>
+      ))}
     </>
   );
 }

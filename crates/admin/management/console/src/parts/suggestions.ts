@@ -34,6 +34,26 @@ const DEDUPLICATION: Suggestion[] = [
   ["cache-ttl", "number", "Milliseconds to remember a key"],
   ["deduplication-header", "string", "Header that holds the key"],
 ];
+const DELIVERY: Suggestion[] = [
+  ["delivery-rate", "string", "Deliveries to all consumers, such as 100/s or 5/min"],
+  ["delivery-burst", "number", "Deliveries at once after an idle time"],
+  ["max-unacked", "number", "Unacknowledged messages of all consumers"],
+];
+const RETRIES: Suggestion[] = [
+  ["delayed-retry-type", "string", "Requeues to delay", ["failed", "returned", "all", "disabled"]],
+  ["delayed-retry-min", "number", "Milliseconds until the first retry"],
+  ["delayed-retry-max", "number", "Longest delay in milliseconds"],
+  ["delayed-retry-multiplier", "number", "Growth of the delay per failure, 1 to 10"],
+  ["delayed-retry-jitter", "number", "Percentage by which a delay may be shorter"],
+];
+const groupSettings = (modes: string[]): Suggestion[] => [
+  ["group-by", "string", "Group key, such as header:tenant or routing-key"],
+  ["group-mode", "string", "Which group is served next", modes],
+  ["group-concurrency", "number", "Unacknowledged messages per group"],
+  ["group-rate", "string", "Deliveries per group, such as 10/s"],
+  ["group-burst", "number", "Deliveries at once per group"],
+  ["group-max-length", "number", "Ready messages per group"],
+];
 const JOURNAL: Suggestion = ["x-journal", "string", "Name of a journal or journal pair"];
 const ALTERNATE_EXCHANGE: Suggestion = [
   "alternate-exchange",
@@ -44,7 +64,7 @@ const ALTERNATE_EXCHANGE: Suggestion = [
 const asArgument = ([key, ...rest]: Suggestion): Suggestion => [`x-${key}`, ...rest];
 
 const COMMON: Suggestion[] = [
-  ...QUEUE_SETTINGS.map(asArgument),
+  ...[...QUEUE_SETTINGS, ...DELIVERY, ...RETRIES].map(asArgument),
   ["x-single-active-consumer", "boolean", "One consumer at a time"],
 ];
 
@@ -57,6 +77,7 @@ export const QUORUM_ARGUMENTS: Suggestion[] = [
   ...COMMON,
   ...QUORUM_SETTINGS.map(asArgument),
   ["x-quorum-initial-group-size", "number", "Members"],
+  ...groupSettings(["ordered", "fair"]).map(asArgument),
   ...DEDUPLICATION.map(asArgument),
 ];
 export const STREAM_ARGUMENTS: Suggestion[] = [
@@ -88,6 +109,9 @@ const SHORTAGE_ACTION: Suggestion = [
 export const POLICY_KEYS = [
   ...QUEUE_SETTINGS,
   ...QUORUM_SETTINGS,
+  ...DELIVERY,
+  ...RETRIES,
+  ...groupSettings(["fair"]),
   TARGET_SIZE,
   MAX_AGE,
   SHORTAGE_ACTION,
@@ -99,6 +123,7 @@ export const OPERATOR_POLICY_KEYS = [
   ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS, ...DEDUPLICATION, TARGET_SIZE].filter(
     ([key, type]) => type === "number" && key !== "consumer-timeout",
   ),
+  ...DELIVERY,
   MAX_AGE,
   SHORTAGE_ACTION,
 ];
