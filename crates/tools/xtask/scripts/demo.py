@@ -16,6 +16,7 @@ CONSOLE = "http://127.0.0.1:15672/"
 AMQP_PORTS = itertools.cycle([5672, 5673, 5674])
 QUORUM = {"x-queue-type": "quorum"}
 DEAD_LETTERING = {**QUORUM, "x-dead-letter-exchange": "dead-letters"}
+FAIR = {**QUORUM, "x-group-by": "header:company", "x-group-mode": "fair", "x-group-concurrency": 2}
 # Name, arguments, and the exchange and keys to bind.
 QUEUES = [
     ("orders.fulfilment", QUORUM, "shop", ["order.created.*"]),
@@ -25,6 +26,7 @@ QUEUES = [
     ("emails.outbound", QUORUM, "notifications", ["#"]),
     ("search.index", {"x-message-ttl": 600_000}, "shop", ["product.*", "stock.*"]),
     ("webhooks.send", QUORUM, "shop", ["order.created.us"]),
+    ("reports.export", FAIR, "shop", ["report.requested"]),
     ("orders.history", {"x-queue-type": "stream", "x-max-age": "1h"}, "shop", ["order.#"]),
 ]
 
@@ -89,7 +91,7 @@ def event():
     }
 
 
-def publish(connection, exchange, keys, rate):
+def publish(connection, exchange, keys, rate, companies=("acme", "globex", "initech")):
     """Publishes `rate(seconds since the start)` messages per second."""
     channel = connection.channel()
     started = time.monotonic()
@@ -100,7 +102,7 @@ def publish(connection, exchange, keys, rate):
                 delivery_mode=2,
                 message_id=str(uuid.uuid4()),
                 timestamp=int(time.time()),
-                headers={"company": random.choice(["acme", "globex", "initech"])},
+                headers={"company": random.choice(companies)},
             )
             channel.basic_publish(exchange, random.choice(keys), json.dumps(event()), properties)
         connection.sleep(1)
@@ -153,6 +155,11 @@ CLIENTS = [
     ("mailer", consume, "emails.outbound", 0.03, 0),
     ("indexer", consume, "search.index", 0.05, 0),
     ("webhook-sender", consume, "webhooks.send", 0.03, 0),
+    # One company floods the fair queue, and the reports of the others still start at once.
+    ("report-scheduler", publish, "shop", ["report.requested"], bursts, ["megacorp"]),
+    ("report-portal", publish, "shop", ["report.requested"], wave(3)),
+    ("report-worker-1", consume, "reports.export", 0.1, 0),
+    ("report-worker-2", consume, "reports.export", 0.1, 0),
     # Slower than its publisher, so its queue grows.
     ("pdf-renderer", consume, "invoices.render", 0.5, 0),
 ]
