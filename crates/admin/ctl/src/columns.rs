@@ -36,7 +36,8 @@ pub(crate) const QUEUES: Columns = Columns {
              message_bytes_unacknowledged message_bytes_ram message_bytes_persistent memory \
              head_message_timestamp idle_since delivery_limit delayed_exchange \
              messages_deduplicated deduplication_keys first_offset next_offset first_timestamp \
-             messages_evicted segments tracked_offsets max_lag",
+             messages_evicted segments tracked_offsets max_lag waiting_for delayed_retry \
+             delivery_rate delivery_burst max_unacked message_groups",
     aliases: &[("pid", "node"), ("owner_pid", "owner_pid_details.name")],
 };
 

@@ -46,6 +46,7 @@ mod readiness;
 mod reconciliation;
 mod replicas;
 mod routing;
+mod scheduling;
 mod shovels;
 mod statistics;
 mod unacknowledged;

@@ -8,6 +8,7 @@ pub(crate) mod backlog;
 pub(crate) mod kind;
 pub(crate) mod replicas;
 pub(crate) mod rules;
+mod scheduling;
 pub(crate) mod stop;
 #[cfg(test)]
 mod tests;

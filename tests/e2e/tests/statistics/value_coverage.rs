@@ -210,6 +210,7 @@ fn every_reported_value_changes_or_is_a_documented_constant() {
     declare_queues(&cluster);
     exercise_messaging(&cluster, &mut audit);
     exercise_dead_lettering(&cluster, &mut audit);
+    exercise_scheduling(&cluster, &mut audit);
     exercise_clients(&cluster, &mut audit);
     exercise_outages(&mut cluster, &mut audit);
     for (name, _) in RESOURCES {
@@ -287,6 +288,53 @@ fn exercise_dead_lettering(cluster: &Cluster, audit: &mut Audit) {
     client.reject(1, tag, false).unwrap();
     client.round_trip(1).unwrap();
     cluster.await_depth(1, "dead", 9);
+}
+
+fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
+    let mut client = cluster.channel(1);
+    for limit in [1, 2] {
+        let limited = table! {
+            "x-queue-type" => "classic",
+            "x-delivery-rate" => "100/s", "x-delivery-burst" => limit, "x-max-unacked" => limit,
+            "x-delayed-retry-type" => "all", "x-delayed-retry-min" => 600_000,
+        };
+        let grouped = table! {
+            "x-queue-type" => "quorum",
+            "x-delivery-rate" => "100/s", "x-delivery-burst" => limit, "x-max-unacked" => limit,
+            "x-group-by" => "routing-key", "x-group-mode" => "fair", "x-group-concurrency" => limit,
+            "x-group-rate" => "100/s", "x-group-burst" => limit, "x-group-max-length" => 10 * limit,
+        };
+        client.declare_queue(1, &format!("limited-{limit}"), DURABLE, &limited).unwrap();
+        client.declare_queue(1, &format!("grouped-{limit}"), DURABLE, &grouped).unwrap();
+    }
+    let keyless = table! { "x-queue-type" => "quorum", "x-group-by" => "header:missing" };
+    client.declare_queue(1, "keyless", DURABLE, &keyless).unwrap();
+    for (queue, count) in [("limited-1", 4), ("grouped-1", 4), ("grouped-2", 4), ("keyless", 40)] {
+        publish(&mut client, queue, count, 2);
+    }
+    let tag = client.await_get_unacked(1, "limited-1").tag;
+    client.reject(1, tag, true).unwrap();
+    // Each group is blocked by as many messages as its concurrency allows.
+    for queue in ["grouped-1", "grouped-2", "grouped-2"] {
+        audit.observe(cluster);
+        client.await_get_unacked(1, queue);
+    }
+    for queue in ["limited-1", "keyless"] {
+        assert!(cluster.api(1).put(&format!("queues/%2F/{queue}/pause"), &json!({})).status < 300);
+    }
+    audit.await_change(
+        cluster,
+        &[
+            "classic_queue.messages_delayed",
+            "quorum_queue.message_groups.blocked_since",
+            "object_metric.leveret_queue_limited_seconds_total",
+        ],
+    );
+    let problems = cluster.api(0).get_json("problems?fresh=true").to_string();
+    assert!(problems.contains("40 of the last 64 lack header:missing"), "{problems}");
+    for queue in ["limited-1", "limited-2", "grouped-1", "grouped-2", "keyless"] {
+        assert!(cluster.api(1).delete(&format!("queues/%2F/{queue}")).status < 300);
+    }
 }
 
 fn exercise_clients(cluster: &Cluster, audit: &mut Audit) {

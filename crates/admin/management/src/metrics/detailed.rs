@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
-use metadata::objects::queue::QueueKind;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
+use model::scheduling::WaitReason;
 use model::stream::StreamStats;
 
 use super::family::{MetricFamilies, to_f64};
@@ -74,7 +75,7 @@ const DETAILED_GAUGES: [QueueMetric; 8] = [
 /// A gauge by its full name. Queues for which it is undefined have no series.
 type OptionalGauge = (&'static str, &'static str, fn(&QueueStats) -> Option<f64>);
 
-const OPTIONAL_GAUGES: [OptionalGauge; 6] = [
+const OPTIONAL_GAUGES: [OptionalGauge; 9] = [
     (
         "rabbitmq_queue_head_message_timestamp",
         "Timestamp property of the oldest message",
@@ -98,6 +99,17 @@ const OPTIONAL_GAUGES: [OptionalGauge; 6] = [
     ),
     ("leveret_queue_deduplication_keys", "Keys that make a publish a duplicate", |queue| {
         queue.deduplication_keys.map(to_f64)
+    }),
+    ("leveret_queue_groups", "Message groups in the group table", |queue| {
+        queue.groups.map(|totals| to_f64(totals.groups))
+    }),
+    (
+        "leveret_queue_groups_eligible",
+        "Message groups that have a ready message and are within their limits",
+        |queue| queue.groups.map(|totals| to_f64(totals.eligible)),
+    ),
+    ("leveret_queue_messages_without_key", "Ready messages that have no group key", |queue| {
+        queue.groups.map(|totals| to_f64(totals.without_key))
     }),
 ];
 
@@ -176,6 +188,7 @@ pub(super) const DELIVERY_COUNTERS: [QueueMetric; 8] = [
 /// A queue selected for a scrape, with its labels.
 struct LabeledQueue<'a> {
     labels: Vec<(&'a str, &'a str)>,
+    definition: &'a Queue,
     stats: &'a QueueStats,
 }
 
@@ -191,7 +204,7 @@ pub fn write_queues(
         .filter(|queue| selection.includes_queue(&queue.vhost, &queue.name))
         .filter_map(|queue| {
             let labels = vec![("vhost", &*queue.vhost), ("queue", &*queue.name)];
-            Some(LabeledQueue { labels, stats: stats.get(&queue.id)? })
+            Some(LabeledQueue { labels, definition: queue, stats: stats.get(&queue.id)? })
         })
         .collect();
     let mut gauges = |list: &[QueueMetric]| {
@@ -226,6 +239,7 @@ pub fn write_queues(
             "Total number of messages that a queue dropped as duplicates",
             series,
         );
+        write_limits(families, state, &selected);
     }
     // Also coarse, because alerts on the queue depth need these series to recognize streams.
     if is_requested("queue_coarse_metrics") || is_requested("queue_metrics") {
@@ -252,6 +266,34 @@ pub fn write_queues(
     if is_requested("queue_delivery_metrics") {
         counters(&DELIVERY_COUNTERS);
     }
+}
+
+/// Writes whether each queue is paused, and for how long its limits have held back messages.
+fn write_limits(families: &mut MetricFamilies, state: &State, queues: &[LabeledQueue<'_>]) {
+    let (mut paused, mut limited) = (Vec::new(), Vec::new());
+    for LabeledQueue { labels, definition, stats } in queues {
+        if !definition.kind.capabilities().destructive_reads {
+            continue;
+        }
+        let scheduling = state.effective_queue(definition).scheduling;
+        paused.push((labels.clone(), f64::from(u8::from(scheduling.is_paused))));
+        // Starting at zero lets Prometheus see the first increase. Most queues need no series.
+        let has_limits = scheduling.is_paused
+            || scheduling.rate.is_some()
+            || scheduling.max_unacked.is_some()
+            || scheduling.groups.is_some();
+        if has_limits || stats.limited_seconds.is_some() {
+            let totals = stats.limited_seconds.unwrap_or_default();
+            for (reason, seconds) in WaitReason::LIMITS.into_iter().zip(totals) {
+                let mut labels = labels.clone();
+                labels.push(("reason", reason.as_str()));
+                limited.push((labels, seconds));
+            }
+        }
+    }
+    families.gauges("leveret_queue_paused", "1 while the queue is paused", paused);
+    let help = "Total time for which a pause or a limit has held back ready messages";
+    families.counters("leveret_queue_limited_seconds_total", help, limited);
 }
 
 /// Writes `rabbitmq_queue_info` for the selected queues that this node hosts or is a member of.

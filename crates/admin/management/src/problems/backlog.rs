@@ -60,6 +60,9 @@ pub(super) fn describe(
     consumers: &[ConsumerInfo],
     now_ms: u64,
 ) -> Option<String> {
+    if is_limited(stats, settings, halves[1].consumed) {
+        return None;
+    }
     let QueueStats { ready, ready_bytes, .. } = *stats;
     let average_bytes = ready_bytes.checked_div(ready)?.max(1);
     let by_size = settings.max_bytes.map(|max| max / average_bytes);
@@ -94,6 +97,18 @@ pub(super) fn describe(
         parts.push(format!("{more} more consumers"));
     }
     Some(parts.join("; "))
+}
+
+/// Whether a limit of the queue, rather than its consumers, allowed only `consumed` messages in half
+/// a minute. Under a rate, the queue also waits for its consumers whenever they are all busy.
+fn is_limited(stats: &QueueStats, settings: &QueueSettings, consumed: u64) -> bool {
+    let is_near_rate = settings.scheduling.rate.is_some_and(|rate| {
+        let allowed = MINUTE_MS / 2 * 1_000_000 / rate.interval_nanos();
+        consumed >= allowed - allowed / 10
+    });
+    let has_no_eligible_group =
+        stats.groups.is_some_and(|groups| groups.eligible + groups.without_key == 0);
+    stats.is_held_by_limit() || is_near_rate || has_no_eligible_group
 }
 
 pub(super) fn describe_consumer(consumer: &ConsumerInfo) -> String {

@@ -40,10 +40,14 @@ pub(super) enum ProblemKind {
     QueueMemberDown,
     QueueMemberLagging,
     QueueBelowTarget,
+    QueuePaused,
     QueueWithoutConsumers,
     MessageRedeliveredInLoop,
     ConsumersTooSlow,
     ConsumerStuck,
+    GroupBlocked,
+    GroupTableFull,
+    GroupKeyMissing,
     DelayedMessagesOverdue,
     RetainedStoreFull,
     StreamMessagesMissed,
@@ -81,6 +85,7 @@ pub(super) struct KindDescription {
 const QUORUM_STATUS: &str = "quorum_status --vhost={vhost} {name}";
 const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
 const QUEUE_SIZES: &str = "list_queues --vhost={vhost} name consumers messages message_bytes";
+const BLOCKED_GROUPS: &str = "list_groups --blocked --vhost={vhost} {name}";
 const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
 const FILLING_REMEDY: &str = "Start consumers, purge or delete the queue, or limit its length with a \
@@ -125,6 +130,10 @@ impl ProblemKind {
             Self::QueueWithoutConsumers | Self::ConsumersTooSlow | Self::ConsumerStuck => {
                 "problems.html#clear-a-backlog"
             }
+            Self::QueuePaused
+            | Self::GroupBlocked
+            | Self::GroupTableFull
+            | Self::GroupKeyMissing => "problems.html#find-out-why-messages-wait",
             Self::MessageRedeliveredInLoop => "problems.html#stop-a-redelivery-loop",
             Self::DelayedMessagesOverdue => "delayed-messages.html",
             Self::RetainedStoreFull => "problems.html#make-room-for-retained-messages",
@@ -403,6 +412,38 @@ impl ProblemKind {
                 "Fix the consumer, or close its connection to requeue the messages. If it needs \
                  this long, set a longer consumer-timeout in a policy.",
                 "list_consumers --vhost={vhost}",
+            ),
+            Self::QueuePaused => (
+                Warning,
+                Queue,
+                "Deliveries are paused in",
+                "Resume the queue when its consumers may continue.",
+                "resume_queue --vhost={vhost} {name}",
+            ),
+            Self::GroupBlocked => (
+                Warning,
+                Queue,
+                "A message group is blocked in",
+                "Fix the consumer that holds the group's message, or close its connection. If the \
+                 message keeps failing, remove it with `leveretctl delete_messages`, or lower \
+                 delivery-limit.",
+                BLOCKED_GROUPS,
+            ),
+            Self::GroupTableFull => (
+                Warning,
+                Queue,
+                "The group table is full in",
+                "Add consumers if groups are eligible. Otherwise release the blocked groups, or \
+                 raise group-rate. If nearly every message has its own key, choose a coarser one.",
+                BLOCKED_GROUPS,
+            ),
+            Self::GroupKeyMissing => (
+                Warning,
+                Queue,
+                "Messages lack their group key in",
+                "Make the publishers set the key, or correct group-by. Header names are \
+                 case-sensitive.",
+                "list_queues --vhost={vhost} name message_groups",
             ),
             Self::DelayedMessagesOverdue => (
                 Warning,

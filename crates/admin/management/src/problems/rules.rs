@@ -14,6 +14,7 @@ use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::node::{FillingQueue, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::{QueueState, QueueStats};
 use journal_activation::status::NodeCopies;
+use metadata::effective::QueueSettings;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
@@ -23,7 +24,7 @@ use model::id::QueueId;
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
-use super::{Findings, ProblemExample};
+use super::{Findings, ProblemExample, scheduling};
 use crate::journals::{JournalInfo, JournalMember};
 
 pub(super) const MINUTE_MS: u64 = 60_000;
@@ -444,13 +445,12 @@ fn check_queue(
     if !queue.kind.capabilities().destructive_reads {
         return;
     }
+    let settings = facts.state.effective_queue(queue);
+    scheduling::check(queue, &settings.scheduling, &info.stats, facts.now_ms, findings);
     // A queue whose messages expire into another queue has no consumers by design.
-    let expires_into_queue = || {
-        let settings = facts.state.effective_queue(queue);
-        settings.ttl.is_some() && settings.dead_letter_exchange.is_some()
-    };
+    let expires_into_queue = settings.ttl.is_some() && settings.dead_letter_exchange.is_some();
     if let Some(detail) = unconsumed_backlog(&info.stats, facts.now_ms)
-        && !expires_into_queue()
+        && !expires_into_queue
     {
         let cause = "Messages are waiting in a queue that is in use but has no consumers.";
         let object = ProblemExample::queue(queue).with_detail(detail);
@@ -463,7 +463,7 @@ fn check_queue(
         let kind = *root.insert(ProblemKind::MessageRedeliveredInLoop);
         findings.add(kind, cause, ProblemExample::queue(queue).with_detail(detail));
     }
-    if let Some((kind, cause, detail)) = diagnose_consumers(facts, queue, info) {
+    if let Some((kind, cause, detail)) = diagnose_consumers(facts, queue, &settings, info) {
         let object = ProblemExample::queue(queue).with_detail(detail);
         findings.add_consequence(root, kind, cause, object);
     }
@@ -473,15 +473,15 @@ fn check_queue(
 fn diagnose_consumers(
     facts: &Facts,
     queue: &Queue,
+    settings: &QueueSettings,
     QueueInfo { stats, consumers, .. }: &QueueInfo,
 ) -> Option<(ProblemKind, &'static str, String)> {
     if let Some(detail) = stuck_delivery(stats, consumers, facts.now_ms) {
         let cause = "A client holds a message without acknowledging or rejecting it.";
         return Some((ProblemKind::ConsumerStuck, cause, detail));
     }
-    let (throughput, settings) =
-        (facts.throughput.get(&queue.id)?, facts.state.effective_queue(queue));
-    let detail = backlog::describe(stats, &settings, throughput, consumers, facts.now_ms)?;
+    let throughput = facts.throughput.get(&queue.id)?;
+    let detail = backlog::describe(stats, settings, throughput, consumers, facts.now_ms)?;
     let cause = "Messages keep arriving faster than they are consumed.";
     Some((ProblemKind::ConsumersTooSlow, cause, detail))
 }
@@ -588,6 +588,7 @@ pub(super) fn unconsumed_backlog(stats: &QueueStats, now_ms: u64) -> Option<Stri
     let idle_ms = stats.idle_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
     let is_growing = stats.counters.publish > 0 && idle_ms < MAX_BACKLOG_IDLE_MS;
     (stats.consumers == 0
+        && !stats.is_held_by_limit()
         && stats.ready >= MIN_BACKLOG
         && age_ms >= MIN_BACKLOG_AGE_MS
         && is_growing)

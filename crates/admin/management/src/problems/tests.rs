@@ -9,6 +9,7 @@ use metadata::effective::QueueSettings;
 use model::counters::MessageCounters;
 use model::flow::FlowReason;
 use model::holders::{LargestHolder, Report, Usage};
+use model::scheduling::{Rate, Scheduling, WaitReason};
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
@@ -113,6 +114,7 @@ fn backlog_is_reported_between_rare_publishes() {
         QueueStats { idle_since_ms: Some(minutes_ago(60)), ..backlog.clone() },
         QueueStats { consumers: 1, ..backlog.clone() },
         QueueStats { ready: 9, ..backlog.clone() },
+        QueueStats { waiting_for: Some(WaitReason::Paused), ..backlog.clone() },
         // The clock of the queue's node is ahead.
         QueueStats { oldest_ready_ms: Some(NOW + 1), ..backlog.clone() },
         // The messages were recovered after a restart.
@@ -256,6 +258,22 @@ fn slow_consumers_are_reported_unless_they_catch_up() {
     assert!(check(1000, Some(1200), [(300, 0); 2]).unwrap().contains("at its length limit"));
     assert_eq!(check(1000, None, [(300, 60); 2]), None, "the queue is busy, not behind");
     assert_eq!(check(MINUTE_MS, None, [(3000, 60), (0, 60)]), None, "a burst has ended");
+}
+
+#[test]
+fn consumers_are_not_too_slow_while_a_limit_holds_the_messages() {
+    let is_reported = |reason, rate: &str| {
+        let (waiting_for, oldest_ready_ms) = (Some(reason), Some(minutes_ago(1)));
+        let stats =
+            QueueStats { ready: 1200, waiting_for, oldest_ready_ms, ..QueueStats::default() };
+        let scheduling = Scheduling { rate: Rate::parse(rate), ..Scheduling::default() };
+        let settings = QueueSettings { scheduling, ..QueueSettings::default() };
+        let halves = [Throughput { published: 300, consumed: 60 }; 2];
+        backlog::describe(&stats, &settings, &halves, &[worker()], NOW).is_some()
+    };
+    assert!(is_reported(WaitReason::Consumers, "5/s"));
+    assert!(!is_reported(WaitReason::Consumers, "2/s"), "the consumers reach the rate");
+    assert!(WaitReason::LIMITS.into_iter().all(|reason| !is_reported(reason, "5/s")));
 }
 
 #[test]

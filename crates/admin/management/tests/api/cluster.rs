@@ -134,7 +134,7 @@ async fn byte_and_churn_counters_have_rates() {
 }
 
 #[tokio::test]
-async fn only_quorum_queues_report_delivery_limit_and_delayed_retry() {
+async fn quorum_queues_always_report_delivery_limit_and_delayed_retry() {
     let (api, _) = setup_cluster();
     let settings = async |name: &str| {
         let queue = api.get(&format!("queues/%2F/{name}")).await.json;

@@ -25,6 +25,7 @@ mod problems;
 mod replicas;
 mod routes;
 mod routing;
+mod scheduling;
 mod sessions;
 mod shovels;
 mod sockets;

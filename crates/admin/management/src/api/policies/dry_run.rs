@@ -14,6 +14,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::context::RequestContext;
+use crate::api::scheduling;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -49,6 +50,10 @@ struct PolicyEffect {
     /// An unknown number may be lost: a limit is lowered while the queue is unavailable, a stream
     /// has messages older than its new `max-age`, or an unused queue gets a shorter `expires`.
     may_lose_more: bool,
+    /// The effective retries, delivery limits and group settings that would change, as text.
+    changes: Vec<String>,
+    /// What a change of the group key would mean for priorities and for existing messages.
+    warnings: Vec<String>,
 }
 
 /// `overridden`: another policy has precedence. `unsupported`: the type of the queue does not support
@@ -101,6 +106,8 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
             other_policy,
             dropped: 0,
             may_lose_more: false,
+            changes: Vec::new(),
+            warnings: Vec::new(),
         })
     };
 
@@ -123,6 +130,8 @@ async fn dry_run(cx: &RequestContext, is_operator: bool) -> ApiResult {
         let stats = stats.queues.get(&queue.id).map(|info| &info.stats);
         let stats = stats.filter(|stats| stats.state == QueueState::Running);
         (effect.dropped, effect.may_lose_more) = loss(&old, &new, stats, now_ms());
+        effect.changes = scheduling::changes(&old, &new);
+        effect.warnings = scheduling::warnings(&old, &new, stats);
         objects.push(effect);
     }
     for exchange in after.exchanges(vhost).filter(|it| !is_operator && !it.name.is_empty()) {

@@ -17,13 +17,14 @@ use metadata::objects::Name;
 use metadata::objects::queue::{self, QueueKind};
 use metadata::state::State;
 use model::counters::MessageCounters;
-use model::settings::DelayedRetry;
+use model::scheduling::{Grouping, WaitReason};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::connections::{ConnectionReference, Consumer};
 use crate::api::erlang::{PROCESS_STATS, ProcessStats};
 use crate::api::overview::format_timestamp;
+use crate::api::scheduling::{MessageGroups, describe_retry};
 use crate::http::body::JsonObject;
 use crate::http::object::{CachedFields, append_fields};
 use crate::http::streaming::{CHUNK_BYTES, JsonArrayStream};
@@ -88,20 +89,21 @@ response! {
         storage_version: u8 = 2,
         user_who_performed_action: &'a str = &queue.user_who_performed_action,
     } optional {
-        /// The effective limit of a quorum queue, or `unlimited`.
-        delivery_limit: NumberOrText = queue.kind.capabilities().default_delivery_limit
+        /// The effective limit, or `unlimited`. A classic queue reports it only with a retry
+        /// multiplier.
+        delivery_limit: NumberOrText = (queue.kind.capabilities().default_delivery_limit
+            || settings.scheduling.retry.is_some_and(|retry| retry.multiplier.is_some()))
             .then(|| NumberOrText::new(settings.delivery_limit, "unlimited")),
-        /// The redelivery delay settings of a quorum queue, as text.
-        delayed_retry: String =
-            queue.kind.capabilities().delayed_retry.then(|| describe_retry(settings.scheduling.retry)),
+        /// The redelivery delay settings, as text. Without any, a quorum queue has `disabled`.
+        delayed_retry: String = settings.scheduling.retry.map(describe_retry)
+            .or_else(|| (queue.kind == QueueKind::Quorum).then(|| "disabled".to_owned())),
+        /// The effective limit of deliveries to all consumers together, such as `100/s`.
+        delivery_rate: String = settings.scheduling.rate.map(|rate| rate.to_string()),
+        /// The deliveries that `delivery_rate` allows at once.
+        delivery_burst: u32 = settings.scheduling.rate.map(|rate| rate.burst),
+        /// The effective limit of unacknowledged messages of all consumers together.
+        max_unacked: u32 = settings.scheduling.max_unacked,
     }
-}
-
-fn describe_retry(retry: Option<DelayedRetry>) -> String {
-    let Some(DelayedRetry { retry_type, min, max, .. }) = retry else {
-        return "disabled".to_owned();
-    };
-    format!("{} (min: {}ms, max: {}ms)", retry_type.as_str(), min.0, max.0)
 }
 
 response! {
@@ -125,6 +127,7 @@ response! {
     #[derive(PartialEq)]
     struct QueueStatistics(
         kind: QueueKind,
+        grouping: Option<&Grouping>,
         stats: &QueueStats,
         samples: &SamplePair<(MessageCounters, QueueDepth)>,
     ) {
@@ -172,6 +175,12 @@ response! {
         #[schema(ignore)]
         erlang: ProcessStats = PROCESS_STATS,
     } optional {
+        /// Why the ready messages are not being delivered: `paused`, `rate`, `max_unacked`,
+        /// `groups`, `retries` or `consumers`. Absent if none is ready, and for a stream.
+        waiting_for: String = stats.waiting_for.map(WaitReason::as_str).map(str::to_owned),
+        /// Present only while `group-by` is in effect.
+        message_groups: MessageGroups =
+            grouping.map(|grouping| MessageGroups::new(grouping, stats.groups.unwrap_or_default())),
         /// Messages that a TTL, a length limit or a purge has removed, including dead-lettered
         /// ones. Absent for a stream.
         messages_evicted: u64 = kind.capabilities().destructive_reads.then_some(stats.evicted),
@@ -249,13 +258,15 @@ impl RowBuilder {
         let owner = queue.exclusive_owner.and_then(|owner| self.cluster_stats.clients.get(&owner));
         let owner =
             owner.map(|own| ConnectionReference::new(&own.name, &own.peer_host, own.peer_port));
+        let settings = self.state.effective_queue(queue);
         let statistics = (self.with_stats && info.has_stats).then(|| {
             let samples = self.rates.map(|sample| sample.queues.get(&queue.id).copied());
-            QueueStatistics::new(queue.kind, &info.stats, &samples)
+            let grouping = settings.scheduling.groups.as_deref();
+            QueueStatistics::new(queue.kind, grouping, &info.stats, &samples)
         });
         Some(Queue {
             name: QueueName::new(queue),
-            settings: Settings::new(queue, self.state.effective_queue(queue), &info.placement),
+            settings: Settings::new(queue, settings, &info.placement),
             activity: self.with_stats.then(|| Activity::new(info, owner)),
             statistics,
             details: None,
