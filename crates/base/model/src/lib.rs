@@ -10,6 +10,7 @@ pub mod counters;
 pub mod cursor;
 pub mod discards;
 pub mod flow;
+pub mod groups;
 pub mod holders;
 pub mod id;
 pub mod latency;

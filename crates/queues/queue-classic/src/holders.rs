@@ -201,11 +201,19 @@ impl ClassicQueue {
                     self.state_machine.apply(cx.now, remove, &mut cx.effects);
                     true
                 }
+                MoveStep::Delete => {
+                    let remove = CoreCommand::Remove { seq };
+                    self.state_machine.apply(cx.now, remove, &mut cx.effects) == CoreReply::Count(1)
+                }
                 _ => is_held,
             }
         });
         self.apply_effects(cx, None);
-        reply_to.send(Reply::Moved(seqs));
+        if step == MoveStep::Delete {
+            self.reply_when_durable(cx, reply_to, Reply::Moved(seqs));
+        } else {
+            reply_to.send(Reply::Moved(seqs));
+        }
     }
 
     /// Removes the consumers of closed channels and requeues their messages.

@@ -229,6 +229,15 @@ impl ClassicQueue {
         }
     }
 
+    /// Sends `reply` once a restart can no longer bring back the messages removed so far.
+    fn reply_when_durable(&self, cx: &mut ShardContext, reply_to: ReplyTo, reply: Reply) {
+        if self.spec.durable && self.persistence.is_in_journal() {
+            cx.batch_replies.push((reply_to, reply));
+        } else {
+            reply_to.send(reply);
+        }
+    }
+
     /// Stops the queue if the conditions hold. The caller drops the queue once `try_finish_delete`
     /// returns `true`.
     pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {

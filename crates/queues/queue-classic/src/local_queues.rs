@@ -243,11 +243,7 @@ impl ClassicQueues {
             QueueCommand::Move(step) => queue.apply_move(cx, step, reply_to),
             QueueCommand::Purge => {
                 let reply = Reply::Purged(queue.purge(cx));
-                if queue.spec.durable && queue.persistence.is_in_journal() {
-                    cx.batch_replies.push((reply_to, reply));
-                } else {
-                    reply_to.send(reply);
-                }
+                queue.reply_when_durable(cx, reply_to, reply);
             }
             QueueCommand::Touch => queue.touch(cx),
             QueueCommand::Count => reply_to.send(Reply::Counted(QueueCounts {
@@ -411,7 +407,7 @@ impl QueueType for ClassicQueues {
                     self.on_deleted(cx, id, Removed);
                 }
             }
-            QueueOp::Response(_) => {}
+            QueueOp::Response(_) | QueueOp::Groups(_) => {}
         }
     }
 

@@ -139,7 +139,7 @@ impl ClassicQueue {
     }
 
     fn pages_for_move(&self, command: &MoveCommand) -> BTreeSet<Page> {
-        let seqs = command.seqs.iter().filter(|_| matches!(command.step, MoveStep::Acquire));
+        let seqs = command.seqs.iter().filter(|_| command.step != MoveStep::Remove);
         seqs.flat_map(|seq| self.pages_around(*seq)).collect()
     }
 

@@ -464,6 +464,7 @@ impl RpcQueue for QuorumQueue {
             (QueueOp::Unacknowledged(request), Some(replica)) => {
                 replica.list_unacknowledged(cx, *request);
             }
+            (QueueOp::Groups(request), Some(replica)) => replica.read_groups(cx, *request),
             (QueueOp::Tick, _) => self.tick(cx),
             (QueueOp::DeadLettered { result }, Some(replica)) => {
                 replica.on_forward_result(cx, &self.proxy.spec, result);

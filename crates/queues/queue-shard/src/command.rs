@@ -19,6 +19,7 @@ use crate::browse::BrowseRequest;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::BaseCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
+use crate::groups::GroupsRequest;
 use crate::rpc::command::{ConsumerSpec, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::QueueResponse;
@@ -128,6 +129,8 @@ pub enum QueueOp {
     Browse(Box<BrowseRequest>),
     /// Lists unacknowledged messages. Dropped unless this shard leads or hosts the queue.
     Unacknowledged(Box<UnacknowledgedRequest>),
+    /// Reads the message groups of a quorum queue. Dropped unless this shard leads the queue.
+    Groups(Box<GroupsRequest>),
     /// Encoded commands from another node for a queue that this node leads or hosts.
     RemoteCommands { batch: Bytes },
     /// A response from the leader or home node to the commands of this node.
@@ -313,7 +316,7 @@ pub enum ConsumeResult {
     NoQueue,
 }
 
-/// One step of moving messages out of a queue. Repeating a step is harmless.
+/// One step of moving or deleting the messages of a queue. Repeating a step is harmless.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveCommand {
     /// Holds the acquired messages. They are put back when they are listed in a
@@ -330,6 +333,9 @@ pub enum MoveStep {
     Acquire,
     /// Removes the messages that the connection has acquired.
     Remove,
+    /// Removes messages that are ready or wait for a retry, in the given order. The reply waits
+    /// until that is durable.
+    Delete,
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.

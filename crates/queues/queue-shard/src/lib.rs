@@ -31,6 +31,7 @@ pub mod discards;
 pub mod event_sink;
 pub mod forwarder;
 pub mod group_key;
+pub mod groups;
 pub mod head_timestamp;
 pub mod inbox;
 pub mod memory;

@@ -7,6 +7,7 @@ use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::MAX_JITTER;
+use queue_shard::groups::GroupsRequest;
 use queue_shard::spec::QueueSpec;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
 
@@ -89,6 +90,14 @@ impl Replica {
         match machine.queue() {
             Some(queue) => request.reply(queue, now, |id, seq| machine.describe_holder(id, seq)),
             None => request.reply_empty(now),
+        }
+    }
+
+    /// Serves the request on the leader, and drops it on a follower.
+    pub(crate) fn read_groups(&self, cx: &ShardContext, request: GroupsRequest) {
+        let (machine, now) = (&self.machine, cx.now.max(self.machine.timestamp()));
+        if let Some(queue) = machine.queue().filter(|_| self.leader.is_some()) {
+            request.reply(queue, now, |id, seq| machine.describe_holder(id, seq));
         }
     }
 }

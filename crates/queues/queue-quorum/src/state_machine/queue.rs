@@ -200,6 +200,7 @@ impl QueueStore {
                     self.queue.apply(cx.now, Command::RemoveAcquired { seq }, &mut self.effects);
                     true
                 }
+                MoveStep::Delete => self.run(cx, Command::Remove { seq }) == CoreReply::Count(1),
                 _ => is_held,
             }
         });

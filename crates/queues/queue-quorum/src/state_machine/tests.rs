@@ -203,6 +203,17 @@ fn only_the_move_that_holds_a_message_removes_it() {
 }
 
 #[test]
+fn a_deletion_removes_only_messages_that_nothing_holds() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &vec![publish(); 3]);
+    fixture.apply_next(A, &[move_step(7, MoveStep::Acquire, &[2])]);
+    let delete = move_step(7, MoveStep::Delete, &[9, 3, 2]);
+    let outputs = fixture.apply_next(A, &[delete.clone(), delete]);
+    assert_eq!(replies(&outputs), ["Moved([Seq(3)])", "Moved([])"]);
+    assert_eq!([1, 2, 3].map(|seq| fixture.machine.is_live(Seq(seq))), [true, true, false]);
+}
+
+#[test]
 fn acquired_message_is_put_back_only_by_its_own_move() {
     let mut fixture = Fixture::new();
     fixture.apply_next(A, &[publish(), move_step(7, MoveStep::Acquire, &[1])]);

@@ -18,6 +18,7 @@
 
 use model::id::ConsumerId;
 
+use crate::command::MoveStep;
 use crate::rpc::command::QueueCommand;
 use crate::rpc::response::Reply;
 
@@ -56,7 +57,7 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
         C::Cancel { .. } => Guess(Reply::Cancelled(false)),
         // The count is only reported, whereas a retry would drop the messages published since.
         C::Purge => Guess(Reply::Purged(0)),
-        // The mover repeats the step itself.
+        // The mover repeats the step itself, and a repeated deletion would report no messages.
         C::Move(_) => Fail,
         // A retry would report that the message was no longer pending.
         C::CancelDelayed { .. } => Fail,
@@ -78,7 +79,8 @@ pub(super) fn retry_policy(command: &QueueCommand) -> RetryPolicy {
     };
     RetryPolicy {
         lost_reply,
-        outlives_caller: matches!(command, C::Consume(_) | C::Cancel { .. } | C::Move(_)),
+        outlives_caller: matches!(command, C::Consume(_) | C::Cancel { .. })
+            || matches!(command, C::Move(it) if it.step != MoveStep::Delete),
         // The next active node needs `Hello` to recognize this boot.
         survives_failover: matches!(command, C::Consume(_) | C::Count | C::Hello),
     }

@@ -247,7 +247,7 @@ fn commands_match_golden() {
             message: golden::sample_message(),
         }));
     }
-    for step in [MoveStep::Acquire, MoveStep::Remove] {
+    for step in [MoveStep::Acquire, MoveStep::Remove, MoveStep::Delete] {
         commands.push(C::Move(MoveCommand {
             connection: ConnectionId(2),
             step,
