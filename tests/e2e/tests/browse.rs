@@ -92,3 +92,22 @@ fn every_queue_type_is_browsed_unchanged_through_every_node() {
     assert_eq!(report["objects"][0]["result"], "created");
     assert_eq!(api.get("queues/%2F/new").status, 404);
 }
+
+#[test]
+fn messages_are_deleted_from_every_queue_type_through_every_node() {
+    let cluster = start_with_backlog();
+    let mut client = cluster.channel(1);
+    for queue in QUEUES {
+        client.await_get_unacked(1, queue);
+        let path = format!("queues/%2F/{queue}/messages");
+        let list = || column(&cluster.api(0).get_json(&path), "/id");
+        let ids = list();
+        for node in 0..3 {
+            let request = json!({"ids": [ids[0], ids[node + 1]]});
+            let result = cluster.api(node).post(&format!("{path}/delete"), &request).json();
+            let expected = json!({"deleted": 1, "not_deleted": [ids[0]]});
+            assert_eq!(result, expected, "{queue} through {node}");
+        }
+        assert_eq!(list()[1], ids[4], "{queue}");
+    }
+}

@@ -43,7 +43,7 @@ fn every_operation_works_after_a_restart() {
     const ALL: Range<usize> = 0..COUNT;
     let mut cluster = paged().size(1).start();
     let mut client = cluster.channel(0);
-    let plain = ["get", "purged", "moved", "limited", "expired"];
+    let plain = ["get", "purged", "deleted", "moved", "limited", "expired"];
     for queue in plain.into_iter().chain(["target", "dead"]) {
         client.declare_queue(1, queue, DURABLE, &table! {}).unwrap();
     }
@@ -87,7 +87,13 @@ fn every_operation_works_after_a_restart() {
     assert!(client.take_delivery(1).is_none(), "the later messages have expired");
 
     assert_eq!(client.purge(1, "purged").unwrap() as usize, COUNT);
+    // The ID is computed, because browsing to it would load its page.
+    let first = api.get_json("queues/%2F/deleted/messages?count=1");
+    let first: usize = first["items"][0]["id"].as_str().unwrap().parse().unwrap();
+    let request = json!({"ids": [first + COUNT / 2]});
+    assert_eq!(api.post("queues/%2F/deleted/messages/delete", &request).json()["deleted"], 1);
     cluster.node(0).restart();
+    assert_holds(&mut cluster.channel(0), "deleted", ALL.filter(|number| *number != COUNT / 2));
     for queue in ["purged", "expired"] {
         assert_eq!(cluster.channel(0).inspect_queue(1, queue).unwrap().messages, 0, "{queue}");
     }

@@ -23,7 +23,9 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::ClientAddress;
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::id::{NodeId, QueueId};
+use model::groups::{GroupList, MemberPage};
+use model::id::{NodeId, QueueId, Seq};
+use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 
@@ -212,6 +214,33 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// Lists unacknowledged messages of a queue of any type, on any node. Wakes a hibernating queue
     /// only if it has no leader, and may therefore be served by a deposed leader.
     fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage>;
+
+    /// The hash under which queues store a group key.
+    fn group_id(&self, key: &[u8]) -> GroupId;
+
+    /// Lists message groups with their keys, through any node. `None` if the queue has no groups.
+    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>>;
+
+    /// Like [`Self::groups`], for the messages of one group from `first` on.
+    fn group_members(
+        &self,
+        queue: QueueId,
+        id: GroupId,
+        first: Seq,
+    ) -> Answer<'_, Option<MemberPage>>;
+
+    /// Deletes those of `seqs` that are ready or wait for a retry, in this order, from a classic or
+    /// quorum queue. Returns them once the deletion is durable.
+    ///
+    /// # Errors
+    /// Fails if `user` lacks read permission by the time that the queue responds. Also fails if the
+    /// queue is unavailable, in which case the messages may still be deleted.
+    fn delete_messages<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>>;
 
     /// Lists, sets or deletes the tracked consumer offsets of a stream, through any node. The caller
     /// checks permissions.

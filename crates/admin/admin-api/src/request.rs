@@ -8,9 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use journal_activation::status::{CopyAmendment, NodeAbandonedJournals, NodeCopies};
-use model::id::{NodeId, QueueId};
+use model::groups::{GroupList, MemberPage};
+use model::id::{NodeId, QueueId, Seq};
 use model::mqtt::TopicCursor;
 use model::refusal::Refusal;
+use model::scheduling::{GroupId, GroupSelection};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -101,6 +103,10 @@ requests! {
     Retained { store: QueueId, cursor: TopicCursor, max_bytes: u64 } -> Browsed, PAGE;
     /// Lists unacknowledged messages of a queue, if the node leads or hosts it.
     Unacknowledged { query: UnacknowledgedQuery } -> Option<UnacknowledgedPage>, PAGE;
+    /// Lists message groups of a quorum queue that the node leads, unless it has none.
+    Groups { queue: QueueId, selection: GroupSelection } -> Option<GroupList>, PAGE;
+    /// Like [`Groups`], for the messages of one group from `first` on.
+    GroupMembers { queue: QueueId, id: GroupId, first: Seq } -> Option<MemberPage>, PAGE;
     /// Lists pending messages of a delay queue, if the node leads it.
     Delayed { query: DelayedQuery } -> Option<DelayedPage>, PAGE;
     /// Lists the moves that the node runs or remembers.

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::{Formatter, MessageSearch, Paging};
-use crate::client::encode_segment;
+use crate::client::{encode_segment, path};
 use crate::exit::Result;
 use crate::list::select_columns;
 use crate::run::CommandContext;
@@ -63,6 +63,25 @@ pub(crate) fn list_pages(
         Some(cursor) => cx.print_info(&format!("More may follow; continue with --cursor {cursor}")),
         None => Ok(()),
     }
+}
+
+pub(crate) fn list_groups(
+    cx: &mut CommandContext<'_>,
+    queue: &str,
+    blocked: bool,
+    key: Option<&str>,
+) -> Result<()> {
+    let query = key
+        .map_or_else(|| format!("blocked={blocked}"), |key| format!("key={}", encode_segment(key)));
+    let url = format!("{}?{query}", path!("queues/{}/{}/groups", cx.arguments.vhost, queue));
+    let groups: Vec<Value> = cx.client.get(&url)?;
+    if cx.arguments.formatter == Formatter::Json {
+        return cx.print_json(&Value::Array(groups));
+    }
+    let columns = "key messages_ready messages_unacknowledged messages_delayed oldest_id \
+                   oldest_age_ms consumer_tag connection due_at blocked_since";
+    let columns = columns.split(' ').map(str::to_owned).collect();
+    cx.print(&select_columns(&groups, columns, HOLDER_ALIASES))
 }
 
 /// The fields common to the pages of all kinds of messages.

@@ -1,6 +1,9 @@
 //! Commands for queues, exchanges and their messages.
 
-use admin_api::body::messages::{OffsetRequest, RouteTestRequest};
+use admin_api::body::NumberOrText;
+use admin_api::body::messages::{
+    DeletedMessages, MessageDeletion, OffsetRequest, RouteTestRequest,
+};
 use serde_json::Value;
 
 use crate::browse::{self, list_pages};
@@ -38,9 +41,14 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             let path = path!("queues/{}/{}", vhost, name);
             cx.client.delete(&format!("{path}?if-empty={if_empty}&if-unused={if_unused}"))
         }
-        QueueCommand::PurgeQueue { name } => {
+        QueueCommand::PurgeQueue { name, group: None } => {
             cx.print_info(&format!("Purging queue '{name}' ..."))?;
             cx.client.delete(path!("queues/{}/{}/contents", vhost, name))
+        }
+        QueueCommand::PurgeQueue { name, group } => delete_messages(cx, name, &[], group.clone()),
+        QueueCommand::DeleteMessages { queue, ids } => delete_messages(cx, queue, ids, None),
+        QueueCommand::ListGroups { queue, blocked, key } => {
+            browse::list_groups(cx, queue, *blocked, key.as_deref())
         }
         QueueCommand::BrowseMessages { queue, paging, search, truncate } => {
             let mut query = browse::search_query(search);
@@ -112,6 +120,29 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             cx.client.delete(path!("moves/{}/{}", vhost, id))
         }
     }
+}
+
+/// Deletes the messages of `group`, or else those in `ids`.
+fn delete_messages(
+    cx: &mut CommandContext<'_>,
+    queue: &str,
+    ids: &[u64],
+    group: Option<String>,
+) -> Result<()> {
+    let ids = group.is_none().then(|| ids.iter().copied().map(NumberOrText::Number).collect());
+    let request = MessageDeletion { ids, group, group_id: None };
+    cx.print_info(&format!("Deleting messages from queue '{queue}' ..."))?;
+    let result = cx
+        .client
+        .post(path!("queues/{}/{}/messages/delete", cx.arguments.vhost, queue), &request)?;
+    cx.print_body(&result, |cx, DeletedMessages { deleted, not_deleted }| {
+        cx.print_result(&format!("Messages deleted: {deleted}"))?;
+        if not_deleted.is_empty() {
+            return Ok(());
+        }
+        let ids = not_deleted.join(",");
+        cx.print_result(&format!("Not deleted, because unacknowledged or gone: {ids}"))
+    })
 }
 
 fn list_queues(

@@ -5,6 +5,7 @@
 
 mod browse;
 mod delayed;
+mod groups;
 mod journals;
 mod member_health;
 mod moves;
@@ -28,7 +29,8 @@ use admin_api::member_health::ClusterHealth;
 use admin_api::members::MemberChangeResult;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{
-    AdminRequest, Answer, Drain, Forget, Nodes, NodesExt as _, Payload as _, SyncMetadata,
+    AdminRequest, Answer, Drain, Forget, GroupMembers, Groups, Nodes, NodesExt as _, Payload as _,
+    SyncMetadata,
 };
 use admin_api::shovels::ShovelStatus;
 use admin_api::stats_query::StatsQuery;
@@ -58,7 +60,9 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::{ClientAddress, qualified_node_name};
 use model::counters::{GlobalCounters, QueueExchangeCounter};
-use model::id::{NodeId, QueueId};
+use model::groups::{GroupList, MemberPage};
+use model::id::{NodeId, QueueId, Seq};
+use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 
@@ -402,6 +406,32 @@ impl admin_api::AdminApi for AdminBackend {
 
     fn unacknowledged(&self, query: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
         Box::pin(browse::unacknowledged(&self.node, query))
+    }
+
+    fn group_id(&self, key: &[u8]) -> GroupId {
+        queue_shard::group_key::group_id(key)
+    }
+
+    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>> {
+        Box::pin(groups::call_leader(&self.node, queue, Groups { queue, selection }))
+    }
+
+    fn group_members(
+        &self,
+        queue: QueueId,
+        id: GroupId,
+        first: Seq,
+    ) -> Answer<'_, Option<MemberPage>> {
+        Box::pin(groups::call_leader(&self.node, queue, GroupMembers { queue, id, first }))
+    }
+
+    fn delete_messages<'a>(
+        &'a self,
+        user: &'a Principal,
+        queue: &'a Queue,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(moves::delete(&self.node, user, queue, seqs))
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

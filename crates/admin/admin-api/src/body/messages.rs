@@ -186,6 +186,30 @@ pub struct NewMove {
     pub limit: Option<NonZeroU64>,
 }
 
+/// The messages to delete. Needs exactly one of the fields.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"ids": [17, 42]})))]
+pub struct MessageDeletion {
+    /// Up to 10,000 message IDs, as numbers or decimal strings.
+    pub ids: Option<Vec<NumberOrText>>,
+    /// The key of a message group.
+    pub group: Option<String>,
+    /// The `id` of a listed group, for a key that is truncated, unknown or not UTF-8.
+    pub group_id: Option<String>,
+}
+
+/// The result of deleting messages.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct DeletedMessages {
+    /// The number of messages that were deleted.
+    pub deleted: u64,
+    /// Those of `ids` that are unacknowledged, being dead-lettered or not in the queue. Absent if
+    /// there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub not_deleted: Vec<String>,
+}
+
 /// The parts of a message on which routing can depend.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RouteTestRequest {

@@ -52,10 +52,36 @@ pub enum QueueCommand {
         #[arg(long = "if-unused", short = 'u')]
         if_unused: bool,
     },
-    /// Removes all ready messages from a queue.
+    /// Removes all ready messages from a queue, or those of one message group.
     PurgeQueue {
         /// Queue name.
         name: String,
+        /// Remove only the messages with this group key.
+        #[arg(long, value_name = "KEY")]
+        group: Option<String>,
+    },
+    /// Deletes single messages that are ready or wait for a retry.
+    #[command(after_help = examples(&["delete_messages orders --ids 17,42"]))]
+    DeleteMessages {
+        /// Queue name.
+        queue: String,
+        /// Comma-separated IDs of the messages, as printed by `browse_messages`.
+        #[arg(long, value_delimiter = ',', required = true)]
+        ids: Vec<u64>,
+    },
+    /// Lists the 100 largest message groups of a queue.
+    ///
+    /// The columns `due_at` and `blocked_since` are in milliseconds since the Unix epoch.
+    #[command(after_help = examples(&["list_groups orders --blocked"]))]
+    ListGroups {
+        /// Queue name.
+        queue: String,
+        /// List the groups that have been blocked for the longest time.
+        #[arg(long, conflicts_with = "key")]
+        blocked: bool,
+        /// List only the group with this key.
+        #[arg(long)]
+        key: Option<String>,
     },
     /// Lists or searches the messages of a queue without changing them.
     #[command(after_help = examples(&["browse_messages orders --body 4711 --limit 10"]))]

@@ -45,6 +45,32 @@ fn list_unacknowledged_stops_at_the_limit() {
 }
 
 #[test]
+fn list_groups_encodes_the_key_and_shows_the_holder() {
+    let groups = r#"[{"key":"a&b","messages_ready":3,"messages_unacknowledged":1,
+        "messages_delayed":0,"oldest_id":"7","oldest_age_ms":5,"due_at":null,"blocked_since":9,
+        "holder":{"consumer_tag":"t","connection_name":"c"}}]"#;
+    let (_, out, _, requests) =
+        run_ctl(&["-s", "list_groups", "q", "--key", "a&b"], &[(200, groups)]);
+    assert_eq!(out, "a&b\t3\t1\t0\t7\t5\tt\tc\t\t9\n");
+    assert_eq!(requests, ["GET /api/queues/%2F/q/groups?key=a%26b"]);
+}
+
+#[test]
+fn deletions_name_the_messages_that_remain() {
+    for (args, field) in [
+        (["delete_messages", "q", "--ids", "17,42"], r#""ids":[17,42]"#),
+        (["purge_queue", "q", "--group", "a"], r#""group":"a""#),
+    ] {
+        let (exit, out, _, requests) =
+            run_ctl(&args, &[(200, r#"{"deleted":1,"not_deleted":["42"]}"#)]);
+        assert_eq!(exit, Exit::Success);
+        assert!(out.contains("deleted: 1\n") && out.ends_with("or gone: 42\n"), "{out}");
+        assert!(requests[0].starts_with("POST /api/queues/%2F/q/messages/delete "), "{requests:?}");
+        assert!(requests[0].contains(field), "{requests:?}");
+    }
+}
+
+#[test]
 fn test_route_prints_each_hop() {
     let route = r#"{"queues":["q"],"random":false,"truncated":false,"refusal":null,"steps":[
         {"exchange":"x","selection":"match","bindings":[],"alternate_exchange":"y"},

@@ -74,7 +74,7 @@ async fn start(cx: RequestContext) -> ApiResult {
     Ok(ApiResponse::Status(StatusCode::CREATED, json!(started)))
 }
 
-fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
+pub(super) fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
     if !(1..=MAX_IDS).contains(&ids.len()) {
         return Err(ApiError::bad_request(format!("ids must list 1 to {MAX_IDS} messages")));
     }

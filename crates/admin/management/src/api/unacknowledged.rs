@@ -65,7 +65,7 @@ struct UnacknowledgedMessage {
 /// The client that holds a message. Details are null if they are unknown, or if they belong to
 /// another user and the caller lacks the `monitoring` tag.
 #[derive(Debug, Serialize, ToSchema)]
-struct MessageHolder {
+pub(super) struct MessageHolder {
     kind: MessageHolderKind,
     /// Known only for the kind `consumer`.
     consumer_tag: Option<String>,
@@ -100,12 +100,8 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT);
     let _memory = cx.memory.reserve(PAGE_BYTES).await?;
     let page = cx.node.unacknowledged(UnacknowledgedQuery { queue, range, max_messages }).await?;
-    let mut connections = BTreeMap::new();
-    if !page.messages.is_empty() {
-        let all = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
-        let visible = all.into_iter().filter(|connection| cx.can_view_object(connection));
-        connections.extend(visible.map(|connection| (connection.id.0, connection)));
-    }
+    let connections =
+        if page.messages.is_empty() { BTreeMap::new() } else { visible_connections(&cx).await };
     let now = page.now;
     let items = page.messages.into_iter().map(|message| UnacknowledgedMessage {
         id: message.seq.to_string(),
@@ -121,8 +117,15 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
     Ok(ApiResponse::json(&response))
 }
 
-/// `connections` are those that the user may view, by ID.
-fn describe_holder(
+/// The connections that the user may view, by ID.
+pub(super) async fn visible_connections(cx: &RequestContext) -> BTreeMap<u64, ConnectionInfo> {
+    let all = cx.cluster_stats(StatsQuery::CONNECTIONS).await.connections;
+    let visible = all.into_iter().filter(|connection| cx.can_view_object(connection));
+    visible.map(|connection| (connection.id.0, connection)).collect()
+}
+
+/// `connections` are the [`visible_connections`].
+pub(super) fn describe_holder(
     cx: &RequestContext,
     holder: Holder,
     connections: &BTreeMap<u64, ConnectionInfo>,

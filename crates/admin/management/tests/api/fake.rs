@@ -45,8 +45,10 @@ use model::address::ClientAddress;
 use model::counters::{GlobalCounters, JournalStats, QueueExchangeCounter};
 use model::cursor::DelayedPosition;
 use model::flow::FlowReason;
-use model::id::{NodeId, QueueId};
+use model::groups::{GroupList, MemberPage};
+use model::id::{NodeId, QueueId, Seq};
 use model::message::Message;
+use model::scheduling::{GroupId, GroupSelection};
 use model::stream::{OffsetCommand, OffsetReply};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use parking_lot::Mutex;
@@ -58,6 +60,7 @@ mod browse;
 mod clients;
 mod delayed;
 mod faults;
+mod groups;
 mod requests;
 mod shovels;
 mod stream;
@@ -80,6 +83,8 @@ pub(crate) struct FakeNode {
 struct Inner {
     state: State,
     queues: BTreeMap<QueueId, VecDeque<(Message, bool)>>,
+    /// The messages that were deleted by ID, in order. They keep their positions in `queues`.
+    deleted: Vec<(QueueId, Seq)>,
     /// The pending messages of delay queues.
     delayed: BTreeMap<QueueId, BTreeSet<DelayedPosition>>,
     /// Replaces the default statistics of quorum queues that this node leads.
@@ -760,6 +765,32 @@ impl AdminApi for FakeNode {
 
     fn unacknowledged(&self, _: UnacknowledgedQuery) -> Answer<'_, UnacknowledgedPage> {
         Box::pin(async move { Ok(self.held_messages()) })
+    }
+
+    fn group_id(&self, key: &[u8]) -> GroupId {
+        groups::group_id(key)
+    }
+
+    fn groups(&self, queue: QueueId, selection: GroupSelection) -> Answer<'_, Option<GroupList>> {
+        Box::pin(async move { Ok(self.list_groups(queue, selection)) })
+    }
+
+    fn group_members(
+        &self,
+        queue: QueueId,
+        id: GroupId,
+        first: Seq,
+    ) -> Answer<'_, Option<MemberPage>> {
+        Box::pin(async move { Ok(self.list_members(queue, id, first)) })
+    }
+
+    fn delete_messages<'a>(
+        &'a self,
+        _: &'a Principal,
+        queue: &'a Queue,
+        seqs: Vec<Seq>,
+    ) -> Answer<'a, Vec<Seq>> {
+        Box::pin(async move { Ok(self.delete_seqs(queue.id, seqs)) })
     }
 
     fn stream_offsets(&self, queue: QueueId, command: OffsetCommand) -> Answer<'_, OffsetReply> {

@@ -12,6 +12,7 @@ mod definitions;
 mod delayed;
 mod description;
 mod fake;
+mod groups;
 mod history;
 mod input_limits;
 mod lists;

@@ -97,6 +97,8 @@ async fn operations_on_removable_messages_are_refused() {
         api.post("queues/%2F/s/get", get).await,
         api.delete("queues/%2F/s/contents").await,
         api.get("queues/%2F/s/unacknowledged").await,
+        api.get("queues/%2F/s/groups").await,
+        api.post("queues/%2F/s/messages/delete", json!({"ids": [1]})).await,
     ] {
         assert_eq!(response.status, 400);
         assert!(response.refusal().1.contains("not supported by stream"), "{}", response.text);

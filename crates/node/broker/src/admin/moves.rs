@@ -1,4 +1,4 @@
-//! Connects the mover to this node, and finds the moves of other nodes.
+//! Connects the mover to this node, finds the moves of other nodes, and deletes single messages.
 
 use std::sync::Arc;
 
@@ -6,15 +6,17 @@ use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::request::{Move, NodesExt as _};
 use auth::Principal;
-use metadata::access::Access;
+use metadata::access::{Access, Right};
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
 use model::flow::FlowCause;
-use model::id::{ConnectionId, QueueId};
+use model::id::{ConnectionId, QueueId, Seq};
 use mover::MoveHost;
-use queue_shard::command::{Batch, Command};
+use queue_shard::command::{Batch, Command, MoveCommand, MoveStep};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 use runtime::memory::Pool;
 
 use crate::admin::browse;
@@ -76,4 +78,30 @@ pub(super) async fn status(
             qualified_node_name(&owner.name)
         ))
     })
+}
+
+/// See [`admin_api::AdminApi::delete_messages`].
+pub(super) async fn delete(
+    node: &Node,
+    user: &Principal,
+    queue: &Queue,
+    seqs: Vec<Seq>,
+) -> Result<Vec<Seq>, Refusal> {
+    let Queue { vhost, name, .. } = queue;
+    let unavailable = |problem: &str| {
+        Refusal::unavailable(format!("queue '{name}' in vhost '{vhost}' {problem}; try again"))
+    };
+    node.check_joined()?;
+    // A deletion cannot be recalled, so it is authorised after the wait for the queue, like a purge.
+    browse::probe(node, queue.id).await.ok_or_else(|| unavailable("is unavailable"))?;
+    node.cluster.admit_client().await?;
+    let state = node.router.state();
+    let access = user.access(&state, vhost).await?;
+    user.authorize(&access, |access| access.check_queue(Right::Read, name)).await?;
+    let connection = node.gateway.connections.internal().id;
+    let command = MoveCommand { connection, step: MoveStep::Delete, seqs };
+    match browse::call(node, queue.id, QueueCommand::Move(command)).await {
+        Some(Reply::Moved(deleted)) => Ok(deleted),
+        _ => Err(unavailable("did not confirm a deletion, which may still take effect")),
+    }
 }

@@ -28,7 +28,9 @@ use peer::responder::Responder;
 use raft::group::GroupId;
 use tokio::time::timeout;
 
-use crate::admin::{browse, delayed, journals, member_health, reconciliation, report, retained};
+use crate::admin::{
+    browse, delayed, groups, journals, member_health, reconciliation, report, retained,
+};
 use crate::node::Node;
 use crate::{maintenance, reload};
 
@@ -289,6 +291,12 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             }
             AdminRequest::Unacknowledged(it) => {
                 it.reply(Ok(browse::unacknowledged_local(node, it.query).await))
+            }
+            AdminRequest::Groups(it) => {
+                it.reply(groups::list_local(node, it.queue, it.selection).await)
+            }
+            AdminRequest::GroupMembers(it) => {
+                it.reply(groups::members_local(node, it.queue, it.id, it.first).await)
             }
             AdminRequest::Delayed(it) => it.reply(Ok(delayed::list_local(node, it.query).await)),
             AdminRequest::Moves(it) => it.reply(Ok(node.mover.list())),

@@ -1,0 +1,126 @@
+//! `/queues/VHOST/NAME/groups`: the message groups of a quorum queue.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use admin_api::body::messages::PayloadEncoding;
+use axum::extract::OriginalUri;
+use metadata::objects::queue::Queue;
+use model::groups::ListedGroup;
+use model::scheduling::GroupSelection;
+use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::access::Access;
+use super::browse::{encode_payload, parse_query};
+use super::context::RequestContext;
+use super::queues;
+use super::router::{Route, handler};
+use super::unacknowledged::{MessageHolder, describe_holder, visible_connections};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+
+/// An estimate of the memory for a full list with long keys and names.
+const LIST_BYTES: usize = 1 << 20;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::new(Access::VhostPermission, handler!(list))]
+}
+
+/// The query of a listing of message groups.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct GroupParams {
+    /// Selects the group with exactly this key.
+    key: Option<String>,
+    /// Selects the blocked groups, longest blocked first. Excludes `key`.
+    blocked: Option<bool>,
+}
+
+/// The messages that have the same key. Times are in milliseconds since the Unix epoch.
+#[derive(Debug, Serialize, ToSchema)]
+struct MessageGroup {
+    /// The hash of the key, in hexadecimal.
+    id: String,
+    /// The first 255 bytes of the key. Null if `group-by` has changed since the messages arrived, or
+    /// if none of them could be read in time.
+    key: Option<String>,
+    key_encoding: PayloadEncoding,
+    key_truncated: bool,
+    messages_ready: u64,
+    messages_unacknowledged: u64,
+    /// Messages that wait for a retry.
+    messages_delayed: u64,
+    /// The ID of the oldest message in any state.
+    oldest_id: String,
+    /// Milliseconds since that message arrived.
+    oldest_age_ms: Option<u64>,
+    holder: Option<MessageHolder>,
+    /// When the next retry is due, or the group's rate allows the next delivery.
+    due_at: Option<u64>,
+    /// Set while ready messages wait for the group's concurrency: since when it has finished none.
+    blocked_since: Option<u64>,
+}
+
+/// Lists up to 100 message groups of a queue, by default the largest.
+///
+/// `holder` has the group's oldest unacknowledged message. Requires read permission on the queue,
+/// because keys are read from messages. Fails with 400 for a queue without groups.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/groups", params(GroupParams),
+    responses((status = 200, body = Vec<MessageGroup>)))]
+async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+    let queue = find_usable(&cx, "listing message groups").await?;
+    let GroupParams { key, blocked } = parse_query(&uri.0)?;
+    let selection = match (key, blocked.unwrap_or(false)) {
+        (None, false) => GroupSelection::Largest,
+        (None, true) => GroupSelection::Blocked,
+        (Some(key), false) => GroupSelection::One(cx.node.group_id(key.as_bytes())),
+        (Some(_), true) => return Err(ApiError::bad_request("give either key or blocked")),
+    };
+    let _memory = cx.memory.reserve(LIST_BYTES).await?;
+    let listing = cx.node.groups(queue.id, selection).await?.ok_or_else(|| no_groups(&queue))?;
+    let has_holders = listing.groups.iter().any(|group| group.holder.is_some());
+    let connections = if has_holders { visible_connections(&cx).await } else { BTreeMap::new() };
+    let now = listing.now;
+    let to_wall_time = |time: Timestamp| runtime::clock::to_wall_time(time.0);
+    let describe = |ListedGroup { state, key, arrived_at, holder }: ListedGroup| {
+        let (text, encoding) = key.as_ref().map(|key| encode_payload(&key.bytes)).unzip();
+        MessageGroup {
+            id: format!("{:016x}", state.id.0),
+            key: text,
+            key_encoding: encoding.unwrap_or(PayloadEncoding::String),
+            key_truncated: key.is_some_and(|key| key.is_truncated),
+            messages_ready: state.ready,
+            messages_unacknowledged: state.unsettled,
+            messages_delayed: state.delayed,
+            oldest_id: state.oldest.to_string(),
+            oldest_age_ms: arrived_at.map(|at| now.0.saturating_sub(at.0)),
+            holder: holder.map(|holder| describe_holder(&cx, holder, &connections)),
+            due_at: state.due_at.map(to_wall_time),
+            blocked_since: state.blocked_since.map(to_wall_time),
+        }
+    };
+    let groups: Vec<MessageGroup> = listing.groups.into_iter().map(describe).collect();
+    Ok(ApiResponse::json(&groups))
+}
+
+/// Looks up the queue with the checks of `basic.get`. Refuses streams and internal queues.
+pub(super) async fn find_usable(cx: &RequestContext, operation: &str) -> ApiResult<Arc<Queue>> {
+    let [vhost, name] = cx.params();
+    let (user, state) = (&cx.user, &cx.state);
+    let access = user.access(state, vhost).await?;
+    let queue =
+        user.authorize(&access, |access| state.check_use_queue(vhost, name, None, Some(access)));
+    let queue = queue.await?;
+    queues::require_destructive_reads(&queue, operation)?;
+    Ok(queue)
+}
+
+pub(super) fn no_groups(queue: &Queue) -> ApiError {
+    ApiError::bad_request(format!(
+        "queue '{}' in vhost '{}' has no message groups; they need a quorum queue with the argument \
+         x-group-by or the policy key group-by",
+        queue.name, queue.vhost
+    ))
+}
