@@ -8,6 +8,7 @@ import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { DelayedCounts } from "../parts/delayed";
 import { GetMessages } from "../parts/GetMessages";
+import { Groups } from "../parts/Groups";
 import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
@@ -86,6 +87,7 @@ function clientTabs(queue: Queue): (Tab | false)[] {
   if (isRetainedStore(queue)) return [can("administrator") && messages];
   return [
     !queue.exclusive && messages,
+    !!queue.message_groups && { id: "groups", label: "Groups", content: <Groups queue={queue} /> },
     isStream && {
       id: "offsets",
       label: "Tracked offsets",

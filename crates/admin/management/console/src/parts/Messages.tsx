@@ -10,6 +10,7 @@ import { Values } from "../ui/Form";
 import { Notice } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Badges, Name } from "../ui/text";
+import { DeleteSelected } from "./deletion";
 import { isRetainedStore, queuePath } from "./links";
 import { deathsOf, MessageView } from "./MessageView";
 import { StartMove } from "./moves";
@@ -36,6 +37,9 @@ const STATES = new Map([
   ["delayed", "Delayed"],
   ["dead_letter", "Being dead-lettered"],
 ]);
+
+/** A delayed message can be deleted, and a move skips it. */
+const isSelectable = ({ state }: QueuedMessage) => state === "ready" || state === "delayed";
 
 /** Browses a queue. It is not polled, because browsing wakes a hibernating queue. */
 export function Messages({ queue }: { queue: Queue }) {
@@ -66,7 +70,7 @@ export function Messages({ queue }: { queue: Queue }) {
   const clear = () => setSelected([]);
 
   const page = ({ items, scanned, next }: QueuedMessagePage) => {
-    const ready = items.filter(({ state }) => state === "ready").map(({ id }) => id);
+    const selectable = items.filter(isSelectable).map(({ id }) => id);
     return (
       <div class="listing">
         {canMove && (
@@ -75,9 +79,9 @@ export function Messages({ queue }: { queue: Queue }) {
               <label class="check">
                 <input
                   type="checkbox"
-                  disabled={ready.length === 0}
-                  checked={ready.length > 0 && ready.every((id) => selected.includes(id))}
-                  onChange={(event) => select(ready, event.currentTarget.checked)}
+                  disabled={selectable.length === 0}
+                  checked={selectable.length > 0 && selectable.every((id) => selected.includes(id))}
+                  onChange={(event) => select(selectable, event.currentTarget.checked)}
                 />
                 Select page
               </label>
@@ -90,6 +94,9 @@ export function Messages({ queue }: { queue: Queue }) {
             <div class="actions">
               <StartMove queue={queue} ids={selected} onStart={clear} />
               <StartMove queue={queue} ids={selected} onStart={clear} replay />
+              {selected.length > 0 && (
+                <DeleteSelected queue={queue} ids={selected} onDone={clear} />
+              )}
             </div>
           </div>
         )}
@@ -107,11 +114,11 @@ export function Messages({ queue }: { queue: Queue }) {
             canMove && {
               title: "Select",
               kind: "actions",
-              cell: ({ id, state }) => (
+              cell: ({ id }) => (
                 <input
                   type="checkbox"
                   aria-label={`Select message ${id}`}
-                  disabled={state !== "ready"}
+                  disabled={!selectable.includes(id)}
                   checked={selected.includes(id)}
                   onChange={(event) => select([id], event.currentTarget.checked)}
                 />

@@ -8,7 +8,7 @@ import { Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
 import { queuePath } from "./links";
 
-const HOLDERS = new Map([
+export const HOLDERS = new Map([
   ["consumer", "A consumer"],
   ["cancelled_consumer", "A cancelled consumer"],
   ["get", "basic.get"],

@@ -1,0 +1,125 @@
+import { useResource } from "../api/resource";
+import type { MessageGroup, Queue } from "../api/types";
+import { age, count, dateTime, duration, plural } from "../lib/format";
+import { path, setParams, useParam, withQuery } from "../lib/router";
+import { DataTable, numeric, rowActions } from "../ui/DataTable";
+import { Confirm } from "../ui/dialog";
+import { Input, Row, Select } from "../ui/fields";
+import { Values } from "../ui/Form";
+import { Loaded } from "../ui/Loaded";
+import { Badges, Name } from "../ui/text";
+import { deleteMessages } from "./deletion";
+import { queuePath } from "./links";
+import { HOLDERS } from "./Unacknowledged";
+
+/** Lists message groups. It is not polled, because the broker reads a message for each key. */
+export function Groups({ queue }: { queue: Queue }) {
+  const [key, blocked] = [useParam("key"), useParam("blocked")];
+  const url = queuePath(queue);
+  const groups = useResource<MessageGroup[]>(
+    withQuery(`${url}/groups`, key ? { key } : { blocked }),
+    { poll: false },
+  );
+  return (
+    <>
+      <form
+        key={`${blocked}:${key}`}
+        class="search"
+        role="search"
+        onSubmit={(event) => {
+          event.preventDefault();
+          setParams({ key: new Values(event.currentTarget).text("key"), blocked: "" });
+        }}
+      >
+        <Row>
+          <Select
+            label="Show"
+            name="blocked"
+            initial={blocked}
+            choices={[
+              ["", "The 100 largest groups"],
+              ["true", "The 100 longest blocked groups"],
+            ]}
+            onChange={(blocked) => setParams({ blocked, key: "" })}
+          />
+          <Input label="Exact key" name="key" type="search" defaultValue={key} />
+        </Row>
+        <div class="actions">
+          <button>Search</button>
+        </div>
+      </form>
+      <Loaded from={groups}>
+        {(rows) => (
+          <DataTable<MessageGroup>
+            label={key ? "matching groups" : blocked ? "blocked groups" : "groups"}
+            isFiltered
+            rows={rows}
+            hint="A group exists while it has messages. It is blocked while its ready messages wait for an earlier one."
+            columns={[
+              { title: "Key", cell: (group) => <Key group={group} /> },
+              numeric("Ready", (group) => count(group.messages_ready)),
+              numeric("Unacked", (group) => count(group.messages_unacknowledged)),
+              numeric("Delayed", (group) => count(group.messages_delayed)),
+              {
+                title: "Oldest message",
+                cell: ({ oldest_id: id }) => (
+                  <Name of={id} to={`${url}?tab=messages&cursor=${id}`} />
+                ),
+              },
+              numeric("Age", (group) => duration(group.oldest_age_ms)),
+              {
+                title: "Held by",
+                cell: ({ holder }) => (
+                  <Name
+                    of={holder && (holder.consumer_tag ?? HOLDERS.get(holder.kind))}
+                    to={
+                      holder?.connection_name
+                        ? path`connections/${holder.connection_name}`
+                        : undefined
+                    }
+                  />
+                ),
+              },
+              { title: "Next attempt", cell: (group) => dateTime(group.due_at) },
+              numeric("Blocked for", (group) => age(group.blocked_since)),
+              rowActions((group) => <Purge queue={queue} group={group} />),
+            ]}
+          />
+        )}
+      </Loaded>
+    </>
+  );
+}
+
+function Key({ group }: { group: MessageGroup }) {
+  return (
+    <>
+      <Name of={group.key ?? group.id} />{" "}
+      <Badges
+        of={[
+          group.key === null && "hash of the key",
+          group.key_encoding === "base64" && "base64",
+          group.key_truncated && "truncated",
+        ]}
+      />
+    </>
+  );
+}
+
+function Purge({ queue, group }: { queue: Queue; group: MessageGroup }) {
+  const waiting = group.messages_ready + group.messages_delayed;
+  return (
+    <Confirm
+      inRow
+      label="Purge"
+      title="Purge this group?"
+      onSubmit={() => deleteMessages(queue, { group_id: group.id })}
+    >
+      <p>
+        The group <Key group={group} /> will permanently lose{" "}
+        <strong>{plural(waiting, "ready or delayed message")}</strong> and any that arrive until you
+        confirm. They are not dead-lettered. Unacknowledged messages remain.
+      </p>
+    </Confirm>
+  );
+}
