@@ -64,7 +64,7 @@ impl Queues {
         seqs.retain(|seq| match (step, self.source.get_mut(&seq.0)) {
             (MoveStep::Acquire, Some(holder)) => *holder.get_or_insert(connection) == connection,
             (MoveStep::Remove, Some(holder)) => *holder == Some(connection),
-            (_, None) => false,
+            (MoveStep::Delete, _) | (_, None) => false,
         });
         for seq in seqs.iter().filter(|_| step == MoveStep::Remove) {
             assert!(self.target.contains(&seq.0), "{seq} is removed without a confirm");
