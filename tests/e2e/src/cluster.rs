@@ -401,6 +401,18 @@ impl Cluster {
         });
     }
 
+    /// Waits until all reachable nodes report the same one of them as the leader of a quorum
+    /// queue, and returns it.
+    pub fn await_leader(&self, queue: &str) -> usize {
+        let nodes = self.reachable();
+        until_some(&format!("all nodes report the same leader of {queue}"), || {
+            nodes.iter().copied().find(|leader| {
+                let name = format!("leveret@{}", node_name(*leader));
+                nodes.iter().all(|node| self.queue_info(*node, queue)["leader"] == name.as_str())
+            })
+        })
+    }
+
     /// Waits until `observer` reports that `node` is not running.
     pub fn await_down(&self, observer: usize, node: usize) {
         let name = format!("leveret@{}", node_name(node));

@@ -73,13 +73,23 @@ pub fn write_backup(release: &Path) {
     pack(root.path(), &release.join(BACKUP_ARCHIVE));
 }
 
-/// Starts the archived directories with other paths, ports, shard counts and segment sizes, and
-/// verifies their content.
-pub fn verify_directories(release: &Path, deployment: Deployment, shutdown: Shutdown) {
+/// Starts the archived directories with other paths, ports, shard counts and segment sizes. The
+/// returned directory contains them.
+pub fn start_directories(
+    release: &Path,
+    deployment: Deployment,
+    shutdown: Shutdown,
+) -> (TempDir, Cluster) {
     let root = unpack(&release.join(archive_name(deployment, shutdown)));
     let mut cluster =
         prepare(ClusterBuilder::new().set("node.shards", "3"), deployment, root.path());
     start(&mut cluster);
+    (root, cluster)
+}
+
+/// Starts the archived directories and verifies their content.
+pub fn verify_directories(release: &Path, deployment: Deployment, shutdown: Shutdown) {
+    let (root, mut cluster) = start_directories(release, deployment, shutdown);
     // An automatic rebuild would hide a metadata store that can no longer be read.
     for node in &cluster.nodes {
         assert!(!node.log().contains("rebuilding the metadata store"), "the store was discarded");

@@ -2,6 +2,8 @@
 //!
 //! To test a new type, implement [`Store`] and add a `conformance!` line at the end of this file.
 
+mod work_queues;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 
