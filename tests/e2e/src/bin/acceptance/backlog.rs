@@ -60,8 +60,8 @@ pub(crate) fn measure(count: usize, size: usize, max_memory: u64) -> Measurement
     }
 }
 
-/// Restarts the node and returns the time from process start until a client can see the queue.
-fn time_restart(node: &mut e2e::node::Node, kill: bool) -> Duration {
+/// Restarts the node and returns the time from process start until a client can see queue `q`.
+pub(crate) fn time_restart(node: &mut e2e::node::Node, kill: bool) -> Duration {
     if kill {
         node.kill();
     } else {
@@ -78,7 +78,7 @@ fn time_restart(node: &mut e2e::node::Node, kill: bool) -> Duration {
 }
 
 /// Returns the memory without the pages of the executable, in bytes, once it stops falling.
-fn await_stable_memory(node: &e2e::node::Node) -> u64 {
+pub(crate) fn await_stable_memory(node: &e2e::node::Node) -> u64 {
     let mut last = node.anonymous_bytes();
     let started = Instant::now();
     wait::until("memory usage is stable", || {

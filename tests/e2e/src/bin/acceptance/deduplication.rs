@@ -12,10 +12,10 @@ use e2e::client::ClientResult;
 use e2e::client::basic::NO_ACK;
 use e2e::client::confirms::Confirms;
 use e2e::client::topology::DURABLE;
-use e2e::cluster::{Cluster, ClusterBuilder, channel, node_name};
+use e2e::cluster::{Cluster, ClusterBuilder, channel};
 use e2e::content::Properties;
 use e2e::table;
-use e2e::wait::{until_ok_within, until_some, until_some_within};
+use e2e::wait::{until_ok_within, until_some_within};
 
 use crate::Measurement;
 
@@ -123,12 +123,7 @@ fn keys_of(round: usize, publisher: usize) -> Range<usize> {
 
 /// Kills and restarts the leader while the round's keys are published. Returns the resends.
 fn run_round(cluster: &mut Cluster, round: usize) -> usize {
-    let leader = until_some("all nodes report the same leader", || {
-        (0..3).find(|leader| {
-            let name = format!("leveret@{}", node_name(*leader));
-            (0..3).all(|node| cluster.queue_info(node, QUEUE)["leader"] == name.as_str())
-        })
-    });
+    let leader = cluster.await_leader(QUEUE);
     let (addresses, confirmed) = (&cluster.addresses(), &AtomicUsize::new(0));
     thread::scope(|scope| {
         let publishers: [_; PUBLISHERS] = std::array::from_fn(|index| {

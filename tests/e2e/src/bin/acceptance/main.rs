@@ -26,6 +26,7 @@ mod slow_consumer;
 mod soak;
 mod stream;
 mod upgrade;
+mod work_queues;
 
 use std::process::ExitCode;
 
@@ -81,6 +82,7 @@ fn main() -> ExitCode {
         "soak" => vec![soak::measure(argument.unwrap_or(60), seed)],
         "stream" => stream::measure(argument.unwrap_or(10 * 1024)),
         "upgrade" => vec![upgrade::measure(argument.unwrap_or(5000))],
+        "work-queues" => work_queues::measure(&std::env::args().skip(2).collect::<Vec<_>>()),
         _ => {
             eprintln!(
                 "usage: acceptance SCENARIO [ARGUMENT]\n\
@@ -88,7 +90,7 @@ fn main() -> ExitCode {
                  leader-failover, many-queues, quorum-disk-reclaim, ordinary-failures, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
                  restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade, \
-                 soak, containment (see tests/e2e/README.md)"
+                 soak, containment, work-queues (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }
