@@ -120,6 +120,7 @@ mod tests {
             journal: None,
             members: nodes.iter().filter(|_| !is_classic).map(member).collect(),
             delayed_exchange: None,
+            is_paused: false,
         }
     }
 

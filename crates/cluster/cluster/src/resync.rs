@@ -191,6 +191,7 @@ mod tests {
                 home: NodeId(0),
                 journal: None,
                 delayed_exchange: None,
+                is_paused: false,
                 members: vec![member(1, MemberStage::Started), member(2, stage)],
             };
             assert_eq!(has_other_copy(&queue, NodeId(1)), expected, "{stage:?}");

@@ -116,6 +116,12 @@ pub enum Command {
         queue: QueueId,
         expires_ms: Option<u64>,
     },
+    /// Pauses or resumes the deliveries of a classic or quorum queue.
+    SetQueuePaused {
+        vhost: Name,
+        name: Name,
+        paused: bool,
+    },
     /// Replaces any earlier claim to the client ID, and takes the state that its session has stored.
     ClaimClientId(ClientClaim),
     /// Removes the claim, and stores `state` for the next one if the session has a queue. A no-op if

@@ -10,9 +10,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use amq_protocol_types::FieldTable;
 use model::scheduling::Scheduling;
-use model::settings::{Deduplication, DelayedRetry, Overflow, RetryType};
+use model::settings::{Deduplication, Overflow};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
@@ -23,7 +22,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::pattern::Matcher;
 use crate::state::{CompiledPolicy, QueuePolicies, State, VhostState};
-use crate::{arguments, deduplication, interval};
+use crate::{arguments, deduplication, interval, scheduling};
 
 /// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -97,7 +96,7 @@ impl State {
                 policy.definition.retain(|key, _| key == MAX_LENGTH_KEY || key == MAX_BYTES_KEY);
                 policy
             });
-            let settings = resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref());
+            let settings = resolve_settings(queue, None, limits.as_ref());
             let default = |limit: u64| queue.is_retained_store().then_some(limit);
             return QueueSettings {
                 overflow: Overflow::RejectPublish,
@@ -108,7 +107,7 @@ impl State {
                 ..settings
             };
         }
-        resolve_settings(queue.kind, &queue.arguments, policy, operator)
+        resolve_settings(queue, policy, operator)
     }
 
     /// Returns the target group sizes currently configured for a quorum queue.
@@ -227,6 +226,9 @@ fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<Str
         {
             continue;
         }
+        if definition.get(key).is_some_and(|own| scheduling::is_lower_rate(key, own, value)) {
+            continue;
+        }
         let is_lower_bound = key == "delayed-retry-min" || key == TARGET_SIZE_KEY;
         let merged = match (definition.get(key).and_then(Value::as_i64), value.as_i64()) {
             // A negative delivery limit means unlimited, so the other value is stricter.
@@ -242,14 +244,14 @@ fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<Str
 }
 
 /// Applies if neither an argument nor a policy sets a delivery limit.
-const DEFAULT_QUORUM_DELIVERY_LIMIT: u64 = 20;
+const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
 fn resolve_settings(
-    kind: QueueKind,
-    arguments: &FieldTable,
+    queue: &Queue,
     policy: Option<&Policy>,
     operator_policy: Option<&Policy>,
 ) -> QueueSettings {
+    let (kind, arguments) = (queue.kind, &queue.arguments);
     let empty = Map::new();
     let [regular, operator] =
         [policy, operator_policy].map(|policy| policy.map_or(&empty, |policy| &policy.definition));
@@ -265,20 +267,9 @@ fn resolve_settings(
         arguments::string(arguments, argument).map(Name::from).or_else(|| policy_text(key))
     };
     let millis = |argument: &str, key: &str| number(argument, key).map(Millis);
-    let delayed_retry = || {
-        let retry_type = RetryType::parse(&text("x-delayed-retry-type", "delayed-retry-type")?)?;
-        // Without a minimum delay, delayed retry is disabled. RabbitMQ requires the minimum in
-        // policies but not in arguments.
-        let min_delays = [
-            arguments::integer(arguments, "x-delayed-retry-min"),
-            definition.get("delayed-retry-min").and_then(Value::as_i64),
-        ];
-        let min = min_delays.into_iter().flatten().filter(|&min| min > 0).max()?;
-        let min = Millis(u64::try_from(min).ok()?);
-        let max =
-            millis("x-delayed-retry-max", "delayed-retry-max").map_or(min, |max| max.max(min));
-        Some(DelayedRetry::linear(retry_type, min, max))
-    };
+    let scheduling = scheduling::resolve(queue, &definition);
+    let has_default_limit = kind.capabilities().default_delivery_limit
+        || scheduling.retry.is_some_and(|retry| retry.multiplier.is_some());
     // An explicit negative limit disables the default.
     let has_explicit_limit = arguments::integer(arguments, "x-delivery-limit").is_some()
         || definition.contains_key("delivery-limit");
@@ -314,13 +305,9 @@ fn resolve_settings(
             && text("x-dead-letter-strategy", "dead-letter-strategy").as_deref()
                 == Some("at-least-once"),
         delivery_limit: number("x-delivery-limit", "delivery-limit").or_else(|| {
-            (kind.capabilities().default_delivery_limit && !has_explicit_limit)
-                .then_some(DEFAULT_QUORUM_DELIVERY_LIMIT)
+            (has_default_limit && !has_explicit_limit).then_some(DEFAULT_DELIVERY_LIMIT)
         }),
-        scheduling: Scheduling {
-            retry: delayed_retry().filter(|_| kind.capabilities().delayed_retry),
-            ..Scheduling::default()
-        },
+        scheduling,
         max_priority: arguments::integer(arguments, "x-max-priority")
             .filter(|_| kind.capabilities().max_priority)
             .and_then(|value| u8::try_from(value).ok())

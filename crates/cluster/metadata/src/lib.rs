@@ -29,6 +29,7 @@ pub mod features;
 pub mod interval;
 pub mod limits;
 pub mod pattern;
+pub mod scheduling;
 pub mod state;
 pub mod state_machine;
 

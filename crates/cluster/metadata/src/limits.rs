@@ -154,11 +154,14 @@ impl State {
     /// both between their holders.
     ///
     /// The proposing node runs this check instead of [`State::apply`], because capacities differ
-    /// between nodes.
+    /// between nodes. It also validates the arguments that earlier versions have ignored.
     ///
     /// # Errors
-    /// 406 (HTTP 400) if a limit is reached and the command would use more.
+    /// 406 (HTTP 400) if a limit is reached and the command would use more, or for such an argument.
     pub fn check_limits(&self, command: &Command, limits: Limits, capacity: usize) -> Result {
+        if let Command::DeclareQueue(declare) = command {
+            self.check_scheduling_arguments(declare)?;
+        }
         if matches!(limits, Limits::Client) {
             self.check_matching_work(command)?;
             self.check_share(command, capacity)?;

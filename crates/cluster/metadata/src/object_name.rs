@@ -55,7 +55,9 @@ impl Command {
             Self::DeclareExchange(put) => named("exchange", &put.name, Some(&put.vhost)),
             Self::DeleteExchange { vhost, name, .. } => named("exchange", name, Some(vhost)),
             Self::DeclareQueue(put) => named("queue", &put.name, Some(&put.vhost)),
-            Self::DeleteQueue { vhost, name, .. } => named("queue", name, Some(vhost)),
+            Self::DeleteQueue { vhost, name, .. } | Self::SetQueuePaused { vhost, name, .. } => {
+                named("queue", name, Some(vhost))
+            }
             Self::Bind(put) => {
                 ObjectName::binding(&put.source, put.destination.name(), Some(&put.vhost))
             }

@@ -68,6 +68,9 @@ impl State {
             Command::SetQueueExpiry { queue, expires_ms } => {
                 self.set_queue_expiry(queue, expires_ms, out);
             }
+            Command::SetQueuePaused { vhost, name, paused } => {
+                self.set_queue_paused(&vhost, &name, paused, out)?;
+            }
             Command::Fenced { claim, command } => {
                 self.check_claim(&claim)?;
                 self.apply_into(*command, out)?;

@@ -383,6 +383,7 @@ mod tests {
             home: NodeId(1),
             journal: None,
             delayed_exchange: None,
+            is_paused: false,
             members: (1..=3).map(|node| Member::initial(QueueId(id), NodeId(node))).collect(),
         };
         (1..=count).map(queue).collect()

@@ -11,8 +11,8 @@ use crate::{arguments, deduplication, interval};
 /// Maximum value of a duration argument: ten years.
 const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
 
-/// The arguments compared on redeclaration, in RabbitMQ's order. Other arguments are stored and
-/// listed but not compared.
+/// The arguments compared on redeclaration, in RabbitMQ's order. Other arguments, except those
+/// of [`crate::scheduling`], are stored and listed but not compared.
 pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-expires",
     "x-message-ttl",
@@ -68,6 +68,9 @@ const NON_STREAM_KEYS: &[&str] = &[
     "x-overflow",
     "x-single-active-consumer",
     "x-delivery-limit",
+    "x-delayed-retry-type",
+    "x-delayed-retry-min",
+    "x-delayed-retry-max",
 ];
 
 const QUORUM_ONLY_KEYS: &[&str] = &[
@@ -75,9 +78,6 @@ const QUORUM_ONLY_KEYS: &[&str] = &[
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
     "x-quorum-initial-group-size",
-    "x-delayed-retry-type",
-    "x-delayed-retry-min",
-    "x-delayed-retry-max",
 ];
 
 const CLASSIC_ONLY_KEYS: &[&str] =
@@ -86,7 +86,7 @@ const CLASSIC_ONLY_KEYS: &[&str] =
 /// Validates one argument. The error is the Erlang term that RabbitMQ would print.
 type Validator = fn(&AMQPValue, &FieldTable) -> Result<(), String>;
 
-/// RabbitMQ accepts any value for `x-delivery-limit`, `x-delayed-retry-*` and
+/// RabbitMQ accepts any value for `x-delivery-limit`, its `x-delayed-retry-*` and
 /// `x-quorum-target-group-size`, so existing queues may have invalid ones. These count as unset.
 const VALIDATORS: &[(&str, Validator)] = &[
     ("x-expires", check_expires),

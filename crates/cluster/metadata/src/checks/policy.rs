@@ -11,6 +11,7 @@ use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
+use crate::scheduling::{self, Key};
 use crate::state::CompiledPolicy;
 use crate::{deduplication, interval, placement};
 
@@ -158,8 +159,16 @@ pub(crate) fn compile(policy: Policy, operator: bool) -> Result<CompiledPolicy> 
 /// Whether queues of this type support every key in the definition.
 fn is_supported_by(definition: &Map<String, Value>, kind: QueueKind) -> bool {
     definition.keys().all(|key| {
+        // Streams ignore retries and delivery limits, so that an operator policy with them still
+        // limits all queues.
+        if let Some(key) = Key::find(key) {
+            return kind.capabilities().message_groups || !key.is_for_groups();
+        }
         SETTINGS.iter().find(|setting| setting.key == key).is_none_or(|setting| match kind {
-            QueueKind::Classic => setting.classic,
+            QueueKind::Classic => {
+                setting.classic
+                    || (key == "delivery-limit" && definition.contains_key(scheduling::MULTIPLIER))
+            }
             QueueKind::Quorum => setting.quorum,
             QueueKind::Stream => setting.stream,
         })
@@ -176,6 +185,13 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     }
     let mut unknown = Vec::new();
     for (key, value) in definition {
+        if let Some(found) = Key::find(key).filter(|found| !(operator && found.is_for_groups())) {
+            if found.values.contains(value) {
+                continue;
+            }
+            let value = format_erlang_term(value);
+            return Err(format!("{value} is not a valid {key}. Must be {}", found.values));
+        }
         let found =
             SETTINGS.iter().find(|setting| setting.key == key && (setting.operator || !operator));
         match found {
@@ -193,7 +209,7 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
         }
     }
     if unknown.is_empty() {
-        return check_retry(definition);
+        return check_retry(definition).and(scheduling::check_policy(definition));
     }
     Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
 }

@@ -15,7 +15,7 @@ use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{arguments, deduplication, quoted};
+use crate::{arguments, deduplication, quoted, scheduling};
 
 impl State {
     /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
@@ -104,6 +104,22 @@ impl State {
         Ok(Arc::clone(store))
     }
 
+    /// Looks up the queue to pause or resume.
+    ///
+    /// # Errors
+    /// 403 for an internal queue, 404 if the queue does not exist, 405 if it is exclusive, 406 for a
+    /// stream.
+    pub fn check_pause_queue(&self, vhost: &str, name: &str) -> Result<Arc<Queue>> {
+        let queue = self.check_use_queue(vhost, name, None, None)?;
+        if queue.kind.capabilities().destructive_reads {
+            return Ok(queue);
+        }
+        Err(Refusal::precondition(format!(
+            "{} is a stream; only classic and quorum queues can be paused",
+            quoted::queue(vhost, name)
+        )))
+    }
+
     /// Validates `queue.delete`. Returns `None` if the queue does not exist. The caller must check
     /// `if-unused` and `if-empty` against the running queue.
     ///
@@ -175,6 +191,16 @@ impl State {
             )));
         }
         Ok(())
+    }
+
+    /// Validates the [scheduling] arguments of a new queue. [`State::apply`] must not do this,
+    /// because the logs of version 0.3.0 have declared queues with any values for them.
+    pub(crate) fn check_scheduling_arguments(&self, declare: &DeclareQueue) -> Result {
+        if self.queue(&declare.vhost, &declare.name).is_some() {
+            return Ok(());
+        }
+        let object = quoted::queue(&declare.vhost, &declare.name);
+        scheduling::check(&object, &declare.arguments, self.resolve_queue_kind(declare))
     }
 
     /// Returns the type of a new queue, taking the vhost's default into account.
@@ -273,6 +299,15 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result {
             continue;
         }
         check_argument(key, &object, current, received)?;
+    }
+    for key in scheduling::KEYS {
+        let check = |current: &FieldTable| {
+            check_argument(key.argument, &object, current, &declare.arguments)
+        };
+        // A stored argument that is invalid has no effect, so it may be repeated or omitted.
+        check(&existing.arguments).or_else(|_| {
+            check(&scheduling::without_invalid_arguments(&existing.arguments, existing.kind))
+        })?;
     }
     Ok(())
 }

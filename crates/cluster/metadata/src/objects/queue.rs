@@ -43,6 +43,9 @@ pub struct Queue {
     /// Set for a delay queue: the exchange whose pending messages it stores.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delayed_exchange: Option<Name>,
+    /// The queue delivers nothing until it is resumed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
 }
 
 impl Queue {
@@ -169,8 +172,10 @@ pub struct Capabilities {
     pub temporary: bool,
     /// Supports `x-max-priority`.
     pub max_priority: bool,
-    /// Supports delayed redelivery of requeued messages.
-    pub delayed_retry: bool,
+    /// Obeys the `delayed-retry-*` keys of a policy even without a multiplier.
+    pub linear_retry_policy: bool,
+    /// Supports `x-group-by`.
+    pub message_groups: bool,
     /// Supports the `at-least-once` dead-letter strategy.
     pub at_least_once_dead_letters: bool,
     /// Has a delivery limit even if none is configured.
@@ -190,7 +195,8 @@ impl QueueKind {
                 raft_group: false,
                 temporary: true,
                 max_priority: true,
-                delayed_retry: false,
+                linear_retry_policy: false,
+                message_groups: false,
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,
                 deduplication: false,
@@ -201,7 +207,8 @@ impl QueueKind {
                 raft_group: true,
                 temporary: false,
                 max_priority: false,
-                delayed_retry: true,
+                linear_retry_policy: true,
+                message_groups: true,
                 at_least_once_dead_letters: true,
                 default_delivery_limit: true,
                 deduplication: true,
@@ -212,7 +219,8 @@ impl QueueKind {
                 raft_group: true,
                 temporary: false,
                 max_priority: false,
-                delayed_retry: false,
+                linear_retry_policy: false,
+                message_groups: false,
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,
                 deduplication: true,

@@ -69,6 +69,7 @@ impl State {
             journal,
             members,
             delayed_exchange,
+            is_paused: false,
         });
         out.created = true;
         out.put_record(Record::LastQueue(id));
@@ -107,6 +108,23 @@ impl State {
         out.put_record(Record::Queue(&queue));
         out.queues_deleted.push(old);
         out.queues_created.push(queue);
+    }
+
+    pub(super) fn set_queue_paused(
+        &mut self,
+        vhost: &str,
+        name: &str,
+        is_paused: bool,
+        out: &mut Outcome,
+    ) -> Result {
+        let old = self.check_pause_queue(vhost, name)?;
+        if old.is_paused != is_paused {
+            let queue = Arc::new(Queue { is_paused, ..Queue::clone(&old) });
+            out.put_record(Record::Queue(&queue));
+            out.queues_changed.push(queue.id);
+            self.replace_queue(queue);
+        }
+        Ok(())
     }
 
     /// The boot of a classic queue's node, or the term of its journal pair. In a new one, a queue that

@@ -1,0 +1,326 @@
+//! The arguments and policy keys that configure back-off, delivery limits and message groups.
+//!
+//! A policy key is the argument's name without `x-`. Version 0.3.0 stored these arguments with any
+//! value, so an argument that a declaration would be refused for counts as unset.
+
+use std::fmt::{self, Display};
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use model::scheduling::{GroupBy, GroupMode, GroupRules, Grouping, Rate, Scheduling};
+use model::settings::{DelayedRetry, RetryType};
+use model::time::Millis;
+use serde_json::{Map, Value};
+
+use crate::arguments;
+use crate::objects::queue::{Queue, QueueKind};
+use crate::refusal::{Refusal, Result};
+
+// RabbitMQ's keys, which it accepts with any value as arguments.
+const RETRY_TYPE: &str = "delayed-retry-type";
+const RETRY_MIN: &str = "delayed-retry-min";
+const RETRY_MAX: &str = "delayed-retry-max";
+const RETRY_TYPE_ARGUMENT: &str = "x-delayed-retry-type";
+const RETRY_MIN_ARGUMENT: &str = "x-delayed-retry-min";
+const RETRY_MAX_ARGUMENT: &str = "x-delayed-retry-max";
+
+pub(crate) const MULTIPLIER: &str = "delayed-retry-multiplier";
+const JITTER: &str = "delayed-retry-jitter";
+const RATE: &str = "delivery-rate";
+const BURST: &str = "delivery-burst";
+const MAX_UNACKED: &str = "max-unacked";
+const GROUP_BY: &str = "group-by";
+const GROUP_MODE: &str = "group-mode";
+const GROUP_CONCURRENCY: &str = "group-concurrency";
+const GROUP_RATE: &str = "group-rate";
+const GROUP_BURST: &str = "group-burst";
+const GROUP_MAX_LENGTH: &str = "group-max-length";
+
+/// The jitter of a back-off that has a multiplier.
+const DEFAULT_JITTER_PERCENT: u8 = 20;
+
+/// The values accepted for a key. Displays as the end of the sentence "Expected ...".
+#[derive(Clone, Copy)]
+pub(crate) enum Values {
+    /// From the first number to the second.
+    Integer(u32, u32),
+    Rate,
+    GroupBy,
+    GroupMode,
+}
+
+impl Values {
+    pub(crate) fn contains(self, value: &Value) -> bool {
+        match self {
+            Self::Integer(min, max) => to_integer(value).is_some_and(|n| (min..=max).contains(&n)),
+            Self::Rate => to_rate(value).is_some(),
+            Self::GroupBy => value.as_str().and_then(GroupBy::parse).is_some(),
+            Self::GroupMode => value.as_str().and_then(GroupMode::parse).is_some(),
+        }
+    }
+}
+
+impl Display for Values {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Integer(min, max) => write!(f, "an integer from {min} to {max}"),
+            Self::Rate => {
+                write!(f, "a count from 1 to {} per s, min or h, such as 100/s", Rate::MAX_COUNT)
+            }
+            Self::GroupBy => f.write_str(
+                "header:NAME, routing-key, property:correlation_id, property:type, \
+                 property:app_id or property:user_id",
+            ),
+            Self::GroupMode => f.write_str("ordered or fair"),
+        }
+    }
+}
+
+/// An argument and its policy key.
+pub(crate) struct Key {
+    pub(crate) argument: &'static str,
+    pub(crate) values: Values,
+}
+
+/// An argument follows those that it requires, so that an error names the cause.
+pub(crate) const KEYS: &[Key] = &[
+    Key { argument: "x-delayed-retry-multiplier", values: Values::Integer(1, 10) },
+    Key { argument: "x-delayed-retry-jitter", values: Values::Integer(0, 100) },
+    Key { argument: "x-delivery-rate", values: Values::Rate },
+    Key { argument: "x-delivery-burst", values: Values::Integer(1, Rate::MAX_COUNT) },
+    Key { argument: "x-max-unacked", values: Values::Integer(1, u32::MAX) },
+    Key { argument: "x-group-by", values: Values::GroupBy },
+    Key { argument: "x-group-mode", values: Values::GroupMode },
+    Key { argument: "x-group-concurrency", values: Values::Integer(1, u32::MAX) },
+    Key { argument: "x-group-rate", values: Values::Rate },
+    Key { argument: "x-group-burst", values: Values::Integer(1, Rate::MAX_COUNT) },
+    Key { argument: "x-group-max-length", values: Values::Integer(1, u32::MAX) },
+];
+
+impl Key {
+    /// Looks up a policy key.
+    pub(crate) fn find(name: &str) -> Option<&'static Self> {
+        KEYS.iter().find(|key| key.name() == name)
+    }
+
+    fn name(&self) -> &'static str {
+        self.argument.trim_start_matches("x-")
+    }
+
+    pub(crate) fn is_for_groups(&self) -> bool {
+        self.name().starts_with("group-")
+    }
+
+    /// Checks the argument against the valid arguments that precede it in [`KEYS`]. The error says
+    /// what to change.
+    fn check(
+        &self,
+        value: &Value,
+        valid: &Map<String, Value>,
+        table: &FieldTable,
+        kind: QueueKind,
+    ) -> Result<(), String> {
+        let require = |is_met: bool, advice: &str| is_met.then_some(()).ok_or(advice.to_owned());
+        let require_key =
+            |name: &str| require(valid.contains_key(name), &format!("it requires x-{name}"));
+        require(
+            kind.capabilities().message_groups || !self.is_for_groups(),
+            "only quorum queues have message groups; set x-queue-type to quorum",
+        )?;
+        require(
+            kind.capabilities().destructive_reads,
+            "only classic and quorum queues limit and retry deliveries",
+        )?;
+        require(self.values.contains(value), &format!("expected {}", self.values))?;
+        let min = arguments::integer(table, RETRY_MIN_ARGUMENT).filter(|min| *min > 0);
+        match self.name() {
+            MULTIPLIER => {
+                require(
+                    min.is_some() && arguments::integer(table, RETRY_MAX_ARGUMENT) >= min,
+                    "it requires a positive x-delayed-retry-min, and an x-delayed-retry-max that \
+                     is not smaller",
+                )?;
+                let is_type = |name: &str| name == "disabled" || RetryType::parse(name).is_some();
+                let retry_type = arguments::string(table, RETRY_TYPE_ARGUMENT);
+                require(
+                    !table.contains_key(RETRY_TYPE_ARGUMENT)
+                        || retry_type.as_deref().is_some_and(is_type),
+                    "x-delayed-retry-type must be all, failed, returned or disabled",
+                )
+            }
+            JITTER => require(min.is_some(), "it requires a positive x-delayed-retry-min"),
+            BURST => require_key(RATE),
+            GROUP_BURST => require_key(GROUP_RATE),
+            GROUP_MODE | GROUP_RATE | GROUP_MAX_LENGTH => require_key(GROUP_BY),
+            GROUP_CONCURRENCY => require_key(GROUP_BY).and(require(
+                value.as_u64() == Some(1) || is_fair(valid),
+                "expected 1 in ordered mode; set x-group-mode to fair to allow more",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn to_integer(value: &Value) -> Option<u32> {
+    u32::try_from(value.as_u64()?).ok()
+}
+
+fn to_rate(value: &Value) -> Option<Rate> {
+    Rate::parse(value.as_str()?)
+}
+
+fn is_fair(settings: &Map<String, Value>) -> bool {
+    settings.get(GROUP_MODE).and_then(Value::as_str) == Some(GroupMode::Fair.as_str())
+}
+
+fn to_json(value: &AMQPValue) -> Value {
+    let text = || std::str::from_utf8(arguments::as_bytes(value)?).ok().map(Value::from);
+    arguments::as_integer(value).map(Value::from).or_else(text).unwrap_or_default()
+}
+
+/// The arguments of a queue that are in [`KEYS`].
+#[derive(Default)]
+struct Parsed {
+    /// By policy key.
+    valid: Map<String, Value>,
+    /// Each argument's name, and what to change.
+    invalid: Vec<(&'static str, String)>,
+}
+
+fn parse(table: &FieldTable, kind: QueueKind) -> Parsed {
+    let mut parsed = Parsed::default();
+    for key in KEYS {
+        let Some(value) = table.inner().get(key.argument).map(to_json) else { continue };
+        match key.check(&value, &parsed.valid, table, kind) {
+            Ok(()) => drop(parsed.valid.insert(key.name().to_owned(), value)),
+            Err(advice) => parsed.invalid.push((key.argument, advice)),
+        }
+    }
+    parsed
+}
+
+/// Validates the arguments of `object`, a new queue.
+///
+/// # Errors
+/// 406 if a value or a combination is invalid, or if the queue type lacks the feature.
+pub(crate) fn check(object: &impl Display, table: &FieldTable, kind: QueueKind) -> Result {
+    let Some((key, advice)) = parse(table, kind).invalid.into_iter().next() else { return Ok(()) };
+    Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
+}
+
+/// Removes the arguments of this module that a declaration would be refused for.
+pub fn without_invalid_arguments(table: &FieldTable, kind: QueueKind) -> FieldTable {
+    let mut entries = table.inner().clone();
+    for (key, _) in parse(table, kind).invalid {
+        entries.remove(key);
+    }
+    entries.into()
+}
+
+/// Checks the dependencies between the keys of a policy, whose values are valid.
+pub(crate) fn check_policy(definition: &Map<String, Value>) -> Result<(), String> {
+    let has = |key: &str| definition.contains_key(key);
+    if has(MULTIPLIER) && !(has(RETRY_MIN) && has(RETRY_MAX)) {
+        return Err(format!("{MULTIPLIER} requires {RETRY_MIN} and {RETRY_MAX}"));
+    }
+    if (has(GROUP_BY) || has(GROUP_MODE)) && !is_fair(definition) {
+        return Err(format!(
+            "{GROUP_MODE} must be fair in a policy with {GROUP_BY} or {GROUP_MODE}, because \
+             another policy could replace it. For ordered groups, declare the queue with x-{GROUP_BY}"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether `key` is the delivery rate, and `left` allows fewer deliveries than `right`.
+pub(crate) fn is_lower_rate(key: &str, left: &Value, right: &Value) -> bool {
+    let interval = |value: &Value| to_rate(value).map(Rate::interval_nanos);
+    key == RATE && interval(left) > interval(right)
+}
+
+/// Whether `queue` has message groups in `ordered` mode, which no policy can change.
+pub fn is_ordered(queue: &Queue) -> bool {
+    let own = parse(&queue.arguments, queue.kind).valid;
+    own.contains_key(GROUP_BY) && !is_fair(&own)
+}
+
+/// Merges a queue's arguments with `policy`, which includes the operator policy.
+pub(crate) fn resolve(queue: &Queue, policy: &Map<String, Value>) -> Scheduling {
+    if queue.is_internal() || !queue.kind.capabilities().destructive_reads {
+        return Scheduling::default();
+    }
+    let sources = Sources { own: parse(&queue.arguments, queue.kind).valid, policy };
+    let lowest = |key: &str| sources.all(key).filter_map(to_integer).min();
+    let rate = sources.all(RATE).filter_map(to_rate).max_by_key(|rate| rate.interval_nanos());
+    Scheduling {
+        retry: sources.retry(queue),
+        is_paused: queue.is_paused,
+        rate: rate.map(|rate| Rate { burst: lowest(BURST).unwrap_or(1), ..rate }),
+        max_unacked: lowest(MAX_UNACKED),
+        groups: sources.groups().map(Box::new),
+    }
+}
+
+/// The valid arguments of a queue and its policy, both by policy key.
+struct Sources<'a> {
+    own: Map<String, Value>,
+    policy: &'a Map<String, Value>,
+}
+
+impl Sources<'_> {
+    fn all(&self, key: &str) -> impl Iterator<Item = &Value> {
+        self.own.get(key).into_iter().chain(self.policy.get(key))
+    }
+
+    fn first(&self, key: &str) -> Option<&Value> {
+        self.all(key).next()
+    }
+
+    fn retry(&self, queue: &Queue) -> Option<DelayedRetry> {
+        let small = |key: &str| u8::try_from(self.first(key)?.as_u64()?).ok();
+        let multiplier = small(MULTIPLIER);
+        // Policies that were written for RabbitMQ must keep their effect on classic queues.
+        let uses_policy = multiplier.is_some() || queue.kind.capabilities().linear_retry_policy;
+        let from_policy = |key: &str| self.policy.get(key).filter(|_| uses_policy);
+        let delays = |argument: &str, key: &str| {
+            let own = arguments::integer(&queue.arguments, argument);
+            let own = own.and_then(|delay| u64::try_from(delay).ok());
+            own.into_iter().chain(from_policy(key).and_then(Value::as_u64))
+        };
+        let own_type = arguments::string(&queue.arguments, RETRY_TYPE_ARGUMENT);
+        let retry_type = match own_type.as_deref().or_else(|| from_policy(RETRY_TYPE)?.as_str()) {
+            Some(name) => RetryType::parse(name)?,
+            None => multiplier.and(Some(RetryType::Failed))?,
+        };
+        // Without a minimum delay, delayed retry is disabled. RabbitMQ requires the minimum in
+        // policies but not in arguments.
+        let min = delays(RETRY_MIN_ARGUMENT, RETRY_MIN).max().filter(|min| *min > 0)?;
+        let max = delays(RETRY_MAX_ARGUMENT, RETRY_MAX).min().map_or(min, |max| max.max(min));
+        let default_jitter = if multiplier.is_some() { DEFAULT_JITTER_PERCENT } else { 0 };
+        let jitter_percent = small(JITTER).unwrap_or(default_jitter);
+        Some(DelayedRetry {
+            retry_type,
+            min: Millis(min),
+            max: Millis(max),
+            multiplier,
+            jitter_percent,
+        })
+    }
+
+    fn groups(&self) -> Option<Grouping> {
+        let by = GroupBy::parse(self.first(GROUP_BY)?.as_str()?)?;
+        let number = |key: &str| self.first(key).and_then(to_integer);
+        let (mode, concurrency) = if self.own.contains_key(GROUP_BY) && !is_fair(&self.own) {
+            (GroupMode::Ordered, Some(1))
+        } else {
+            (GroupMode::Fair, number(GROUP_CONCURRENCY))
+        };
+        let rate = self.first(GROUP_RATE).and_then(to_rate);
+        let rate = rate.map(|rate| Rate { burst: number(GROUP_BURST).unwrap_or(1), ..rate });
+        let max_length = number(GROUP_MAX_LENGTH).map(u64::from);
+        let rules = GroupRules { mode, concurrency, rate, max_length, ..GroupRules::UNLIMITED };
+        Some(Grouping { by, rules })
+    }
+}
+
+#[cfg(test)]
+mod tests;
