@@ -29,6 +29,7 @@ fn server_advertises_properties_and_capabilities() {
         "authentication_failure_close",
         "per_consumer_qos",
         "direct_reply_to",
+        "message_groups",
     ] {
         assert_eq!(capabilities.get(name), Some(&Value::Bool(true)), "{name}");
     }

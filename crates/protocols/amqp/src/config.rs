@@ -57,6 +57,7 @@ pub fn server_properties(
         "authentication_failure_close",
         "per_consumer_qos",
         "direct_reply_to",
+        "message_groups",
     ] {
         capabilities.insert(name.into(), AMQPValue::Boolean(true));
     }

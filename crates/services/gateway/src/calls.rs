@@ -34,8 +34,8 @@ use client_api::request::{
 };
 use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
-use metadata::arguments;
 use metadata::objects::queue::{Location, Queue};
+use metadata::{arguments, scheduling};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::refusal::code;
 use model::time::Millis;
@@ -47,7 +47,7 @@ use tokio::time::Instant;
 
 use crate::connections::ConsumerRecord;
 use crate::phase::Phase;
-use crate::{Gateway, VhostSession, reply_to, revocation, stream};
+use crate::{Gateway, Kind, VhostSession, reply_to, revocation, stream};
 
 /// RabbitMQ's limit for a consumer of a quorum queue that acknowledges and has no prefetch count.
 /// Each message that a consumer holds when it fails counts against the delivery limit.
@@ -271,6 +271,9 @@ impl Gateway {
     /// consumer that is cancelled at once.
     async fn check_consumable(&mut self, consume: &Consume) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(&consume.queue).await?;
+        if consume.no_ack {
+            check_no_ack(&queue)?;
+        }
         if consume.no_ack || queue.auto_delete {
             if !queue.is_local_to(self.cx.cluster.local.node) {
                 self.probe(&queue).await?;
@@ -294,6 +297,10 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let record = self.check_readable(queue).await?;
         stream::check_removal(&record, "basic.get")?;
+        // An operator who removes messages through the HTTP API does not process them.
+        if no_ack && self.kind != Kind::Admin {
+            check_no_ack(&record)?;
+        }
         let id = record.id;
         self.consumers.track_use(id);
         let acks = if no_ack { AckMode::Node } else { AckMode::Client };
@@ -498,6 +505,18 @@ pub(super) fn timeout_error(queue: &Queue) -> Error {
     };
     let (name, vhost) = (&queue.name, &queue.vhost);
     Error::new(code::INTERNAL_ERROR, format!("queue '{name}' in vhost '{vhost}': {cause}"))
+}
+
+/// Refuses automatic acknowledgement with 406 if `queue` has ordered message groups.
+fn check_no_ack(queue: &Queue) -> Result<(), Error> {
+    if !scheduling::is_ordered(queue) {
+        return Ok(());
+    }
+    Err(Error::precondition(format!(
+        "queue '{}' in vhost '{}' has ordered message groups, which need manual acknowledgements; \
+         turn off automatic acknowledgement, and acknowledge each message after processing it",
+        queue.name, queue.vhost
+    )))
 }
 
 /// How the deliveries of `queue` to a consumer are acknowledged.

@@ -119,7 +119,7 @@ fn settlements_are_batched_in_order() {
         harness.take_settlements(),
         [
             (vec![1, 2, 3], Outcome::Accept),
-            (vec![4], Outcome::Return),
+            (vec![4], Outcome::Nack),
             (vec![5], Outcome::Retry),
             (vec![6, 7], Outcome::Discard),
             (vec![8, 9, 10], Outcome::Accept),
@@ -180,7 +180,7 @@ fn ack_all_without_deliveries_is_a_no_op() {
 fn ack_after_nack_all_closes_channel() {
     let (mut harness, _) = with_unsettled(5);
     harness.send_method(1, nack(0, true, true));
-    assert_eq!(harness.take_settlements(), [(vec![1, 2, 3, 4, 5], Outcome::Return)]);
+    assert_eq!(harness.take_settlements(), [(vec![1, 2, 3, 4, 5], Outcome::Nack)]);
     harness.send_method(1, ack(1, false));
     harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - unknown delivery tag 1");
 }

@@ -205,7 +205,7 @@ fn commit_submits_transaction_as_one_request() {
                     (unsettled.iter().map(|unsettled| unsettled.seq.0).collect(), *outcome)
                 })
                 .collect();
-            assert_eq!(settled, [(vec![1, 2, 3], Outcome::Accept), (vec![4], Outcome::Return)]);
+            assert_eq!(settled, [(vec![1, 2, 3], Outcome::Accept), (vec![4], Outcome::Nack)]);
         }
         other => panic!("{other:?}"),
     }

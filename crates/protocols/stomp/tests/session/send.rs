@@ -169,6 +169,6 @@ fn transactions_are_independent() {
         "ERROR Bad transaction; ERROR Bad transaction; ERROR Missing header"
     );
     harness.send("BEGIN|transaction:u").send("NACK|id:1-1|transaction:u");
-    assert_eq!(harness.send("COMMIT|transaction:u").requests(), "commit Return [7]");
+    assert_eq!(harness.send("COMMIT|transaction:u").requests(), "commit Nack [7]");
     assert_eq!(harness.send("COMMIT|transaction:t").requests(), "commit ,q ,q Accept []");
 }

@@ -113,7 +113,7 @@ fn with_deliveries(version: &str, mode: &str) -> Harness {
 fn a_cumulative_acknowledgement_covers_only_its_own_subscription() {
     for (version, mode, frame, expected) in [
         ("1.2", "client", "ACK|id:1-3", "Accept [1, 3]"),
-        ("1.2", "client", "NACK|id:2-4", "Return [2, 4]"),
+        ("1.2", "client", "NACK|id:2-4", "Nack [2, 4]"),
         ("1.2", "client-individual", "ACK|id:1-3", "Accept [3]"),
         ("1.2", "client-individual", "NACK|id:1-3|requeue:false", "Discard [3]"),
         ("1.1", "client", "ACK|message-id:1-1|subscription:a", "Accept [1]"),
