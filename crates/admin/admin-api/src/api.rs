@@ -262,6 +262,10 @@ pub trait AdminApi: Nodes + Send + Sync {
     /// Removes all messages from a delay queue, including due ones, and returns their number.
     fn purge_delayed(&self, queue: QueueId) -> Answer<'_, u64>;
 
+    /// Waits until a queue has applied the metadata changes that have completed. Gives up on a queue
+    /// that is unavailable, which applies them when it returns.
+    fn wait_for_settings(&self, queue: QueueId) -> BoxFuture<'_, ()>;
+
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.
     fn restore_messages(&self, queue: QueueId, messages: Vec<BrowsedMessage>) -> Answer<'_, ()>;

@@ -4,7 +4,7 @@ use admin_api::body::NumberOrText;
 use admin_api::body::messages::{
     DeletedMessages, MessageDeletion, OffsetRequest, RouteTestRequest,
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::browse::{self, list_pages};
 use crate::cli::{Paging, QueueCommand};
@@ -35,6 +35,14 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         }
         QueueCommand::ListBindings { columns } => {
             list::run_in_vhost(cx, "bindings", columns, &columns::BINDINGS)
+        }
+        QueueCommand::PauseQueue { name } => {
+            cx.print_info(&format!("Pausing queue '{name}' ..."))?;
+            cx.client.put(path!("queues/{}/{}/pause", vhost, name), &json!({}))
+        }
+        QueueCommand::ResumeQueue { name } => {
+            cx.print_info(&format!("Resuming queue '{name}' ..."))?;
+            cx.client.put(path!("queues/{}/{}/resume", vhost, name), &json!({}))
         }
         QueueCommand::DeleteQueue { name, if_empty, if_unused } => {
             cx.print_info(&format!("Deleting queue '{name}' ..."))?;

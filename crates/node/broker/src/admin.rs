@@ -450,6 +450,15 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(delayed::purge(&self.node, queue))
     }
 
+    fn wait_for_settings(&self, queue: QueueId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // A node posts new settings to its shards before it reports them as applied, so they
+            // precede the probe.
+            self.node.cluster.nodes_behind().await;
+            browse::probe(&self.node, queue).await;
+        })
+    }
+
     fn restore_messages(&self, queue: QueueId, messages: Vec<BrowsedMessage>) -> Answer<'_, ()> {
         Box::pin(browse::restore(&self.node, queue, messages))
     }

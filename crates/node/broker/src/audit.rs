@@ -1,5 +1,5 @@
 //! The audit log: which user changed users, permissions, vhosts, policies, limits or parameters,
-//! or reconfigured or stopped a node.
+//! paused a queue, or reconfigured or stopped a node.
 //!
 //! Entries have the log target `audit` and are written by the node that received the request.
 
@@ -89,6 +89,10 @@ fn describe(state: &State, command: &Command) -> Option<String> {
         Command::DeleteVhost { name } => format!("delete vhost {name:?}"),
         Command::SetTracing { vhost, enabled } => {
             format!("update vhost {vhost:?}: tracing {enabled}")
+        }
+        Command::SetQueuePaused { vhost, name, paused } => {
+            let verb = if *paused { "pause" } else { "resume" };
+            format!("{verb} queue {name:?} in vhost {vhost:?}")
         }
         Command::PutPermission(new) => format!(
             "set permissions of user {:?} in vhost {:?}: configure {:?}, write {:?}, read {:?}",

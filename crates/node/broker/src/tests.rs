@@ -8,6 +8,7 @@ mod in_process;
 mod replicated_metadata;
 mod retained;
 mod revocation;
+mod scheduling;
 mod shortage;
 mod shovels;
 mod statistics;

@@ -10,7 +10,6 @@ use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::command::{
     Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange, PutNode,
 };
-use metadata::deduplication;
 use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
@@ -19,6 +18,7 @@ use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
 use metadata::objects::vhost::Vhost;
 use metadata::state::State;
+use metadata::{deduplication, scheduling};
 use serde_json::{Map, json};
 
 use super::{is_saved, shovels};
@@ -208,7 +208,12 @@ impl Plan {
         // The declaration of a delayed exchange creates its delay queue.
         let declared = source.queues(vhost).filter(|queue| queue.delayed_exchange.is_none());
         for queue in declared.filter(|queue| is_saved(source, queue)) {
-            by_journal.entry(queue.journal.as_deref()).or_default().push(declare_queue(queue));
+            let commands = by_journal.entry(queue.journal.as_deref()).or_default();
+            commands.push(declare_queue(queue));
+            if queue.is_paused {
+                let (vhost, name) = (vhost.clone(), queue.name.clone());
+                commands.push(Command::SetQueuePaused { vhost, name, paused: true });
+            }
         }
         for (journal, declarations) in by_journal {
             let (key, value) =
@@ -333,7 +338,8 @@ fn required_objects(command: &Command) -> Vec<String> {
 }
 
 fn declare_queue(queue: &Queue) -> Command {
-    let mut arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
+    let arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
+    let mut arguments = scheduling::without_invalid_arguments(&arguments, queue.kind);
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
     let user = queue.user_who_performed_action.clone();
     // The node chooses the placement, with as many members as the target allows.

@@ -179,6 +179,15 @@ fn shovel_is_skipped_with_its_owner_or_a_local_queue() {
 }
 
 #[test]
+fn a_paused_queue_is_restored_paused() {
+    let mut source = empty_state();
+    let pause = Command::SetQueuePaused { vhost: "/".into(), name: "q".into(), paused: true };
+    apply(&mut source, [declare_queue("q", None), pause]);
+    let plan = Plan::new(&source, &empty_state(), "guest", &[]).unwrap();
+    assert!(plan.result.queue("/", "q").unwrap().is_paused);
+}
+
+#[test]
 fn restore_and_restart_create_a_new_delay_queue_through_its_exchange() {
     let (source, mut target) = (delayed_state(None), empty_state());
     let ids = [(); 2].map(|()| {

@@ -52,6 +52,16 @@ pub enum QueueCommand {
         #[arg(long = "if-unused", short = 'u')]
         if_unused: bool,
     },
+    /// Stops the deliveries of a queue until it is resumed. Publishing continues.
+    PauseQueue {
+        /// Queue name.
+        name: String,
+    },
+    /// Resumes the deliveries of a paused queue.
+    ResumeQueue {
+        /// Queue name.
+        name: String,
+    },
     /// Removes all ready messages from a queue, or those of one message group.
     PurgeQueue {
         /// Queue name.

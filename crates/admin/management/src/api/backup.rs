@@ -198,6 +198,7 @@ fn is_definition(command: &Command) -> bool {
             | Command::DeleteExchange { .. }
             | Command::DeclareQueue(_)
             | Command::DeleteQueue { .. }
+            | Command::SetQueuePaused { .. }
             | Command::Bind(_)
             | Command::PutPolicy(_)
             | Command::DeletePolicy { .. }

@@ -8,6 +8,8 @@ use admin_api::body::with_fields;
 use admin_api::stats_query::StatsQuery;
 use amq_protocol_types::AMQPValue;
 use client_api::request::{QueueDeclare, Request};
+use metadata::access::Right;
+use metadata::command::Command;
 use metadata::objects::queue::Queue;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -37,6 +39,8 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(Access::VhostPermission, handler!(put)),
         Route::new(Access::VhostPermission, handler!(delete)),
         Route::new(Access::VhostPermission, handler!(purge)),
+        Route::new(Access::VhostPermission, handler!(pause)).changes_policies(),
+        Route::new(Access::VhostPermission, handler!(resume)).changes_policies(),
         Route::new(Access::VhostPermission, handler!(run_action)),
     ]
 }
@@ -177,6 +181,32 @@ async fn purge(cx: RequestContext) -> ApiResult {
     cx.node
         .perform(&cx.user, vhost, Request::QueuePurge { channel: 0, queue: name.to_owned() })
         .await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Stops the deliveries of a classic or quorum queue until it is resumed.
+///
+/// Requires configure permission. Publishing continues, and consumers stay subscribed.
+#[utoipa::path(put, path = "/queues/{vhost}/{name}/pause", responses((status = 204)))]
+async fn pause(cx: RequestContext) -> ApiResult {
+    set_paused(&cx, true).await
+}
+
+/// Resumes the deliveries of a paused queue.
+///
+/// Requires configure permission.
+#[utoipa::path(put, path = "/queues/{vhost}/{name}/resume", responses((status = 204)))]
+async fn resume(cx: RequestContext) -> ApiResult {
+    set_paused(&cx, false).await
+}
+
+async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
+    let [vhost, name] = cx.params();
+    let access = cx.user.access(&cx.state, vhost).await?;
+    cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
+    let queue = cx.state.check_pause_queue(vhost, name)?;
+    cx.submit(Command::SetQueuePaused { vhost: vhost.into(), name: name.into(), paused }).await?;
+    cx.node.wait_for_settings(queue.id).await;
     Ok(ApiResponse::NoContent)
 }
 

@@ -814,6 +814,10 @@ impl AdminApi for FakeNode {
         Box::pin(async move { self.remove_delayed(queue, None) })
     }
 
+    fn wait_for_settings(&self, _: QueueId) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+
     fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Answer<'_, ()> {
         Box::pin(async move { Ok(()) })
     }

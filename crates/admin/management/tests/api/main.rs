@@ -22,6 +22,7 @@ mod moves;
 mod mqtt;
 mod node;
 mod paths;
+mod pause;
 mod problems;
 mod replicas;
 mod routes;

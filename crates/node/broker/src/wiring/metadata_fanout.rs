@@ -91,8 +91,10 @@ impl MetadataObserver for MetadataFanout {
         if !outcome.journals_changed.is_empty() {
             self.pairs.mark_changed();
         }
+        let is_paired = |id: &QueueId| state.queue_by_id(*id).is_some_and(|it| it.is_paired());
         let definitions_changed = !outcome.queues_created.is_empty()
             || !outcome.queues_deleted.is_empty()
+            || outcome.queues_changed.iter().any(is_paired)
             || !outcome.bindings_created.is_empty()
             || !outcome.bindings_deleted.is_empty();
         if definitions_changed && state.journals().next().is_some() {

@@ -1056,6 +1056,7 @@ export interface Queue {
   online: Array<string>;
   operator_policy?: string | null;
   owner_pid_details?: ConnectionReference;
+  paused?: boolean;
   policy?: string | null;
   readers?: Record<string, number>;
   segments?: number;

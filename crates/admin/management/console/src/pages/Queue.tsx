@@ -19,7 +19,7 @@ import { QueueState, QueueStateNotice } from "../parts/QueueState";
 import { DeliverySettings, WaitNotice } from "../parts/scheduling";
 import { Retention, StreamCounts, TrackedOffsets } from "../parts/streams";
 import { Unacknowledged } from "../parts/Unacknowledged";
-import { Confirm } from "../ui/dialog";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
 import { Check } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { Facts, Notice, Page, Section, Stats, Tabs, type Tab } from "../ui/layout";
@@ -49,6 +49,9 @@ export function QueuePage({ vhost, name }: Scoped) {
         queue &&
         !queue.delayed_exchange && (
           <>
+            {queue.type !== "stream" && !queue.exclusive && !isRetainedStore(queue) && (
+              <Pause queue={queue} />
+            )}
             {queue.type !== "stream" && <Purge queue={queue} />}
             <Delete queue={queue} />
             {!isRetainedStore(queue) && (
@@ -201,6 +204,24 @@ function Summary({ queue }: { queue: Queue }) {
       </Section>
     </>
   );
+}
+
+function Pause({ queue }: { queue: Queue }) {
+  const label = queue.paused ? "Resume" : "Pause";
+  const dialog = (
+    <FormDialog
+      title={`${label} this queue?`}
+      submit={label}
+      done={queue.paused ? "Queue resumed" : "Queue paused"}
+      onSubmit={() => send("PUT", `${queuePath(queue)}/${label.toLowerCase()}`, {})}
+    >
+      <p>
+        A paused queue delivers nothing. It still accepts messages, and its TTLs and length limits
+        still remove them. Consumers stay subscribed and can acknowledge what they hold.
+      </p>
+    </FormDialog>
+  );
+  return <Action label={label} dialog={dialog} />;
 }
 
 function Purge({ queue }: { queue: Queue }) {

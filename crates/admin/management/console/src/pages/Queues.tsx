@@ -30,6 +30,7 @@ const FIELDS = [
   "durable",
   "auto_delete",
   "exclusive",
+  "paused",
   "arguments.x-journal",
   "delayed_exchange",
   "consumers",
@@ -110,6 +111,7 @@ export function QueueBadges({ queue }: { queue: Queue }) {
     <Badges
       of={[
         queue.type,
+        !!queue.paused && "paused",
         !!queue.delayed_exchange && "delay queue",
         isRetainedStore(queue) && "retained messages",
         !!queue.arguments?.["x-journal"] && "journal",

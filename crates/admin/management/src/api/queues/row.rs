@@ -89,6 +89,8 @@ response! {
         storage_version: u8 = 2,
         user_who_performed_action: &'a str = &queue.user_who_performed_action,
     } optional {
+        /// Whether deliveries are paused. Absent for a stream.
+        paused: bool = queue.kind.capabilities().destructive_reads.then_some(queue.is_paused),
         /// The effective limit, or `unlimited`. A classic queue reports it only with a retry
         /// multiplier.
         delivery_limit: NumberOrText = (queue.kind.capabilities().default_delivery_limit
