@@ -1,5 +1,5 @@
 //! Interoperability of the protocol extensions with third-party clients: lapin, and pika through a
-//! script. Also runs the examples of `docs/developers.md`.
+//! script. Also runs the examples of `docs/developers.md` and `docs/work-queues.md`.
 
 #[expect(unreachable_pub, reason = "the manual shows this file")]
 mod example;
@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use e2e::broker::Broker;
+use e2e::node::NodeBuilder;
 use e2e::wait;
 use futures_util::StreamExt;
 use lapin::message::Delivery;
@@ -140,6 +141,36 @@ fn lapin_example_of_the_manual() {
         assert_eq!(example::send_and_receive(&uri(&broker)).await.unwrap(), b"task 1");
     });
     await_example_acknowledged(&broker);
+}
+
+/// Runs one part of the script that follows `docs/work-queues.md`.
+fn follow_work_queue_guide(part: &str) {
+    let Some(broker) = Broker::start_local(NodeBuilder::new()) else { return };
+    let binaries = e2e::node::binary().with_file_name("");
+    let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap_or_default());
+    let status = Command::new(e2e::node::python())
+        .args([concat!(env!("CARGO_MANIFEST_DIR"), "/../python/work_queues.py"), part])
+        .env("PATH", path)
+        .env("AMQP_URL", uri(&broker))
+        .env("LEVERET_URL", format!("http://{}", broker.api.address))
+        .status()
+        .expect("failed to run python");
+    assert!(status.success(), "the script failed; see its output");
+}
+
+#[test]
+fn work_queue_guide_orders_shares_limits_and_retries_with_pika() {
+    follow_work_queue_guide("tasks");
+}
+
+#[test]
+fn work_queue_guide_pauses_deletes_and_explains_waits() {
+    follow_work_queue_guide("operations");
+}
+
+#[test]
+fn work_queue_guide_keeps_the_order_of_celery_tasks_across_retries() {
+    follow_work_queue_guide("celery");
 }
 
 #[test]

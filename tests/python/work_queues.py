@@ -1,0 +1,157 @@
+"""Runs the examples of docs/work-queues.md, and checks what the page promises.
+
+    work_queues.py tasks|operations|celery
+
+Needs AMQP_URL and LEVERET_URL of an empty node, and `leveretctl` in PATH. Times are checked only
+against lower bounds, which a slow machine cannot break.
+"""
+
+import base64
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+import pika
+
+PAGE = (Path(__file__).parents[2] / "docs/work-queues.md").read_text(encoding="utf-8")
+TIMEOUT = 60
+SECONDS = re.compile(r"\d+\.\d")
+# The page calls `python` and `celery`.
+os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+
+def blocks(heading, language):
+    """Returns the code blocks in `language` of one section."""
+    section = PAGE.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(rf"```{language}\n(.*?)```", section, re.DOTALL)
+
+
+def run(*command, **options):
+    return subprocess.check_output(command, text=True, timeout=TIMEOUT, **options)
+
+
+def shell(script, **options):
+    return run("sh", "-euc", script, **options)
+
+
+def wait_for(description, probe):
+    deadline = time.monotonic() + TIMEOUT
+    while not (value := probe()):
+        assert time.monotonic() < deadline, f"timed out waiting for {description}"
+        time.sleep(0.05)
+    return value
+
+
+def await_queue(name, condition):
+    """Waits until the queue's object in the HTTP API satisfies `condition`."""
+    login = {"Authorization": "Basic " + base64.b64encode(b"guest:guest").decode()}
+    url = f"{os.environ['LEVERET_URL']}/api/queues/%2F/{name}"
+
+    def probe():
+        with urllib.request.urlopen(urllib.request.Request(url, headers=login)) as response:
+            return condition(json.load(response))
+
+    wait_for(f"the state of queue {name}", probe)
+
+
+def connect():
+    channel = pika.BlockingConnection(pika.URLParameters(os.environ["AMQP_URL"])).channel()
+    channel.confirm_delivery()
+    return channel
+
+
+def run_example(heading):
+    """Checks that a program prints what the page shows, apart from times. Returns those."""
+    [program], [expected] = blocks(heading, "python"), blocks(heading, "text")
+    output = run(sys.executable, "-c", program)
+    assert SECONDS.sub("_", output) == SECONDS.sub("_", expected), f"{heading}:\n{output}"
+    return [float(seconds) for seconds in SECONDS.findall(output)]
+
+
+def assert_at_least(times, bounds):
+    # The examples round to a tenth of a second.
+    assert all(time >= bound - 0.05 for time, bound in zip(times, bounds, strict=True)), times
+
+
+def tasks():
+    run_example("Process each customer's events in order")
+
+    heading = "Stop one tenant from starving the others"
+    run_example(heading)
+    connect().queue_declare("reports", durable=True, arguments={"x-queue-type": "quorum"})
+    shell(*blocks(heading, "sh"))
+    await_queue("reports", lambda queue: (queue.get("message_groups") or {}).get("mode") == "fair")
+
+    heading = "Respect another service's rate limit"
+    assert_at_least(run_example(heading), [0, 0.2, 0.4, 0.6, 0.8])
+    shell(*blocks(heading, "sh"))
+    await_queue("emails", lambda queue: queue.get("delivery_rate") == "60/min")
+
+    # A linear back-off would wait only 0.8 s before the last attempt.
+    with_jitter = [0.8 * delay for delay in [0, 0.2, 0.4, 0.8, 1.6]]
+    assert_at_least(run_example("Retry with back-off"), with_jitter)
+
+    for name in ["events", "jobs", "emails", "webhooks", "webhooks.failed"]:
+        await_queue(name, lambda queue: queue.get("messages") == 0)
+
+
+def operations():
+    run_example("Process each customer's events in order")
+    channel = connect()
+    for customer in ["ada"] * 3 + ["bob"] * 50:
+        properties = pika.BasicProperties(headers={"customer": customer})
+        channel.basic_publish("", "events", customer, properties)
+    pause, resume = blocks("Pause a queue", "sh")
+    list_queues, list_groups = blocks("Find out why messages wait", "sh")
+
+    shell(pause)
+    wait_for("the pause", lambda: re.search(r"events\s+53\s+paused", shell(list_queues)))
+    assert channel.basic_get("events")[0] is None
+
+    # Messages 17 and 42 are Bob's.
+    shell(*blocks("Delete messages", "sh"))
+    await_queue("events", lambda queue: queue.get("messages") == 48)
+
+    shell(resume)
+    assert wait_for("a message", lambda: channel.basic_get("events")[2]) == b"bob"
+    wait_for("the reason", lambda: re.search(r"events\s+47\s+groups", shell(list_queues)))
+    for command in list_groups.splitlines():
+        assert "bob" in shell(command), command
+
+
+def celery():
+    [program], [commands] = blocks("Use Celery", "python"), blocks("Use Celery", "sh")
+    publish, work = commands.splitlines()
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "tasks.py").write_text(program)
+        shell(publish, cwd=directory)
+        log = Path(directory, "log")
+        with log.open("w") as file:
+            worker = subprocess.Popen(
+                work.split(), cwd=directory, stdout=file, stderr=file, start_new_session=True
+            )
+
+        def processed(customer):
+            assert worker.poll() is None, "the worker has exited"
+            return re.findall(rf"processed {customer} (\w+)", log.read_text())
+
+        try:
+            for customer in ["ada", "bob"]:
+                wait_for(f"the tasks of {customer}", lambda: len(processed(customer)) >= 3)
+                # Without groups, the last event would overtake the retry.
+                assert processed(customer) == ["created", "paid", "shipped"]
+            await_queue("billing", lambda queue: queue.get("messages") == 0)
+        finally:
+            print(log.read_text())
+            os.killpg(worker.pid, signal.SIGKILL)
+            worker.wait()
+
+
+{"tasks": tasks, "operations": operations, "celery": celery}[sys.argv[1]]()
