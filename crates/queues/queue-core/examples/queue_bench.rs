@@ -13,6 +13,7 @@
 use std::time::Instant;
 
 use model::id::{ConsumerId, Seq};
+use model::scheduling::{GroupBy, GroupId, GroupRules, Grouping};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Outcome, Subscription};
 use queue_core::effect::Effect;
@@ -21,13 +22,27 @@ use queue_core::settings::{Semantics, Settings};
 
 const NOW: Timestamp = Timestamp(1_000_000);
 
+/// Maps a sequence number to a group key.
+type KeyOf = fn(u64) -> u64;
+
+const BLOCKED_KEY: u64 = u64::MAX;
+const KEY_PATTERNS: [(&str, KeyOf); 4] = [
+    ("one key", |_| 0),
+    ("distinct keys", |seq| seq),
+    ("1000 keys", |seq| hash(seq) % 1000),
+    ("a blocked key", |seq| if hash(seq).is_multiple_of(100) { BLOCKED_KEY } else { seq }),
+];
+
 fn main() {
     let mut arguments = std::env::args().skip(1);
     let messages = arguments.next().map_or(10_000_000, |count| {
         count.parse().expect("the first argument is a number of messages")
     });
     if let Some(name) = arguments.next() {
-        return bench_backlog(&name, messages);
+        return match KEY_PATTERNS.iter().find(|(pattern, _)| *pattern == name) {
+            Some((_, key_of)) => bench_keyed_backlog(&name, messages, *key_of),
+            None => bench_backlog(&name, messages),
+        };
     }
     bench_flow("one consumer, ack each", messages, 1, 1, |_| {});
     bench_flow("one consumer, ack every 10", messages, 1, 10, |_| {});
@@ -41,8 +56,22 @@ fn main() {
         subscription.prefetch = 100;
     });
     bench_requeue(messages / 10);
+    bench_keyed_flow(
+        "quorum queue without groups",
+        Settings::new(Semantics::Quorum),
+        0,
+        messages / 10,
+    );
+    bench_keyed_flow("1000 keys, empty queue", ordered_groups(), 0, messages / 10);
+    bench_keyed_flow(
+        "1000 keys behind a blocked backlog",
+        ordered_groups(),
+        messages,
+        messages / 10,
+    );
     println!("{:<48} {:>7} bytes", "an empty queue", size_of::<Queue>());
-    for name in ["ordinary", "deadline", "priorities"] {
+    let keyed = KEY_PATTERNS.map(|(name, _)| name);
+    for name in ["ordinary", "deadline", "priorities"].into_iter().chain(keyed) {
         // Use a fresh process, because memory freed by an earlier run would distort the RSS.
         let program = std::env::current_exe().expect("a running program has a path");
         let status =
@@ -165,7 +194,7 @@ fn bench_backlog(name: &str, messages: u64) {
         "ordinary" => plain,
         "deadline" => Settings { message_ttl: Some(Millis(60_000)), ..plain },
         "priorities" => Settings { max_priority: Some(9), ..plain },
-        _ => panic!("unknown backlog kind; use ordinary, deadline or priorities"),
+        _ => panic!("unknown backlog kind; use ordinary, deadline, priorities or a key pattern"),
     };
     let mut effects = Vec::new();
     let before = resident_bytes();
@@ -176,6 +205,25 @@ fn bench_backlog(name: &str, messages: u64) {
     }
     report(&format!("backlog of {name}: fill"), messages, start);
     assert_eq!(queue.ready_count(), messages);
+    report_backlog(name, &queue, before);
+    bench_drain(name, queue);
+
+    let mut restored = Queue::new(settings, NOW);
+    let Command::Enqueue(incoming) = enqueue_command(0) else { return };
+    let meta = restored.initial_meta(NOW, &incoming);
+    let start = Instant::now();
+    for seq in 0..messages {
+        restored.restore_message(Seq(seq), &meta, None, true).expect("the sequence numbers ascend");
+    }
+    report(&format!("backlog of {name}: restore"), messages, start);
+    let start = Instant::now();
+    restored.apply(NOW, Command::Purge, &mut effects);
+    report(&format!("backlog of {name}: purge"), messages, start);
+}
+
+/// Measures the memory that was allocated since it was `before`, and a snapshot.
+fn report_backlog(name: &str, queue: &Queue, before: u64) {
+    let messages = queue.ready_count();
     let bytes = resident_bytes().saturating_sub(before);
     println!(
         "{:<48} {:>7.1} bytes/message, {} MiB",
@@ -195,9 +243,11 @@ fn bench_backlog(name: &str, messages: u64) {
     let start = Instant::now();
     drop(Queue::decode(&snapshot).expect("the snapshot was just encoded"));
     report(&format!("backlog of {name}: decode"), messages, start);
-    drop(snapshot);
-    let consumer = ConsumerId(0);
-    let subscription = Subscription { prefetch: 100, ..Subscription::new(consumer) };
+}
+
+fn bench_drain(name: &str, mut queue: Queue) {
+    let (messages, mut effects) = (queue.ready_count(), Vec::new());
+    let subscription = Subscription { prefetch: 100, ..Subscription::new(ConsumerId(0)) };
     let start = Instant::now();
     queue.apply(NOW, Command::Consume(subscription), &mut effects);
     let mut batch = Vec::new();
@@ -205,31 +255,82 @@ fn bench_backlog(name: &str, messages: u64) {
         std::mem::swap(&mut batch, &mut effects);
         for effect in batch.drain(..) {
             if let Effect::Deliver { seq, .. } = effect {
-                let settle = Command::Settle {
-                    consumer: Some(consumer),
-                    first: seq,
-                    last: seq,
-                    outcome: Outcome::Accept,
-                    more: false,
-                };
-                queue.apply(NOW, settle, &mut effects);
+                queue.apply(NOW, ack(seq), &mut effects);
             }
         }
     }
     report(&format!("backlog of {name}: drain, ack each"), messages, start);
     assert_eq!((queue.ready_count(), queue.unsettled_count()), (0, 0));
+}
 
-    let mut restored = Queue::new(settings, NOW);
-    let Command::Enqueue(incoming) = enqueue_command(0) else { return };
-    let meta = restored.initial_meta(NOW, &incoming);
+fn ack(seq: Seq) -> Command {
+    let (consumer, outcome) = (Some(ConsumerId(0)), Outcome::Accept);
+    Command::Settle { consumer, first: seq, last: seq, outcome, more: false }
+}
+
+fn ordered_groups() -> Settings {
+    let rules = GroupRules { concurrency: Some(1), ..GroupRules::UNLIMITED };
+    let mut settings = Settings::new(Semantics::Quorum);
+    settings.scheduling.groups = Some(Box::new(Grouping { by: GroupBy::RoutingKey, rules }));
+    settings
+}
+
+/// The finalizer of `SplitMix64`. Regular values would compress better than real ones.
+fn hash(value: u64) -> u64 {
+    let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    value ^ (value >> 31)
+}
+
+/// A message of 900 to 1,155 bytes.
+fn keyed_command(seq: u64, key: u64) -> Command {
+    Command::Enqueue(NewMessage {
+        seq: Seq(seq),
+        bytes: 900 + (hash(!seq) % 256) as u32,
+        properties_bytes: 0,
+        priority: None,
+        ttl: None,
+        group: Some(GroupId(hash(key))),
+        restored: None,
+    })
+}
+
+/// Enqueues, delivers and settles messages of 1,000 keys, behind `blocked` messages of another.
+fn bench_keyed_flow(name: &str, settings: Settings, blocked: u64, messages: u64) {
+    let (mut queue, mut effects) = (Queue::new(settings, NOW), Vec::new());
+    queue.apply(NOW, Command::Consume(Subscription::new(ConsumerId(0))), &mut effects);
+    for seq in 0..blocked {
+        queue.apply(NOW, keyed_command(seq, BLOCKED_KEY), &mut effects);
+    }
+    let start = Instant::now();
+    for seq in blocked..blocked + messages {
+        effects.clear();
+        queue.apply(NOW, keyed_command(seq, hash(seq) % 1000), &mut effects);
+        queue.apply(NOW, ack(Seq(seq)), &mut effects);
+    }
+    report(name, messages, start);
+    assert_eq!(queue.ready_count() + queue.unsettled_count(), blocked);
+}
+
+/// Builds a backlog of keyed messages. If it has [`BLOCKED_KEY`], the others are consumed around
+/// that key's messages.
+fn bench_keyed_backlog(name: &str, messages: u64, key_of: KeyOf) {
+    /// By how many messages the consumer lags.
+    const LAG: u64 = 1000;
+    let is_consumed = (0..LAG).any(|seq| key_of(seq) == BLOCKED_KEY);
+    let before = resident_bytes();
+    let (mut queue, mut effects) = (Queue::new(ordered_groups(), NOW), Vec::new());
     let start = Instant::now();
     for seq in 0..messages {
-        restored.restore_message(Seq(seq), &meta, None, true).expect("the sequence numbers ascend");
+        queue.apply(NOW, keyed_command(seq, key_of(seq)), &mut effects);
+        if is_consumed && seq >= LAG && key_of(seq - LAG) != BLOCKED_KEY {
+            queue.apply(NOW, Command::Remove { seq: Seq(seq - LAG) }, &mut effects);
+            effects.clear();
+        }
     }
-    report(&format!("backlog of {name}: restore"), messages, start);
-    let start = Instant::now();
-    restored.apply(NOW, Command::Purge, &mut effects);
-    report(&format!("backlog of {name}: purge"), messages, start);
+    report(&format!("backlog of {name}: fill"), messages, start);
+    report_backlog(name, &queue, before);
+    bench_drain(name, queue);
 }
 
 fn resident_bytes() -> u64 {

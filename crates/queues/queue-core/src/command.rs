@@ -227,8 +227,9 @@ pub enum Outcome {
 pub enum Reply {
     Done,
     Enqueued,
-    /// The queue or the message's group is full, and the publisher must be nacked. With `reject-publish-dlx` the message
-    /// becomes a pending dead letter; otherwise it is not stored and no `Effect::Release` follows.
+    /// The queue or the message's group is full, and the publisher must be nacked. With
+    /// `reject-publish-dlx` the message becomes a pending dead letter; otherwise it is not stored
+    /// and no `Effect::Release` follows.
     Rejected,
     /// The sequence number is not higher than the last one enqueued. Nothing changed.
     Duplicate,

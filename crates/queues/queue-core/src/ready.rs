@@ -545,8 +545,8 @@ mod tests {
         // Empties whole chunks, including the last, so that their neighbours must be split.
         let selected = || (1..2_000_usize).filter(|index| index % 3 == 1 || index % 1_000 > 400);
         for index in selected() {
-            assert_eq!(ready.remove(messages[index].seq), Some(messages[index]));
-            assert_eq!(ready.remove(messages[index].seq), None);
+            assert_eq!(ready.remove(messages[index].seq, Removal::Move), Some(messages[index]));
+            assert_eq!(ready.remove(messages[index].seq, Removal::Move), None);
         }
         assert_eq!(ready.len(), 1_999 - selected().count() as u64);
         let (odd, even): (Vec<usize>, Vec<usize>) = selected().partition(|index| index % 2 == 1);

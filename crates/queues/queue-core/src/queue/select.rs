@@ -102,7 +102,9 @@ impl Queue {
         let Some(next) = self.ready.select(self.unsettled_count) else {
             return wait(WaitReason::Groups, self.ready.groups().and_then(Groups::next_timer));
         };
-        if self.delivers_only_retries() && self.ready.get(next).is_some_and(|it| !it.delivered) {
+        // `delivered` does not identify a retry: a crash sets it for a classic queue's whole backlog.
+        let is_first_attempt = |message: Message| message.acquired_count == 0;
+        if self.delivers_only_retries() && self.ready.get(next).is_some_and(is_first_attempt) {
             return wait(WaitReason::Retries, None);
         }
         match scheduling.rate.map(|rate| self.limits.rate.allowed_at(rate)) {

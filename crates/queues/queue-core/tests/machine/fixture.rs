@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
+use model::scheduling::GroupId;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, Detach, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::{DeadLetterReason, Effect};
@@ -115,6 +116,21 @@ impl Fixture {
         priority: Option<u8>,
         ttl: Option<u64>,
     ) -> Vec<Effect> {
+        self.enqueue(None, bytes, priority, ttl)
+    }
+
+    /// Publishes one message for each of `keys`, and returns all effects.
+    pub(crate) fn publish_keys(&mut self, keys: &[u64]) -> Vec<Effect> {
+        keys.iter().flat_map(|key| self.enqueue(Some(*key), 10, None, None)).collect()
+    }
+
+    pub(crate) fn enqueue(
+        &mut self,
+        key: Option<u64>,
+        bytes: u32,
+        priority: Option<u8>,
+        ttl: Option<u64>,
+    ) -> Vec<Effect> {
         let seq = Seq(self.next_seq);
         self.next_seq += 1;
         let effects = self.apply(Command::Enqueue(NewMessage {
@@ -123,7 +139,7 @@ impl Fixture {
             properties_bytes: 0,
             priority,
             ttl: ttl.map(Millis),
-            group: None,
+            group: key.map(GroupId),
             restored: None,
         }));
         assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));

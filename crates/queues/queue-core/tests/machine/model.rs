@@ -324,8 +324,7 @@ impl Model {
             .collect();
         due.sort_unstable();
         for (_, seq) in due {
-            self.counter += 1;
-            self.message(seq).state = MessageState::Requeued(self.counter);
+            self.make_ready_again(seq);
         }
         self.expire();
         if self.settings.semantics == Semantics::Classic {
@@ -390,9 +389,6 @@ impl Model {
                 self.effects.push(Effect::MetaChanged { seq });
             }
         }
-        self.counter += 1;
-        let order = self.counter;
-        let quorum = self.settings.semantics == Semantics::Quorum;
         if let Some(retry) = self.settings.scheduling.retry {
             let is_delayed = match retry.retry_type {
                 RetryType::Failed => failed,
@@ -406,8 +402,15 @@ impl Model {
                 return;
             }
         }
-        self.message(seq).state =
-            if quorum { MessageState::Requeued(order) } else { MessageState::Ready };
+        self.make_ready_again(seq);
+    }
+
+    fn make_ready_again(&mut self, seq: Seq) {
+        self.counter += 1;
+        self.message(seq).state = match self.settings.semantics {
+            Semantics::Quorum => MessageState::Requeued(self.counter),
+            Semantics::Classic => MessageState::Ready,
+        };
     }
 
     fn remove_drained(&mut self) {
