@@ -254,16 +254,16 @@ impl<T: Row<N>, const N: usize, const K: usize> PackedMap<T, N, K> {
         }
     }
 
-    /// Appends a serialized block. Returns `None` unless its keys ascend from the last one.
-    fn push_block(&mut self, block: &[u8]) -> Option<()> {
-        let mut last = self.last().map(|row| key_of::<N, K>(row.to_columns()));
+    /// Appends a serialized block. Returns `None` unless its keys ascend from `last`, which it
+    /// updates.
+    fn push_block(&mut self, block: &[u8], last: &mut Option<[u64; K]>) -> Option<()> {
         for run in runs::<N>(block) {
             if run.count > 1 {
                 let column = (0..K).find(|&column| run.step[column] != 0)?;
                 run.first[column].checked_add(run.step[column].checked_mul(run.count - 1)?)?;
             }
-            (last < Some(key_of(run.first))).then_some(())?;
-            (last, self.len) = (Some(key_of(run.last())), self.len.checked_add(run.count)?);
+            (*last < Some(key_of(run.first))).then_some(())?;
+            (*last, self.len) = (Some(key_of(run.last())), self.len.checked_add(run.count)?);
         }
         self.blocks.insert(key_of(runs::<N>(block).next()?.first), block.into());
         Some(())
@@ -309,9 +309,10 @@ impl<T, const N: usize, const K: usize> Serialize for PackedMap<T, N, K> {
 
 impl<'de, T: Row<N>, const N: usize, const K: usize> Deserialize<'de> for PackedMap<T, N, K> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let mut map = Self::default();
+        let (mut map, mut last) = (Self::default(), None);
         for block in Vec::<&[u8]>::deserialize(deserializer)? {
-            map.push_block(block).ok_or_else(|| de::Error::custom("rows are not in order"))?;
+            map.push_block(block, &mut last)
+                .ok_or_else(|| de::Error::custom("rows are not in order"))?;
         }
         Ok(map)
     }
