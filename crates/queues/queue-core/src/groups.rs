@@ -12,18 +12,18 @@
 //! in the table is its oldest.
 
 mod listing;
+mod messages;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use model::capacity::shrink_if_sparse;
 use model::id::Seq;
-use model::packed::{PackedMap, Row};
 use model::scheduling::{GroupId, GroupMode, GroupRules};
 use model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use self::messages::{Keyed, KeyedMessages};
 use crate::message::Message;
-use crate::meta::SizeClass;
 use crate::rate::RateLimiter;
 
 /// Bounds the work of one step. A tick continues it.
@@ -138,45 +138,13 @@ fn rank(rules: &GroupRules, oldest: Seq, unsettled: u64, turn: u64) -> Rank {
     }
 }
 
-/// A ready message and its group.
-#[derive(Debug, Clone, Copy)]
-struct Keyed(Message, GroupId);
-
-impl Row<5> for Keyed {
-    fn to_columns(self) -> [u64; 5] {
-        let Self(message, group) = self;
-        let flags = [message.properties.0, message.priority, message.delivered.into(), 0];
-        let pair = |low: u32, high: u32| u64::from(low) | (u64::from(high) << 32);
-        let counts = pair(message.delivery_count, message.acquired_count);
-        let sizes = pair(message.bytes, u32::from_le_bytes(flags));
-        [message.seq.0, group.0, sizes, message.expires_at.0, counts]
-    }
-
-    fn from_columns([seq, group, sizes, expires_at, counts]: [u64; 5]) -> Self {
-        let split = |pair: u64| ((pair & 0xffff_ffff) as u32, (pair >> 32) as u32);
-        let ((bytes, flags), (delivery_count, acquired_count)) = (split(sizes), split(counts));
-        let [class, priority, delivered, _] = flags.to_le_bytes();
-        let message = Message {
-            seq: Seq(seq),
-            expires_at: Timestamp(expires_at),
-            bytes,
-            properties: SizeClass(class & 31),
-            delivery_count,
-            acquired_count,
-            priority,
-            delivered: delivered != 0,
-        };
-        Self(message, GroupId(group))
-    }
-}
-
 /// The keyed messages of a queue. Call [`Self::rebuild`] after deserializing it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Groups {
     rules: GroupRules,
     /// The time of the last [`Self::advance`].
     now: Timestamp,
-    messages: PackedMap<Keyed, 5>,
+    messages: KeyedMessages,
     /// The messages from this one on are not admitted yet. `None` if all are.
     cursor: Option<Seq>,
     table: BTreeMap<GroupId, Group>,
@@ -199,7 +167,7 @@ impl Default for Groups {
         Self {
             rules: GroupRules::UNLIMITED,
             now: Timestamp(0),
-            messages: PackedMap::default(),
+            messages: KeyedMessages::default(),
             cursor: None,
             table: BTreeMap::new(),
             held: BTreeMap::new(),
@@ -220,7 +188,7 @@ impl Groups {
 
     /// Whether there are no messages in any state.
     pub(crate) fn is_unused(&self) -> bool {
-        self.messages.is_empty() && self.held.is_empty()
+        self.len() == 0 && self.held.is_empty()
     }
 
     pub(crate) fn oldest(&self) -> Option<Message> {
@@ -228,12 +196,12 @@ impl Groups {
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
-        self.messages.get([seq.0]).map(|Keyed(message, _)| message)
+        self.messages.get(seq).map(|Keyed(message, _)| message)
     }
 
     /// The ready messages from `first` on.
     pub(crate) fn iter_from(&self, first: Seq) -> impl Iterator<Item = Message> {
-        self.messages.iter_from([first.0]).map(|Keyed(message, _)| message)
+        self.messages.iter_from(first).map(|Keyed(message, _)| message)
     }
 
     /// Whether the group has reached its length limit.
@@ -292,7 +260,7 @@ impl Groups {
     }
 
     fn at_cursor(&self) -> Option<Keyed> {
-        self.messages.iter_from([self.cursor?.0]).next()
+        self.messages.iter_from(self.cursor?).next()
     }
 
     fn has_room_for(&self, id: GroupId) -> bool {
@@ -305,7 +273,7 @@ impl Groups {
 
     /// Adds a message that is newer than all others.
     pub(crate) fn push(&mut self, message: Message, id: GroupId) {
-        self.messages.insert(Keyed(message, id));
+        self.messages.push(Keyed(message, id));
         if self.cursor.is_none() && self.has_room_for(id) {
             self.update(id, |group| group.insert(message.seq));
         } else {
@@ -316,7 +284,7 @@ impl Groups {
     /// Removes a ready message. A move enters its group in the table even if that is full, because
     /// the cursor may pass the message before it returns.
     pub(crate) fn remove(&mut self, seq: Seq, removal: Removal) -> Option<Message> {
-        let Keyed(message, id) = self.messages.remove([seq.0])?;
+        let Keyed(message, id) = self.messages.remove(seq)?;
         if removal != Removal::Discard {
             self.held.insert(seq, (id, Hold::Unsettled));
             self.unsettled += 1;
@@ -364,7 +332,7 @@ impl Groups {
                 group.insert(message.seq);
             }
         });
-        id.inspect(|id| _ = self.messages.insert(Keyed(message, *id))).is_some()
+        id.inspect(|id| self.messages.put_back(Keyed(message, *id))).is_some()
     }
 
     /// Records that a message that was not ready has left the queue or become a dead letter.
@@ -387,7 +355,7 @@ impl Groups {
 
     /// Removes the ready and the delayed messages.
     pub(crate) fn clear(&mut self) {
-        (self.messages, self.cursor) = (PackedMap::default(), None);
+        (self.messages, self.cursor) = (KeyedMessages::default(), None);
         self.held.retain(|_, (_, hold)| *hold == Hold::Unsettled);
         self.update_all(|group| {
             (group.ready, group.delayed) = (VecDeque::new(), 0);
@@ -397,7 +365,7 @@ impl Groups {
 
     /// Restores what a snapshot omits, and passes each ready message to `visit`.
     pub(crate) fn rebuild(&mut self, mut visit: impl FnMut(&Message)) {
-        for Keyed(message, id) in self.messages.iter() {
+        for Keyed(message, id) in self.messages.iter_from(Seq(0)) {
             visit(&message);
             if self.is_admitted(message.seq) {
                 self.table.entry(id).or_default().insert(message.seq);

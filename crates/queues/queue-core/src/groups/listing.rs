@@ -84,7 +84,7 @@ impl Groups {
 
     /// The group of a message in any state.
     pub(crate) fn group_of(&self, seq: Seq) -> Option<GroupId> {
-        let ready = || self.messages.get([seq.0]).map(|Keyed(_, id)| id);
+        let ready = || self.messages.get(seq).map(|Keyed(_, id)| id);
         self.held.get(&seq).map(|(id, _)| *id).or_else(ready)
     }
 
@@ -93,8 +93,7 @@ impl Groups {
         let admitted = self.table.get(&id).into_iter().flat_map(|group| {
             group.ready.range(group.ready.partition_point(|seq| *seq < first)..).copied()
         });
-        let rest =
-            self.cursor.into_iter().flat_map(|at| self.messages.iter_from([at.max(first).0]));
+        let rest = self.cursor.into_iter().flat_map(|at| self.messages.iter_from(at.max(first)));
         let rest = rest.filter_map(|Keyed(message, other)| (other == id).then_some(message.seq));
         let delayed = self.held.range(first..).filter(|(_, hold)| **hold == (id, Hold::Delayed));
         let mut seqs: Vec<Seq> = admitted.chain(rest).take(limit).collect();
