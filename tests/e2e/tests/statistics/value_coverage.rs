@@ -304,8 +304,8 @@ fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
             "x-group-by" => "routing-key", "x-group-mode" => "fair", "x-group-concurrency" => limit,
             "x-group-rate" => "100/s", "x-group-burst" => limit, "x-group-max-length" => 10 * limit,
         };
-        client.declare_queue(1, &format!("limited-{limit}"), DURABLE, &limited).unwrap();
-        client.declare_queue(1, &format!("grouped-{limit}"), DURABLE, &grouped).unwrap();
+        client.declare_queue(1, format!("limited-{limit}"), DURABLE, &limited).unwrap();
+        client.declare_queue(1, format!("grouped-{limit}"), DURABLE, &grouped).unwrap();
     }
     let keyless = table! { "x-queue-type" => "quorum", "x-group-by" => "header:missing" };
     client.declare_queue(1, "keyless", DURABLE, &keyless).unwrap();
