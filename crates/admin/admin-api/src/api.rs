@@ -264,7 +264,10 @@ pub trait AdminApi: Nodes + Send + Sync {
 
     /// Waits until a queue has applied the metadata changes that have completed. Gives up on a queue
     /// that is unavailable, which applies them when it returns.
-    fn wait_for_settings(&self, queue: QueueId) -> BoxFuture<'_, ()>;
+    ///
+    /// # Errors
+    /// Fails if the queue is served by a node that lags behind.
+    fn wait_for_settings(&self, queue: QueueId) -> Answer<'_, ()>;
 
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.

@@ -48,6 +48,8 @@ impl GroupKey {
 pub struct MemberPage {
     /// At most [`Self::MAX_MESSAGES`], in ascending order.
     pub seqs: Vec<Seq>,
+    /// Where the next page starts, if there is one. That can be so even if `seqs` is empty.
+    pub next: Option<Seq>,
     /// No message in the queue has a higher sequence number.
     pub last_seq: Seq,
 }

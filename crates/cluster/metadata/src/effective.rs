@@ -220,13 +220,11 @@ fn policy_max_age(definition: &Map<String, Value>) -> Option<Millis> {
 }
 
 fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
+    let rate = scheduling::lowest_rate([definition, operator]);
     for (key, value) in operator {
         if key == MAX_AGE_KEY
             && policy_max_age(definition).is_some_and(|age| Some(age) < policy_max_age(operator))
         {
-            continue;
-        }
-        if definition.get(key).is_some_and(|own| scheduling::is_lower_rate(key, own, value)) {
             continue;
         }
         let is_lower_bound = key == "delayed-retry-min" || key == TARGET_SIZE_KEY;
@@ -241,6 +239,7 @@ fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<Str
         };
         definition.insert(key.clone(), merged);
     }
+    definition.extend(rate);
 }
 
 /// Applies if neither an argument nor a policy sets a delivery limit.

@@ -24,6 +24,7 @@ const RETRY_MIN_ARGUMENT: &str = "x-delayed-retry-min";
 const RETRY_MAX_ARGUMENT: &str = "x-delayed-retry-max";
 
 pub(crate) const MULTIPLIER: &str = "delayed-retry-multiplier";
+const MULTIPLIER_ARGUMENT: &str = "x-delayed-retry-multiplier";
 const JITTER: &str = "delayed-retry-jitter";
 const RATE: &str = "delivery-rate";
 const BURST: &str = "delivery-burst";
@@ -83,7 +84,7 @@ pub(crate) struct Key {
 
 /// An argument follows those that it requires, so that an error names the cause.
 pub(crate) const KEYS: &[Key] = &[
-    Key { argument: "x-delayed-retry-multiplier", values: Values::Integer(1, 10) },
+    Key { argument: MULTIPLIER_ARGUMENT, values: Values::Integer(1, 10) },
     Key { argument: "x-delayed-retry-jitter", values: Values::Integer(0, 100) },
     Key { argument: "x-delivery-rate", values: Values::Rate },
     Key { argument: "x-delivery-burst", values: Values::Integer(1, Rate::MAX_COUNT) },
@@ -207,6 +208,18 @@ pub(crate) fn check(object: &impl Display, table: &FieldTable, kind: QueueKind) 
     Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
 }
 
+/// Refuses RabbitMQ's retry arguments for a queue type that backs off only with a multiplier.
+pub(crate) fn check_linear_retry(object: &str, table: &FieldTable, kind: QueueKind) -> Result {
+    let keys = [RETRY_MAX_ARGUMENT, RETRY_MIN_ARGUMENT, RETRY_TYPE_ARGUMENT];
+    let is_allowed = kind.capabilities().linear_retry || table.contains_key(MULTIPLIER_ARGUMENT);
+    let Some(key) = keys.iter().find(|key| !is_allowed && table.contains_key(key)) else {
+        return Ok(());
+    };
+    Err(Refusal::precondition(format!(
+        "invalid arg '{key}' for {object} of queue type rabbit_{kind}_queue; add {MULTIPLIER_ARGUMENT}"
+    )))
+}
+
 /// Removes the arguments of this module that a declaration would be refused for.
 pub fn without_invalid_arguments(table: &FieldTable, kind: QueueKind) -> FieldTable {
     let mut entries = table.inner().clone();
@@ -231,16 +244,26 @@ pub(crate) fn check_policy(definition: &Map<String, Value>) -> Result<(), String
     Ok(())
 }
 
-/// Whether `key` is the delivery rate, and `left` allows fewer deliveries than `right`.
-pub(crate) fn is_lower_rate(key: &str, left: &Value, right: &Value) -> bool {
-    let interval = |value: &Value| to_rate(value).map(Rate::interval_nanos);
-    key == RATE && interval(left) > interval(right)
+/// The delivery rate and the burst that two sets of policy keys allow together, by policy key.
+pub(crate) fn lowest_rate(sources: [&Map<String, Value>; 2]) -> Map<String, Value> {
+    let rates = sources.iter().filter_map(|keys| keys.get(RATE));
+    let rate = rates.max_by_key(|rate| to_rate(rate).map(Rate::interval_nanos));
+    // A rate without a burst has a burst of 1, which another source must not raise.
+    let bursts = sources.iter().filter_map(|keys| {
+        keys.get(BURST).and_then(to_integer).or(keys.contains_key(RATE).then_some(1))
+    });
+    let burst = bursts.min().filter(|_| sources.iter().any(|keys| keys.contains_key(BURST)));
+    let values = [(RATE, rate.cloned()), (BURST, burst.map(Value::from))];
+    values.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
 /// Whether `queue` has message groups in `ordered` mode, which no policy can change.
 pub fn is_ordered(queue: &Queue) -> bool {
-    let own = parse(&queue.arguments, queue.kind).valid;
-    own.contains_key(GROUP_BY) && !is_fair(&own)
+    has_ordered_groups(&parse(&queue.arguments, queue.kind).valid)
+}
+
+fn has_ordered_groups(arguments: &Map<String, Value>) -> bool {
+    arguments.contains_key(GROUP_BY) && !is_fair(arguments)
 }
 
 /// Merges a queue's arguments with `policy`, which includes the operator policy.
@@ -249,13 +272,13 @@ pub(crate) fn resolve(queue: &Queue, policy: &Map<String, Value>) -> Scheduling 
         return Scheduling::default();
     }
     let sources = Sources { own: parse(&queue.arguments, queue.kind).valid, policy };
-    let lowest = |key: &str| sources.all(key).filter_map(to_integer).min();
-    let rate = sources.all(RATE).filter_map(to_rate).max_by_key(|rate| rate.interval_nanos());
+    let limits = lowest_rate([&sources.own, policy]);
+    let burst = limits.get(BURST).and_then(to_integer).unwrap_or(1);
     Scheduling {
         retry: sources.retry(queue),
         is_paused: queue.is_paused,
-        rate: rate.map(|rate| Rate { burst: lowest(BURST).unwrap_or(1), ..rate }),
-        max_unacked: lowest(MAX_UNACKED),
+        rate: limits.get(RATE).and_then(to_rate).map(|rate| Rate { burst, ..rate }),
+        max_unacked: sources.all(MAX_UNACKED).filter_map(to_integer).min(),
         groups: sources.groups().map(Box::new),
     }
 }
@@ -278,16 +301,17 @@ impl Sources<'_> {
     fn retry(&self, queue: &Queue) -> Option<DelayedRetry> {
         let small = |key: &str| u8::try_from(self.first(key)?.as_u64()?).ok();
         let multiplier = small(MULTIPLIER);
-        // Policies that were written for RabbitMQ must keep their effect on classic queues.
-        let uses_policy = multiplier.is_some() || queue.kind.capabilities().linear_retry_policy;
-        let from_policy = |key: &str| self.policy.get(key).filter(|_| uses_policy);
+        if multiplier.is_none() && !queue.kind.capabilities().linear_retry {
+            return None;
+        }
         let delays = |argument: &str, key: &str| {
             let own = arguments::integer(&queue.arguments, argument);
             let own = own.and_then(|delay| u64::try_from(delay).ok());
-            own.into_iter().chain(from_policy(key).and_then(Value::as_u64))
+            own.into_iter().chain(self.policy.get(key).and_then(Value::as_u64))
         };
         let own_type = arguments::string(&queue.arguments, RETRY_TYPE_ARGUMENT);
-        let retry_type = match own_type.as_deref().or_else(|| from_policy(RETRY_TYPE)?.as_str()) {
+        let retry_type = match own_type.as_deref().or_else(|| self.policy.get(RETRY_TYPE)?.as_str())
+        {
             Some(name) => RetryType::parse(name)?,
             None => multiplier.and(Some(RetryType::Failed))?,
         };
@@ -309,7 +333,7 @@ impl Sources<'_> {
     fn groups(&self) -> Option<Grouping> {
         let by = GroupBy::parse(self.first(GROUP_BY)?.as_str()?)?;
         let number = |key: &str| self.first(key).and_then(to_integer);
-        let (mode, concurrency) = if self.own.contains_key(GROUP_BY) && !is_fair(&self.own) {
+        let (mode, concurrency) = if has_ordered_groups(&self.own) {
             (GroupMode::Ordered, Some(1))
         } else {
             (GroupMode::Fair, number(GROUP_CONCURRENCY))

@@ -450,12 +450,21 @@ impl admin_api::AdminApi for AdminBackend {
         Box::pin(delayed::purge(&self.node, queue))
     }
 
-    fn wait_for_settings(&self, queue: QueueId) -> BoxFuture<'_, ()> {
+    fn wait_for_settings(&self, queue: QueueId) -> Answer<'_, ()> {
         Box::pin(async move {
             // A node posts new settings to its shards before it reports them as applied, so they
             // precede the probe.
-            self.node.cluster.nodes_behind().await;
-            browse::probe(&self.node, queue).await;
+            let behind = self.node.cluster.nodes_behind().await;
+            if browse::probe(&self.node, queue).await.is_none() {
+                return Ok(());
+            }
+            let server = browse::find_server(&self.node, queue, false).await;
+            let Some(server) = server.filter(|node| behind.contains(node)) else { return Ok(()) };
+            Err(Refusal::unavailable(format!(
+                "the change is stored, but node '{}', which serves the queue, has not applied it \
+                 yet; repeat the request to check again",
+                self.node.router.state().node_name(server)
+            )))
         })
     }
 

@@ -202,7 +202,7 @@ impl ClassicQueue {
                     true
                 }
                 MoveStep::Delete => {
-                    let remove = CoreCommand::Remove { seq };
+                    let remove = CoreCommand::DeleteMessage { seq };
                     self.state_machine.apply(cx.now, remove, &mut cx.effects) == CoreReply::Count(1)
                 }
                 _ => is_held,

@@ -324,7 +324,7 @@ fn bench_keyed_backlog(name: &str, messages: u64, key_of: KeyOf) {
     for seq in 0..messages {
         queue.apply(NOW, keyed_command(seq, key_of(seq)), &mut effects);
         if is_consumed && seq >= LAG && key_of(seq - LAG) != BLOCKED_KEY {
-            queue.apply(NOW, Command::Remove { seq: Seq(seq - LAG) }, &mut effects);
+            queue.apply(NOW, Command::DeleteMessage { seq: Seq(seq - LAG) }, &mut effects);
             effects.clear();
         }
     }

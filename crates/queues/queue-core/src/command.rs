@@ -65,7 +65,7 @@ pub enum Command {
     RemoveAcquired { seq: Seq },
     /// Removes a ready or delayed message, like a purge. Replies [`Reply::Count`] with 1, or with 0
     /// for any other message.
-    Remove { seq: Seq },
+    DeleteMessage { seq: Seq },
     /// Settles a range of messages. Messages that the holder does not hold are skipped, since
     /// sessions validate delivery tags themselves.
     Settle {

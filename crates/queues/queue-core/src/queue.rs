@@ -222,7 +222,7 @@ impl Queue {
             Command::Get { no_ack } => return self.get(now, no_ack, effects),
             Command::Acquire { seq } => return self.acquire(now, seq, effects),
             Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
-            Command::Remove { seq } => return self.remove(now, seq, effects),
+            Command::DeleteMessage { seq } => return self.delete_message(now, seq, effects),
             Command::Consume(subscription) => return self.consume(now, subscription, effects),
             Command::Cancel { consumer } => self.cancel(now, consumer, effects),
             Command::Detach(detach) => self.detach(now, &detach, effects),

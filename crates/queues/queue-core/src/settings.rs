@@ -125,12 +125,6 @@ impl Settings {
         self.scheduling.retry.is_some_and(|retry| retry.multiplier.is_some())
     }
 
-    /// Whether [`MAX_DELAYED`](crate::queue::select::MAX_DELAYED) applies. RabbitMQ's linear
-    /// back-off in quorum queues has no such limit.
-    pub(crate) fn limits_delayed_messages(&self) -> bool {
-        self.semantics == Semantics::Classic || self.has_retry_multiplier()
-    }
-
     /// Maps a message's `priority` property to a priority level of this queue.
     pub fn priority_level(&self, priority: Option<u8>) -> u8 {
         match (self.semantics, self.max_priority) {

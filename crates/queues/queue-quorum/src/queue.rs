@@ -93,7 +93,7 @@ pub enum RaftEvent {
     Failed(String),
 }
 
-/// How often the queue checks for the disk space that it waits for.
+/// How often the queue checks for the disk space or the metadata that it waits for.
 const POLL_INTERVAL: Millis = Millis(100);
 
 /// Connects the client and the optional local replica of a queue to their shard.
@@ -248,6 +248,9 @@ impl QuorumQueue {
     fn become_leader(&mut self, cx: &mut ShardContext, term: u64) {
         let Some(replica) = &mut self.replica else { return };
         replica.become_leader(term, &self.proxy.spec);
+        if !cx.cluster.has_current_metadata() {
+            replica.withhold_settings();
+        }
         replica.request_removal(cx, self.proxy.spec.id);
         let leader = Leader { node: self.proxy.client.local_boot().node, term };
         self.proxy.client.set_leader(cx.now, &mut cx.outboxes, Some(leader));
@@ -345,6 +348,9 @@ impl QuorumQueue {
     /// were any responses.
     fn propose_and_respond(&mut self, cx: &mut ShardContext) -> bool {
         let Some(replica) = &mut self.replica else { return false };
+        if replica.withholds_settings() && cx.cluster.has_current_metadata() {
+            replica.release_settings(&self.proxy.spec);
+        }
         while let Some(entry) = replica.next_proposal(cx.now) {
             if !self.host.propose(self.proxy.spec.id, entry.clone()) {
                 replica.on_proposal_rejected(entry);
@@ -384,7 +390,9 @@ impl QuorumQueue {
         // A rejected proposal is retried shortly after `used_at`. Each tick advances that time,
         // which spaces the retries.
         let replica = self.replica.as_ref().and_then(|it| it.next_deadline(self.proxy.used_at));
-        let poll = self.proxy.client.is_holding_publishes().then(|| cx.now + POLL_INTERVAL);
+        let is_waiting = self.proxy.client.is_holding_publishes()
+            || self.replica.as_ref().is_some_and(Replica::withholds_settings);
+        let poll = is_waiting.then(|| cx.now + POLL_INTERVAL);
         let deadlines = [replica, self.proxy.next_deadline(cx), poll];
         deadlines.into_iter().flatten().chain(self.reconnect_deadlines.values().copied()).min()
     }

@@ -115,6 +115,8 @@ struct LeaderState {
     internal_commands: Vec<QueueCommand>,
     /// Settings that make no difference until the next command, and are deferred until then.
     deferred_configure: Option<QueueCommand>,
+    /// See [`Replica::withhold_settings`].
+    withholds_settings: bool,
     /// A version upgrade, deferred until the next command.
     pending_version: Option<u8>,
     /// Responses to send at the next flush.
@@ -387,7 +389,7 @@ impl Replica {
     pub(crate) fn configure(&mut self, spec: &QueueSpec) {
         // An earlier change may be uncommitted, and this one may revert it.
         let may_change = self.has_unapplied_commands();
-        let Some(leader) = &mut self.leader else { return };
+        let Some(leader) = self.leader.as_mut().filter(|it| !it.withholds_settings) else { return };
         let configure = QueueCommand::configure(&spec.settings);
         leader.internal_commands.retain(|it| !matches!(it, QueueCommand::Configure(_)));
         leader.deferred_configure = None;
@@ -396,6 +398,28 @@ impl Replica {
         } else if may_change || self.machine.settings() != Some(&spec.settings) {
             leader.internal_commands.insert(0, configure);
         }
+    }
+
+    /// Keeps a new leader from replacing the settings in the log until [`Self::release_settings`].
+    /// If its node has missed a change of the metadata, it would otherwise undo it, and for example
+    /// resume a paused queue.
+    pub(crate) fn withhold_settings(&mut self) {
+        if let Some(leader) = self.leader.as_mut().filter(|_| !self.machine.is_new()) {
+            let is_configure = |it: &mut QueueCommand| matches!(it, QueueCommand::Configure(_));
+            leader.withholds_settings =
+                leader.internal_commands.extract_if(.., is_configure).count() > 0;
+        }
+    }
+
+    pub(crate) fn withholds_settings(&self) -> bool {
+        self.leader.as_ref().is_some_and(|leader| leader.withholds_settings)
+    }
+
+    pub(crate) fn release_settings(&mut self, spec: &QueueSpec) {
+        if let Some(leader) = &mut self.leader {
+            leader.withholds_settings = false;
+        }
+        self.configure(spec);
     }
 
     /// On the leader, upgrades to the newest state machine version that all members support.

@@ -43,9 +43,7 @@ impl GroupsRequest {
                 send_reply(reply_tx, queue.has_groups().then_some(GroupList { groups, by, now }));
             }
             Self::Members { id, first, reply_tx } => {
-                let seqs = queue.group_members(id, first, MemberPage::MAX_MESSAGES);
-                let last_seq = queue.last_seq().unwrap_or(Seq(0));
-                send_reply(reply_tx, queue.has_groups().then_some(MemberPage { seqs, last_seq }));
+                send_reply(reply_tx, queue.group_members(id, first));
             }
         }
     }

@@ -296,7 +296,8 @@ fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
         let limited = table! {
             "x-queue-type" => "classic",
             "x-delivery-rate" => "100/s", "x-delivery-burst" => limit, "x-max-unacked" => limit,
-            "x-delayed-retry-type" => "all", "x-delayed-retry-min" => 600_000,
+            "x-delayed-retry-min" => 600_000, "x-delayed-retry-max" => 600_000,
+            "x-delayed-retry-multiplier" => 1,
         };
         let grouped = table! {
             "x-queue-type" => "quorum",

@@ -79,16 +79,19 @@ impl Deletion<'_> {
     }
 
     async fn delete_group(&mut self, id: GroupId) -> ApiResult<()> {
-        let page = self.cx.node.group_members(self.queue.id, id, Seq(0)).await?;
-        let MemberPage { mut seqs, last_seq } = page.ok_or_else(|| no_groups(self.queue))?;
-        let Some(&oldest) = seqs.first() else { return Ok(()) };
-        while let Some(&newest) = seqs.last().filter(|_| seqs[0] <= last_seq) {
-            seqs.retain(|seq| oldest < *seq && *seq <= last_seq);
+        let mut page = self.cx.node.group_members(self.queue.id, id, Seq(0)).await?;
+        let last_seq = page.as_ref().ok_or_else(|| no_groups(self.queue))?.last_seq;
+        let mut oldest = None;
+        while let Some(MemberPage { mut seqs, next, .. }) = page {
+            seqs.retain(|seq| *seq <= last_seq);
+            if oldest.is_none() && !seqs.is_empty() {
+                oldest = Some(seqs.remove(0));
+            }
             self.delete_batch(&seqs).await?;
-            let page = self.cx.node.group_members(self.queue.id, id, newest.next()).await?;
-            seqs = page.map(|page| page.seqs).unwrap_or_default();
+            let Some(next) = next.filter(|next| *next <= last_seq) else { break };
+            page = self.cx.node.group_members(self.queue.id, id, next).await?;
         }
-        self.delete_batch(&[oldest]).await.map(drop)
+        self.delete_batch(oldest.as_slice()).await.map(drop)
     }
 }
 

@@ -206,7 +206,7 @@ async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
     cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
     let queue = cx.state.check_pause_queue(vhost, name)?;
     cx.submit(Command::SetQueuePaused { vhost: vhost.into(), name: name.into(), paused }).await?;
-    cx.node.wait_for_settings(queue.id).await;
+    cx.node.wait_for_settings(queue.id).await?;
     Ok(ApiResponse::NoContent)
 }
 

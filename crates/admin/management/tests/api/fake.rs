@@ -814,8 +814,8 @@ impl AdminApi for FakeNode {
         Box::pin(async move { self.remove_delayed(queue, None) })
     }
 
-    fn wait_for_settings(&self, _: QueueId) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+    fn wait_for_settings(&self, _: QueueId) -> Answer<'_, ()> {
+        Box::pin(async { Ok(()) })
     }
 
     fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Answer<'_, ()> {

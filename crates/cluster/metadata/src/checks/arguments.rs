@@ -6,7 +6,7 @@ use model::time::Millis;
 use crate::objects::queue::QueueKind;
 use crate::placement::Locator;
 use crate::refusal::{Refusal, Result};
-use crate::{arguments, deduplication, interval};
+use crate::{arguments, deduplication, interval, scheduling};
 
 /// Maximum value of a duration argument: ten years.
 const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
@@ -184,7 +184,7 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result {
             )));
         }
     }
-    Ok(())
+    scheduling::check_linear_retry(object, table, kind)
 }
 
 fn check_type(value: &AMQPValue) -> Result<(), String> {

@@ -172,8 +172,8 @@ pub struct Capabilities {
     pub temporary: bool,
     /// Supports `x-max-priority`.
     pub max_priority: bool,
-    /// Obeys the `delayed-retry-*` keys of a policy even without a multiplier.
-    pub linear_retry_policy: bool,
+    /// Supports RabbitMQ's delayed retries, which have no multiplier.
+    pub linear_retry: bool,
     /// Supports `x-group-by`.
     pub message_groups: bool,
     /// Supports the `at-least-once` dead-letter strategy.
@@ -195,7 +195,7 @@ impl QueueKind {
                 raft_group: false,
                 temporary: true,
                 max_priority: true,
-                linear_retry_policy: false,
+                linear_retry: false,
                 message_groups: false,
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,
@@ -207,7 +207,7 @@ impl QueueKind {
                 raft_group: true,
                 temporary: false,
                 max_priority: false,
-                linear_retry_policy: true,
+                linear_retry: true,
                 message_groups: true,
                 at_least_once_dead_letters: true,
                 default_delivery_limit: true,
@@ -219,7 +219,7 @@ impl QueueKind {
                 raft_group: true,
                 temporary: false,
                 max_priority: false,
-                linear_retry_policy: false,
+                linear_retry: false,
                 message_groups: false,
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,

@@ -42,7 +42,7 @@ fn rate(text: &str, burst: u32) -> Option<Rate> {
 fn the_lowest_delivery_limit_applies() {
     let arguments = json!({"delivery-rate": "2/s", "delivery-burst": 3, "max-unacked": 9});
     let regular = json!({"delivery-rate": "100/min", "delivery-burst": 5, "max-unacked": 8});
-    let operator = json!({"delivery-rate": "3/s", "max-unacked": 7, "max-length-bytes": 1});
+    let operator = json!({"delivery-rate": "3/s", "delivery-burst": 6, "max-unacked": 7, "max-length-bytes": 1});
     for kind in ["classic", "quorum"] {
         let merged = settings(kind, &arguments, &regular, &operator);
         assert_eq!(merged.scheduling.rate, rate("100/min", 3));
@@ -56,12 +56,23 @@ fn the_lowest_delivery_limit_applies() {
 }
 
 #[test]
+fn a_burst_cannot_be_added_to_the_rate_of_an_operator_policy() {
+    let operator = json!({"delivery-rate": "1/s"});
+    let greedy = json!({"delivery-rate": "9/s", "delivery-burst": 1000});
+    for (arguments, regular) in [(&greedy, NONE), (NONE, &greedy)] {
+        let merged = settings("classic", arguments, regular, &operator);
+        assert_eq!(merged.scheduling.rate, rate("1/s", 1));
+    }
+}
+
+#[test]
 fn a_multiplier_brings_defaults_and_applies_policies_to_classic_queues() {
     let linear = json!({"delayed-retry-type": "all", "delayed-retry-min": 5});
     let retry = Some(DelayedRetry::linear(RetryType::All, Millis(5), Millis(5)));
     assert_eq!(settings("classic", NONE, &linear, NONE).scheduling.retry, None);
-    let own = settings("classic", &linear, NONE, NONE);
-    assert_eq!((own.scheduling.retry, own.delivery_limit), (retry, None));
+    assert_eq!(settings("quorum", &linear, NONE, NONE).scheduling.retry, retry);
+    let refusal = state().apply(declare("classic", &linear)).unwrap_err();
+    assert!(refusal.to_string().contains("add x-delayed-retry-multiplier"), "{refusal}");
 
     let mut keys =
         json!({"delayed-retry-multiplier": 2, "delayed-retry-min": 5, "delayed-retry-max": 50});

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use model::groups::MemberPage;
 use model::id::Seq;
 use model::scheduling::{GroupId, GroupSelection, GroupState, GroupTotals};
 use model::time::Timestamp;
@@ -13,6 +14,8 @@ use crate::message::Message;
 
 /// The number of messages over which [`Groups::upcoming`] is spread.
 const READ_AHEAD: usize = 512;
+/// Bounds the search for a group among the messages that are not admitted.
+const MAX_SCANNED: usize = 32_768;
 
 impl Groups {
     /// `ready` counts the messages with and without a key.
@@ -88,19 +91,24 @@ impl Groups {
         self.held.get(&seq).map(|(id, _)| *id).or_else(ready)
     }
 
-    /// The first `limit` ready and delayed messages of a group from `first` on, in ascending order.
-    pub(crate) fn members(&self, id: GroupId, first: Seq, limit: usize) -> Vec<Seq> {
+    /// The `seqs` and `next` of a [`MemberPage`].
+    pub(crate) fn members(&self, id: GroupId, first: Seq) -> (Vec<Seq>, Option<Seq>) {
+        let limit = MemberPage::MAX_MESSAGES;
         let admitted = self.table.get(&id).into_iter().flat_map(|group| {
             group.ready.range(group.ready.partition_point(|seq| *seq < first)..).copied()
         });
-        let rest = self.cursor.into_iter().flat_map(|at| self.messages.iter_from(at.max(first)));
-        let rest = rest.filter_map(|Keyed(message, other)| (other == id).then_some(message.seq));
         let delayed = self.held.range(first..).filter(|(_, hold)| **hold == (id, Hold::Delayed));
-        let mut seqs: Vec<Seq> = admitted.chain(rest).take(limit).collect();
-        seqs.extend(delayed.map(|(seq, _)| *seq).take(limit));
+        let mut seqs: Vec<Seq> = admitted.take(limit + 1).collect();
+        seqs.extend(delayed.map(|(seq, _)| *seq).take(limit + 1));
+        let mut rest =
+            self.cursor.into_iter().flat_map(|at| self.messages.iter_from(at.max(first)));
+        let found = rest.by_ref().take(MAX_SCANNED).filter(|Keyed(_, other)| *other == id);
+        seqs.extend(found.map(|Keyed(message, _)| message.seq));
         seqs.sort_unstable();
-        seqs.truncate(limit);
-        seqs
+        let unscanned = rest.next().map(|Keyed(message, _)| message.seq);
+        let next = seqs.get(limit).copied().into_iter().chain(unscanned).min();
+        seqs.retain(|seq| next.is_none_or(|next| *seq < next));
+        (seqs, next)
     }
 
     /// The messages that are likely to be delivered soon: the first ones of the eligible groups,

@@ -38,7 +38,12 @@ impl Queue {
         }
     }
 
-    pub(super) fn remove(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) -> Reply {
+    pub(super) fn delete_message(
+        &mut self,
+        now: Timestamp,
+        seq: Seq,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
         if self.ready.remove(seq, Removal::Discard).or_else(|| self.delayed.remove(seq)).is_none() {
             return Reply::Count(0);
         }

@@ -3,6 +3,7 @@
 //! Consumers, `basic.get` and statistics all ask [`Queue::select`]. It checks the pause, then the
 //! limits of the queue, and then lets the [groups](crate::groups) choose.
 
+use model::groups::MemberPage;
 use model::id::Seq;
 use model::scheduling::{GroupId, GroupSelection, GroupState, GroupTotals, Grouping, WaitReason};
 use model::time::{Millis, Timestamp};
@@ -14,7 +15,7 @@ use crate::groups::{Groups, Next, Removal};
 use crate::message::{Message, NEVER};
 use crate::rate::RateLimiter;
 
-/// While this many messages wait for a retry, only retries are delivered. Otherwise the outage of
+/// While this many messages wait for a retry with a multiplier, only retries are delivered. Otherwise the outage of
 /// another service would move a whole backlog into this state, at 140 bytes per message.
 pub const MAX_DELAYED: u64 = 100_000;
 /// Each tick of a quorum queue is a log entry, so a rate requests at most one in this time.
@@ -82,7 +83,7 @@ impl Queue {
 
     #[inline]
     fn delivers_only_retries(&self) -> bool {
-        self.delayed.len() >= MAX_DELAYED && self.settings.limits_delayed_messages()
+        self.delayed.len() >= MAX_DELAYED && self.settings.has_retry_multiplier()
     }
 
     /// The message that may be delivered next, or `Ok(None)` if none is ready.
@@ -116,7 +117,9 @@ impl Queue {
     /// Whether a consumer with capacity would receive a message.
     #[inline]
     pub(super) fn has_deliverable(&self) -> bool {
-        !self.ready.is_empty() && self.select().is_ok() && !self.ready.is_head_paged()
+        !self.ready.is_empty()
+            && (!self.is_limited() || self.select().is_ok())
+            && !self.ready.is_head_paged()
     }
 
     /// Selects the next message that has not expired. Those that have cost no share of a rate.
@@ -235,9 +238,11 @@ impl Queue {
         self.ready.groups().map(|it| it.list(selection, limit, &self.delayed)).unwrap_or_default()
     }
 
-    /// The first `limit` ready and delayed messages of a group from `first` on, in ascending order.
-    pub fn group_members(&self, id: GroupId, first: Seq, limit: usize) -> Vec<Seq> {
-        self.ready.groups().map(|groups| groups.members(id, first, limit)).unwrap_or_default()
+    /// The first ready and delayed messages of a group from `first` on. `None` unless the queue
+    /// [has groups](Self::has_groups).
+    pub fn group_members(&self, id: GroupId, first: Seq) -> Option<MemberPage> {
+        let (seqs, next) = self.ready.groups()?.members(id, first);
+        Some(MemberPage { seqs, next, last_seq: self.last_seq.unwrap_or(Seq(0)) })
     }
 
     /// `None` if the message has no key, or is a dead letter.

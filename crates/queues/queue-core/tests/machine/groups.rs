@@ -230,6 +230,6 @@ fn groups_are_listed_by_size_by_blocked_time_or_by_key() {
         blocked_since: retrying.blocked_since,
     };
     assert_eq!(queue.group_totals(), Some(totals));
-    assert_eq!(queue.group_members(GroupId(1), Seq(0), 9), [Seq(1), Seq(5)]);
-    assert_eq!(queue.group_members(GroupId(2), Seq(3), 1), [Seq(3)]);
+    assert_eq!(queue.group_members(GroupId(1), Seq(0)).unwrap().seqs, [Seq(1), Seq(5)]);
+    assert_eq!(queue.group_members(GroupId(2), Seq(3)).unwrap().seqs[0], Seq(3));
 }

@@ -177,7 +177,7 @@ fn a_restart_of_a_classic_queue_keeps_the_failures_but_not_the_delay() {
 fn only_retries_are_delivered_while_too_many_wait() {
     let next = MAX_DELAYED + 2;
     for (base, multiplier, is_limited) in
-        [(classic(), None, true), (quorum(), Some(2), true), (quorum(), None, false)]
+        [(classic(), Some(2), true), (quorum(), Some(2), true), (quorum(), None, false)]
     {
         let mut fixture = Fixture::new(with_retry(base, multiplier));
         fixture.consume(subscription(1));
@@ -194,7 +194,7 @@ fn only_retries_are_delivered_while_too_many_wait() {
         assert_eq!(fixture.tick(), []);
         assert_eq!(fixture.queue.waiting_for(), Some(WaitReason::Retries));
         assert_eq!(fixture.settle(1, next - 1, Outcome::Return), [redeliver(1, next - 1, 0)]);
-        let effects = fixture.apply(Command::Remove { seq: Seq(7) });
+        let effects = fixture.apply(Command::DeleteMessage { seq: Seq(7) });
         assert_eq!(effects, [release(7, 7), redeliver(1, next, 0)]);
     }
 }

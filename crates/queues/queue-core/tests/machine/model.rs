@@ -565,7 +565,7 @@ impl Model {
                 self.catch_up();
                 Reply::Done
             }
-            Command::Remove { .. } => unreachable!("the model of scheduling covers it"),
+            Command::DeleteMessage { .. } => unreachable!("the model of scheduling covers it"),
             Command::Touch => {
                 self.mark_used();
                 Reply::Done

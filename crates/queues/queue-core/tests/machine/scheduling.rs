@@ -249,7 +249,7 @@ impl Judge {
         };
         let is_removed = |seq: Seq| match *command {
             Command::Purge => !self.scan.holders.contains_key(&seq),
-            Command::Remove { seq: removed } | Command::RemoveAcquired { seq: removed } => {
+            Command::DeleteMessage { seq: removed } | Command::RemoveAcquired { seq: removed } => {
                 seq == removed
             }
             Command::Get { no_ack } => {
@@ -539,7 +539,7 @@ impl Judge {
             }
             83..86 => Command::Get { no_ack: b.is_multiple_of(3) },
             86..89 => Command::Acquire { seq: any_message? },
-            89..91 => Command::Remove { seq: any_message? },
+            89..91 => Command::DeleteMessage { seq: any_message? },
             91 if b.is_multiple_of(3) => Command::Purge,
             92 => Command::Configure(pick(settings.iter(), a)?.clone()),
             93..96 => self.pause(b.is_multiple_of(4)),

@@ -338,6 +338,14 @@ fn new_leader_proposes_the_settings_of_its_node() {
     assert_eq!(apply(&mut replica), Some(3));
     replica.become_leader(5, &with_max_length(3));
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
+
+    // The node of this leader catches up with the metadata.
+    replica.become_leader(6, &with_max_length(7));
+    replica.withhold_settings();
+    replica.configure(&with_max_length(5));
+    assert_eq!(apply(&mut replica), Some(3), "outdated settings are not proposed");
+    replica.release_settings(&with_max_length(1));
+    assert_eq!(apply(&mut replica), Some(1));
 }
 
 #[test]

@@ -200,7 +200,9 @@ impl QueueStore {
                     self.queue.apply(cx.now, Command::RemoveAcquired { seq }, &mut self.effects);
                     true
                 }
-                MoveStep::Delete => self.run(cx, Command::Remove { seq }) == CoreReply::Count(1),
+                MoveStep::Delete => {
+                    self.run(cx, Command::DeleteMessage { seq }) == CoreReply::Count(1)
+                }
                 _ => is_held,
             }
         });

@@ -72,10 +72,11 @@ impl FakeNode {
     ) -> Option<MemberPage> {
         let keys = self.keys(queue)?;
         let members = keys.iter().filter(|(seq, key)| *seq >= first && group_id(key) == id);
-        let seqs = members.map(|(seq, _)| *seq).take(2).collect();
+        let mut members = members.map(|(seq, _)| *seq);
+        let seqs = members.by_ref().take(2).collect();
         let mut inner = self.inner.lock();
         let messages = inner.queues.get_mut(&queue).unwrap();
         messages.push_back(messages[0].clone());
-        Some(MemberPage { seqs, last_seq: Seq(keys.len() as u64) })
+        Some(MemberPage { seqs, next: members.next(), last_seq: Seq(keys.len() as u64) })
     }
 }
