@@ -170,7 +170,7 @@ fn an_empty_group_remembers_its_rate() {
 
 #[test]
 fn the_look_ahead_is_limited_in_keys_and_not_in_messages() {
-    let mut fixture = filled(grouped(GroupRules { max_groups: 2, ..ORDERED }), &[1; 5_000]);
+    let mut fixture = filled(grouped(GroupRules { max_groups: 2, ..ORDERED }), &vec![1; 5_000]);
     fixture.consume(subscription(1));
     assert_eq!(fixture.publish_keys(&[2, 3]), [deliver(1, 5_001)]);
     assert!(fixture.queue.group_totals().unwrap().is_table_full);
