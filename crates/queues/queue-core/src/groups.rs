@@ -336,6 +336,7 @@ impl Groups {
     }
 
     /// Records that a message that was not ready has left the queue or become a dead letter.
+    #[inline(never)]
     pub(crate) fn on_finished(&mut self, seq: Seq) {
         let now = self.now;
         self.end_hold(seq, |group| {

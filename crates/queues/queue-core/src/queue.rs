@@ -184,21 +184,20 @@ impl Queue {
     /// `effects` must be drained before it is used for another queue, since releases are merged
     /// with earlier ones. If `now` runs backwards, the only consequence is that deadlines fire
     /// late.
+    #[inline]
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
-        let was_limited = self.is_limited();
-        if was_limited {
-            self.advance_limits(now);
+        if !self.is_limited() {
+            return self.execute(now, command, effects);
         }
+        self.advance_limits(now);
         let reply = self.execute(now, command, effects);
         // Almost any command can lift a limit.
-        if (was_limited || self.is_limited()) && !self.dispatch_deferred {
+        if !self.dispatch_deferred {
             self.catch_up(now, effects);
-            self.record_wait(now);
         }
         reply
     }
 
-    #[inline]
     fn execute(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
         let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
         if needs_catch_up && !matches!(command, Command::Settle { .. } | Command::Configure(_)) {
@@ -746,6 +745,7 @@ impl Queue {
         }
         self.expire(now, effects);
         self.signal_demand(effects);
+        self.record_wait(now);
     }
 
     /// Discards expired messages at the head of each priority level.

@@ -203,9 +203,12 @@ impl Queue {
         }
     }
 
+    #[inline]
     pub(super) fn record_wait(&mut self, now: Timestamp) {
-        let reason = self.waiting_for();
-        self.limited_time.get_or_insert_default().record(now, reason);
+        if self.limited_time.is_some() || self.is_limited() {
+            let reason = self.waiting_for();
+            self.limited_time.get_or_insert_default().record(now, reason);
+        }
     }
 
     /// Counts from the creation of this value, not of the queue.
