@@ -235,6 +235,14 @@ impl<T: Row<N>, const N: usize, const K: usize> PackedMap<T, N, K> {
             runs(block).for_each(|run| out.push_run(&run, 0..run.count));
             self.blocks.remove(&next);
         }
+        // While rows are removed in ascending order, only the previous block is sparse.
+        if let Some((&previous, block)) = self.blocks.range(..start).next_back()
+            && !out.bytes.is_empty()
+            && out.bytes.len() + block.len() <= BLOCK_BYTES
+        {
+            out = encode(runs(block).chain(runs(&out.bytes)));
+            self.blocks.remove(&previous);
+        }
         if self.blocks.range(start..).next().is_none() {
             self.tail = None;
         }
@@ -384,6 +392,15 @@ mod tests {
             assert_eq!((map.len(), &map.iter().collect()), (expected.len() as u64, &expected));
             assert!(expected.iter().all(|row| map.get([row[0], 0]) == Some(*row)));
         }
+    }
+
+    #[test]
+    fn rows_that_outlast_their_neighbours_share_blocks() {
+        let mut map: Map = (0..5000_u64).map(|row| [row, 0, row.wrapping_pow(9)]).collect();
+        for row in (0..5000).filter(|row| row % 100 > 0) {
+            map.remove([row, 0]);
+        }
+        assert!(map.len() == 50 && map.blocks.len() <= 7, "{} blocks", map.blocks.len());
     }
 
     #[test]
