@@ -380,7 +380,13 @@ impl Judge {
     fn check_table(&self, before: &Scan, command: &Command) {
         let max = u64::from(self.rules().max_groups);
         let moved = u64::from(matches!(command, Command::Acquire { .. }));
-        assert!(self.scan.table_len <= max.max(before.table_len) + moved, "the table overflows");
+        // Before a change of settings takes effect, messages are admitted under the old ones.
+        if !matches!(command, Command::Configure(_)) {
+            assert!(
+                self.scan.table_len <= max.max(before.table_len) + moved,
+                "the table overflows"
+            );
+        }
         let groups = || self.scan.keys.iter().filter_map(|(key, it)| Some(((*key)?, it)));
         let newest_admitted = groups().filter_map(|(_, it)| it.ready[..it.admitted].last()).max();
         let next = groups().filter_map(|(id, it)| Some((it.ready.get(it.admitted)?, id))).min();
