@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pika
 
-PAGE = (Path(__file__).parents[2] / "docs/work-queues.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).resolve().parents[2] / "docs/work-queues.md").read_text(encoding="utf-8")
 TIMEOUT = 60
 SECONDS = re.compile(r"\d+\.\d")
 # The page calls `python` and `celery`.

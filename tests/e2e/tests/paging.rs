@@ -90,7 +90,7 @@ fn every_operation_works_after_a_restart() {
     // The ID is computed, because browsing to it would load its page.
     let first = api.get_json("queues/%2F/deleted/messages?count=1");
     let first: usize = first["items"][0]["id"].as_str().unwrap().parse().unwrap();
-    let request = json!({"ids": [first + COUNT / 2]});
+    let request = json!({"ids": [(first + COUNT / 2).to_string()]});
     assert_eq!(api.post("queues/%2F/deleted/messages/delete", &request).json()["deleted"], 1);
     cluster.node(0).restart();
     assert_holds(&mut cluster.channel(0), "deleted", ALL.filter(|number| *number != COUNT / 2));

@@ -1,6 +1,5 @@
 //! Commands for queues, exchanges and their messages.
 
-use admin_api::body::NumberOrText;
 use admin_api::body::messages::{
     DeletedMessages, MessageDeletion, OffsetRequest, RouteTestRequest,
 };
@@ -137,7 +136,7 @@ fn delete_messages(
     ids: &[u64],
     group: Option<String>,
 ) -> Result<()> {
-    let ids = group.is_none().then(|| ids.iter().copied().map(NumberOrText::Number).collect());
+    let ids = group.is_none().then(|| ids.iter().map(ToString::to_string).collect());
     let request = MessageDeletion { ids, group, group_id: None };
     cx.print_info(&format!("Deleting messages from queue '{queue}' ..."))?;
     let result = cx

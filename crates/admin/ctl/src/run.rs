@@ -56,7 +56,7 @@ fn run_command(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) 
         writeln!(
             err,
             "Warning: the change has not been applied on {nodes}. A node that is cut off keeps the \
-             earlier policies until it reaches a majority."
+             earlier settings until it reaches a majority."
         )?;
     }
     Ok(())

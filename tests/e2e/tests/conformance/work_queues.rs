@@ -316,7 +316,7 @@ fn pause_and_deletions_survive_a_restart(fixture: &mut Fixture) {
     fixture.publish(queue, &["a1", "a2", "a3", "a4", "a5"]);
     let (api, path) = (fixture.cluster.api(fixture.node), format!("queues/%2F/{queue}/messages"));
     let page = api.get_json(&path);
-    let id = |index: usize| page["items"][index]["id"].as_str().unwrap().parse::<u64>().unwrap();
+    let id = |index: usize| &page["items"][index]["id"];
     let mut worker = fixture.worker(queue, Via::Get);
     let [failed] = worker.expect(["a1"]);
     worker.requeue(&failed);

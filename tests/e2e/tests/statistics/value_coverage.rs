@@ -133,13 +133,13 @@ impl Audit {
 
     /// Observes until each of `names` has had two values, or is a text that has appeared.
     fn await_change(&mut self, cluster: &Cluster, names: &[&str]) {
-        until(&format!("{names:?} change"), || {
-            self.observe(cluster);
-            names.iter().all(|name| {
+        for name in names {
+            until(&format!("{name} changes"), || {
+                self.observe(cluster);
                 self.populated.contains(*name)
                     || self.values.get(*name).is_some_and(|values| values.len() > 1)
-            })
-        });
+            });
+        }
     }
 
     fn unexplained(&self) -> Vec<String> {

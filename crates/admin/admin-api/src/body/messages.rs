@@ -189,10 +189,10 @@ pub struct NewMove {
 /// The messages to delete. Needs exactly one of the fields.
 #[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"ids": [17, 42]})))]
+#[schema(examples(json!({"ids": ["17", "42"]})))]
 pub struct MessageDeletion {
-    /// Up to 10,000 message IDs, as numbers or decimal strings.
-    pub ids: Option<Vec<NumberOrText>>,
+    /// Up to 10,000 message IDs, as browsing shows them.
+    pub ids: Option<Vec<String>>,
     /// The key of a message group.
     pub group: Option<String>,
     /// The `id` of a listed group, for a key that is truncated, unknown or not UTF-8.

@@ -38,7 +38,6 @@ async fn delete(cx: RequestContext) -> ApiResult {
     let mut not_deleted = Vec::new();
     match (ids, group, group_id) {
         (Some(ids), None, None) => {
-            let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
             let mut remaining = parse_ids(&ids)?;
             let seqs: Vec<Seq> = remaining.iter().copied().map(Seq).collect();
             for batch in seqs.rchunks(BATCH_IDS) {

@@ -46,8 +46,8 @@ async fn groups_are_selected_and_described() {
 #[tokio::test]
 async fn a_deletion_reports_the_ids_that_it_did_not_find() {
     let api = with_keys("classic", b"abc").await;
-    assert_eq!(api.post(DELETE, json!({"ids": [1, "2", 2]})).await.json, json!({"deleted": 2}));
-    let partial = api.post(DELETE, json!({"ids": [9, 3, 2]})).await.json;
+    assert_eq!(api.post(DELETE, json!({"ids": ["1", "2", "2"]})).await.json, json!({"deleted": 2}));
+    let partial = api.post(DELETE, json!({"ids": ["9", "3", "2"]})).await.json;
     assert_eq!(partial, json!({"deleted": 1, "not_deleted": ["2", "9"]}));
     assert_eq!(api.node.deleted_ids(), [2, 1, 3]);
 }
@@ -66,9 +66,9 @@ async fn invalid_requests_delete_nothing() {
     let api = with_keys("classic", b"a").await;
     for (body, reason) in [
         (json!({}), "exactly one of"),
-        (json!({"ids": [1], "group": "a"}), "exactly one of"),
+        (json!({"ids": ["1"], "group": "a"}), "exactly one of"),
         (json!({"ids": []}), "1 to 10000"),
-        (json!({"ids": [1, "first"]}), "decimal numbers"),
+        (json!({"ids": ["1", "first"]}), "decimal numbers"),
         (json!({"group_id": "z"}), "group_id must be"),
         (json!({"group": "a"}), "has no message groups"),
     ] {
@@ -80,7 +80,7 @@ async fn invalid_requests_delete_nothing() {
     let writer = api.create_user("writer", "administrator", false).await;
     api.put("permissions/%2F/writer", json!({"configure": ".*", "write": ".*", "read": "^x$"}))
         .await;
-    assert_eq!(writer.post(DELETE, json!({"ids": [1]})).await.status, 401);
+    assert_eq!(writer.post(DELETE, json!({"ids": ["1"]})).await.status, 401);
     assert_eq!(writer.get(GROUPS).await.status, 401);
     assert!(api.node.deleted_ids().is_empty());
 }

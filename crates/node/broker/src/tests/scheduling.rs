@@ -15,7 +15,7 @@ async fn set_paused(fixture: &Fixture, paused: bool) {
     let backend = AdminBackend::new(Arc::clone(&fixture.running.node));
     let command = Command::SetQueuePaused { vhost: "/".into(), name: "q".into(), paused };
     backend.submit(command, "guest").await.unwrap();
-    backend.wait_for_settings(fixture.queue_id("q").unwrap()).await;
+    backend.wait_for_settings(fixture.queue_id("q").unwrap()).await.unwrap();
 }
 
 #[tokio::test]

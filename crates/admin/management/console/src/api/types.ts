@@ -603,7 +603,7 @@ export interface MemberRequest {
 export interface MessageDeletion {
   group?: string | null;
   group_id?: string | null;
-  ids?: Array<NumberOrText> | null;
+  ids?: Array<string> | null;
 }
 
 export interface MessageGroup {
@@ -619,6 +619,20 @@ export interface MessageGroup {
   messages_unacknowledged: number;
   oldest_age_ms?: number | null;
   oldest_id: string;
+}
+
+export interface MessageGroups {
+  blocked_since?: number;
+  burst?: number;
+  by: string;
+  concurrency?: number;
+  count: number;
+  eligible: number;
+  max_length?: number;
+  messages_without_key: number;
+  mode: string;
+  rate?: string;
+  table_full: boolean;
 }
 
 export interface MessageHolder {
@@ -945,12 +959,14 @@ export interface PolicyDryRun {
 }
 
 export interface PolicyEffect {
+  changes: Array<string>;
   dropped: number;
   is_exchange: boolean;
   may_lose_more: boolean;
   name: string;
   other_policy?: string | null;
   result: PolicyResult;
+  warnings: Array<string>;
 }
 
 export type PolicyResult = "removed" | "overridden" | "unsupported" | "applies";
@@ -1013,7 +1029,9 @@ export interface Queue {
   deduplication_keys?: number;
   delayed_exchange?: string;
   delayed_retry?: string;
+  delivery_burst?: number;
   delivery_limit?: NumberOrText;
+  delivery_rate?: string;
   durable: boolean;
   effective_policy_definition: Record<string, unknown>;
   exclusive: boolean;
@@ -1024,6 +1042,7 @@ export interface Queue {
   idle_since?: string;
   leader?: string | null;
   max_lag?: number;
+  max_unacked?: number;
   members: Array<string>;
   memory?: number;
   message_bytes?: number;
@@ -1033,6 +1052,7 @@ export interface Queue {
   message_bytes_ram?: number;
   message_bytes_ready?: number;
   message_bytes_unacknowledged?: number;
+  message_groups?: MessageGroups;
   message_stats?: MessageStats;
   messages?: number;
   messages_by_priority?: Record<string, number>;
@@ -1067,6 +1087,7 @@ export interface Queue {
   type: string;
   user_who_performed_action: string;
   vhost: string;
+  waiting_for?: string;
 }
 
 export interface QueueAction {
