@@ -316,7 +316,7 @@ fn pause_and_deletions_survive_a_restart(fixture: &mut Fixture) {
     fixture.publish(queue, &["a1", "a2", "a3", "a4", "a5"]);
     let (api, path) = (fixture.cluster.api(fixture.node), format!("queues/%2F/{queue}/messages"));
     let page = api.get_json(&path);
-    let id = |index: usize| &page["items"][index]["id"];
+    let id = |index: usize| page["items"][index]["id"].as_str().unwrap();
     let mut worker = fixture.worker(queue, Via::Get);
     let [failed] = worker.expect(["a1"]);
     worker.requeue(&failed);
@@ -324,7 +324,7 @@ fn pause_and_deletions_survive_a_restart(fixture: &mut Fixture) {
     fixture.ctl(&["pause_queue", queue]);
     let response = api.post(&format!("{path}/delete"), &json!({ "ids": [id(0), id(2)] }));
     assert_eq!(response.json()["deleted"], 2, "{}", response.text());
-    fixture.ctl(&["delete_messages", queue, "--ids", &id(4).to_string()]);
+    fixture.ctl(&["delete_messages", queue, "--ids", id(4)]);
     // Its confirm shows that the deletions are on disk.
     fixture.publish(queue, &["a6"]);
     fixture.assert_waiting(queue, 3, "paused");

@@ -108,7 +108,7 @@ impl Audit {
     fn record(&mut self, name: &str, value: &Value) {
         match value {
             // One function derives every rate from its total; the sampler's tests cover it.
-            Value::Object(fields) if fields.contains_key("rate") => {}
+            Value::Object(fields) if fields.get("rate").is_some_and(Value::is_number) => {}
             Value::Object(fields) => {
                 for (key, value) in
                     fields.iter().filter(|(key, _)| !ECHOED_FIELDS.contains(&key.as_str()))
@@ -297,7 +297,7 @@ fn exercise_scheduling(cluster: &Cluster, audit: &mut Audit) {
             "x-queue-type" => "classic",
             "x-delivery-rate" => "100/s", "x-delivery-burst" => limit, "x-max-unacked" => limit,
             "x-delayed-retry-min" => 600_000, "x-delayed-retry-max" => 600_000,
-            "x-delayed-retry-multiplier" => 1,
+            "x-delayed-retry-multiplier" => 1, "x-delivery-limit" => 10 * limit,
         };
         let grouped = table! {
             "x-queue-type" => "quorum",
