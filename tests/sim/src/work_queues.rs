@@ -63,7 +63,7 @@ struct Rate {
     burst: u64,
 }
 
-/// What a queue allows the messages of each key.
+/// The limits that a queue applies to each key.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
     keys: u32,

@@ -43,7 +43,7 @@ pub(crate) struct Confirm {
     pub(crate) is_ack: bool,
 }
 
-/// What the broker sends after a publish or commit.
+/// The broker's response to a publish or commit.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
     /// `basic.ack` or `tx.commit-ok`.

@@ -1,4 +1,4 @@
-//! What the API reports about retries, delivery limits and message groups.
+//! The fields and problems that describe retries, delivery limits and message groups.
 
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::RaftRole;

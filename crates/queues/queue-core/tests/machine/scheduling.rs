@@ -30,7 +30,7 @@ const BODY_BYTES: u32 = 100;
 /// `None` stands for the messages without a key.
 type Key = Option<GroupId>;
 
-/// What was published.
+/// A published message.
 #[derive(Debug, Clone, Copy)]
 struct Published {
     key: Key,

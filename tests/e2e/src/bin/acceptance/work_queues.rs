@@ -90,7 +90,7 @@ fn subscribe(address: SocketAddr, prefetch: u16) -> ClientResult<Client> {
     Ok(client)
 }
 
-/// What the workers of `order` have seen.
+/// The deliveries that the workers of `order` have observed.
 #[derive(Default)]
 struct History {
     /// By message number: whether a worker has sent an ack.

@@ -52,7 +52,7 @@ struct PolicyEffect {
     may_lose_more: bool,
     /// The effective retries, delivery limits and group settings that would change, as text.
     changes: Vec<String>,
-    /// What a change of the group key would mean for priorities and for existing messages.
+    /// The effects of a changed group key on priorities and on existing messages.
     warnings: Vec<String>,
 }
 
