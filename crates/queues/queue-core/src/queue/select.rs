@@ -1,7 +1,7 @@
 //! Decides which ready message may be delivered.
 //!
-//! Consumers, `basic.get` and statistics all ask [`Queue::select`]. It checks the pause, then the
-//! limits of the queue, and then lets the [groups](crate::groups) choose.
+//! Consumers, `basic.get` and statistics all ask `Queue::select`. It checks the pause, then the
+//! limits of the queue, and then lets the groups choose.
 
 use model::groups::MemberPage;
 use model::id::Seq;
@@ -151,7 +151,12 @@ impl Queue {
             self.expire(now, effects);
             return self.ready.pop();
         }
-        let (next, _) = self.offer(now, effects)?;
+        // Without TTLs, the message need not be looked up before it is removed.
+        let next = if self.ready.has_deadlines() {
+            self.offer(now, effects)?.0
+        } else {
+            self.select().ok()??
+        };
         self.take(now, next)
     }
 
