@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
-.PHONY: book deb deb-test chart-test e2e-full release-check
+.PHONY: bench-work-queues book deb deb-test chart-test e2e-full release-check
 
 scripts := crates/tools/xtask/scripts
 console := crates/admin/management/console
@@ -110,6 +110,10 @@ golden: build-deps ## write the golden archives of a new release into tests/gold
 
 bench: $(if $(LEVERET_BIN_DIR),,build) ## compare with another broker and write docs/benchmarks.md; see bench.sh for the variables
 	$(scripts)/bench.sh
+	$(scripts)/bench-work-queues.sh
+
+bench-work-queues: $(if $(LEVERET_BIN_DIR),,build) ## measure message groups and rate limits, and write their section of docs/benchmarks.md
+	$(scripts)/bench-work-queues.sh
 
 bench-scale: $(if $(LEVERET_BIN_DIR),,build) ## measure many nodes, many queues and long backlogs: make bench-scale ONLY=backlog
 	$(scripts)/bench-scale.sh
