@@ -135,6 +135,11 @@ pub fn no_majority() -> Refusal {
     Refusal::unavailable("metadata: no majority of the cluster is reachable")
 }
 
+/// The command may already be in the log of a leader.
+fn timed_out() -> Refusal {
+    Refusal::unavailable(format!("{}; the change may still take effect", no_majority().text))
+}
+
 fn unknown_outcome() -> Refusal {
     Refusal::unavailable("metadata: the outcome of the change is not known")
 }
@@ -191,7 +196,7 @@ impl Proposer {
             () = give_up => self.cancel(seq),
         }
         // The result may have arrived just before the cancellation.
-        reply_rx.try_recv().unwrap_or_else(|_| Err(no_majority()))
+        reply_rx.try_recv().unwrap_or_else(|_| Err(timed_out()))
     }
 
     /// Completes once the caller has waited for `max_wait`, or the group has been unavailable for

@@ -75,7 +75,8 @@ async fn submit_without_majority_times_out_then_fails_fast() {
     let refused = fixture.submit(b"a").await.unwrap().unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "INTERNAL_ERROR - metadata: no majority of the cluster is reachable"
+        "INTERNAL_ERROR - metadata: no majority of the cluster is reachable; the change may still \
+         take effect"
     );
     assert!(started_at.elapsed() <= MAJORITY_TIMEOUT);
     let started_at = Instant::now();
@@ -102,8 +103,8 @@ async fn command_waits_until_the_outage_has_lasted_for_its_timeout() {
 
     fixture.proposer.on_down(OTHER);
     let lost_at = Instant::now();
-    for command in [b"b", b"c"] {
-        assert_eq!(fixture.submit_within(command, max_wait).await.unwrap(), Err(no_majority()));
+    for (command, error) in [(b"b", timed_out()), (b"c", no_majority())] {
+        assert_eq!(fixture.submit_within(command, max_wait).await.unwrap(), Err(error));
         assert_eq!(lost_at.elapsed(), max_wait);
     }
 }
