@@ -62,7 +62,7 @@ pub enum QueueCommand {
         /// Queue name.
         name: String,
     },
-    /// Removes all ready messages from a queue, or those of one message group.
+    /// Removes the messages that are ready or wait for a retry, or those of one message group.
     PurgeQueue {
         /// Queue name.
         name: String,
