@@ -6,6 +6,7 @@
 
 pub mod cluster;
 pub mod definitions;
+pub mod discards;
 pub mod health;
 pub mod journals;
 pub mod members;

@@ -26,6 +26,7 @@ use crate::moves::MoveStatus;
 use crate::shovels::ShovelStatus;
 use crate::stats_query::StatsQuery;
 use crate::view::config::{ConfigSetting, ReloadReport};
+use crate::view::discards::{DiscardQuery, SeriesReport};
 use crate::view::log::LogEvent;
 use crate::view::raft::RaftMember;
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
@@ -125,6 +126,8 @@ requests! {
     Revive -> (), OPERATION;
     /// Lists the warnings and errors that the node remembers, oldest first.
     RecentWarnings -> Vec<LogEvent>, QUERY;
+    /// Lists the discards that the node remembers.
+    Discards { query: DiscardQuery } -> Vec<SeriesReport>, QUERY;
     /// Lists the configuration in use, with secrets hidden.
     Config -> Vec<ConfigSetting>, OPERATION;
     /// Reads the configuration again. Changes nothing if it is invalid.

@@ -6,6 +6,7 @@
 pub mod config;
 pub mod connection;
 pub mod consumer;
+pub mod discards;
 pub mod log;
 pub mod message;
 pub mod node;

@@ -24,6 +24,7 @@ mod confirmation;
 mod connections;
 mod delayed;
 mod deletion;
+mod discards;
 mod erlang;
 mod exchanges;
 mod features;

@@ -133,8 +133,14 @@ impl ByteCounters {
 pub struct ExchangeCounters {
     /// Messages received, directly or from another exchange.
     pub publish_in: u64,
+    /// Messages routed to at least one queue. The others are unroutable.
+    pub routed: u64,
     /// Messages routed to queues, counted once per queue.
     pub publish_out: u64,
+    /// The part of `publish_out` that a queue refused, or did not confirm in time.
+    pub refused: u64,
+    /// The part of `publish_out` that a queue dropped as a duplicate.
+    pub duplicate: u64,
     /// Publishes confirmed to the publisher.
     pub confirm: u64,
     /// Unroutable publishes that were returned.
@@ -146,7 +152,10 @@ pub struct ExchangeCounters {
 impl ExchangeCounters {
     pub fn add(&mut self, other: &Self) {
         self.publish_in += other.publish_in;
+        self.routed += other.routed;
         self.publish_out += other.publish_out;
+        self.refused += other.refused;
+        self.duplicate += other.duplicate;
         self.confirm += other.confirm;
         self.return_unroutable += other.return_unroutable;
         self.drop_unroutable += other.drop_unroutable;

@@ -1,10 +1,17 @@
-//! Counters of discarded and dead-lettered messages, and of cancelled consumers.
+//! Records and counters of discarded and dead-lettered messages, and of cancelled consumers.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
 
 use crate::cancel::CancelReason;
 use crate::flow::FlowReason;
+use crate::message::Message;
+use crate::time::{Millis, Timestamp};
 
 /// Why the broker discarded a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DiscardReason {
     /// Rejected by a consumer, in a queue without a dead letter exchange.
     Rejected,
@@ -52,10 +59,14 @@ pub enum DiscardReason {
     NoMajority,
     /// Nacked for lack of memory or disk space, as the `shortage-action` of its queue demands.
     Shortage,
+    /// Published with `mandatory` and routed to no queue, and therefore returned to its publisher.
+    Returned,
+    /// Deleted by an operator, who selected it by its ID or its group.
+    Deleted,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -79,6 +90,8 @@ impl DiscardReason {
         Self::TemporaryQueueSkipped,
         Self::NoMajority,
         Self::Shortage,
+        Self::Returned,
+        Self::Deleted,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -111,8 +124,94 @@ impl DiscardReason {
             Self::TemporaryQueueSkipped => "temporary_queue_skipped",
             Self::NoMajority => "no_majority",
             Self::Shortage => "shortage",
+            Self::Returned => "returned",
+            Self::Deleted => "deleted",
         }
     }
+}
+
+/// The queue or exchange that has discarded a message, by its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Source<Name> {
+    Queue(Name),
+    Exchange(Name),
+}
+
+impl<Name> Source<Name> {
+    pub fn name(&self) -> &Name {
+        let (Self::Queue(name) | Self::Exchange(name)) = self;
+        name
+    }
+
+    pub fn map<Other>(self, convert: impl FnOnce(Name) -> Other) -> Source<Other> {
+        match self {
+            Self::Queue(name) => Source::Queue(convert(name)),
+            Self::Exchange(name) => Source::Exchange(convert(name)),
+        }
+    }
+}
+
+/// The discards of one source for one reason that a node remembers. Times are in cluster time.
+#[derive(Debug, Clone)]
+pub struct DiscardSeries {
+    pub vhost: Arc<str>,
+    pub source: Source<Arc<str>>,
+    pub reason: DiscardReason,
+    /// The exact number of discards since `first_at`.
+    pub count: u64,
+    pub first_at: Timestamp,
+    pub last_at: Timestamp,
+    /// The discards since the last [`Self::RUN_GAP`], and the time of the first of them.
+    pub run_count: u64,
+    pub run_started_at: Timestamp,
+    /// A sample of the messages, oldest first.
+    pub messages: VecDeque<DiscardedMessage>,
+}
+
+impl DiscardSeries {
+    /// A pause of this length ends a run of discards.
+    pub const RUN_GAP: Millis = Millis(600_000);
+
+    /// Creates a series without discards.
+    pub fn new(
+        vhost: Arc<str>,
+        source: Source<Arc<str>>,
+        reason: DiscardReason,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            vhost,
+            source,
+            reason,
+            count: 0,
+            first_at: now,
+            last_at: now,
+            run_count: 0,
+            run_started_at: now,
+            messages: VecDeque::new(),
+        }
+    }
+}
+
+/// What a node remembers of a discarded message.
+#[derive(Debug, Clone)]
+pub struct DiscardedMessage {
+    pub at: Timestamp,
+    pub body_bytes: u64,
+    /// Known only if the message was discarded before it reached a queue.
+    pub publisher: Option<Publisher>,
+    /// Has no body, and no headers if they were large.
+    pub message: Message,
+}
+
+/// The client that has published a message.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publisher {
+    pub user: String,
+    /// The authentication backend that defines the user; `None` for an internal user.
+    pub user_backend: Option<String>,
+    /// The name of the connection.
+    pub connection: String,
 }
 
 /// The type and dead-letter strategy of a source queue.

@@ -3,6 +3,7 @@
 //! A type belongs here only if at least two crates need it. This crate performs no I/O.
 
 pub mod address;
+pub mod balance;
 pub mod cancel;
 pub mod capacity;
 pub mod codec;

@@ -35,6 +35,7 @@ pub struct BackgroundBudget {
 /// the same name.
 #[derive(Debug)]
 pub struct VhostAccount {
+    pub name: Box<str>,
     pub incoming: Pool,
     pub deliveries: Pool,
     pub unacknowledged: Pool,
@@ -59,7 +60,9 @@ impl MemoryBudget {
         let known = self.accounts.0.read().get(vhost).cloned();
         known.unwrap_or_else(|| {
             let mut accounts = self.accounts.0.write();
-            Arc::clone(accounts.entry(vhost.into()).or_insert_with(|| VhostAccount::new(self)))
+            Arc::clone(
+                accounts.entry(vhost.into()).or_insert_with(|| VhostAccount::new(vhost, self)),
+            )
         })
     }
 
@@ -68,7 +71,7 @@ impl MemoryBudget {
     pub fn set_limited_vhosts(&self, limited: &BTreeSet<Arc<str>>) {
         let mut accounts = self.accounts.0.write();
         for vhost in limited {
-            accounts.entry(Arc::clone(vhost)).or_insert_with(|| VhostAccount::new(self));
+            accounts.entry(Arc::clone(vhost)).or_insert_with(|| VhostAccount::new(vhost, self));
         }
         accounts.retain(|vhost, account| {
             account.is_limited.store(limited.contains(vhost), Relaxed);
@@ -84,8 +87,9 @@ impl MemoryBudget {
 }
 
 impl VhostAccount {
-    fn new(node: &MemoryBudget) -> Arc<Self> {
+    fn new(name: &str, node: &MemoryBudget) -> Arc<Self> {
         let account = Self {
+            name: name.into(),
             incoming: node.incoming.child(),
             deliveries: node.deliveries.child(),
             unacknowledged: node.unacknowledged.child(),

@@ -30,6 +30,8 @@ const MIN_SHOVEL_BYTES: u64 = 40 << 20;
 const BASE_BYTES: u64 = 128 << 20;
 /// The size of RocksDB's block cache, and of each of its two write buffers.
 pub const ROCKSDB_BUFFER_BYTES: usize = 1 << 20;
+/// The size of the record of recent discards.
+pub const RECENT_DISCARDS_BYTES: u64 = 4 << 20;
 
 /// Returns `buffer` in a wrapper that keeps `memory` until it is dropped.
 pub fn attach<B: AsRef<[u8]>, M>(buffer: B, memory: M) -> impl AsRef<[u8]> {
@@ -149,6 +151,8 @@ table! {
         awake_groups: objects = spare / 8,
         /// The buffers of the metadata's database.
         rocksdb: objects = 3 * ROCKSDB_BUFFER_BYTES as u64,
+        /// The record of recent discards.
+        recent_discards: objects = RECENT_DISCARDS_BYTES,
         /// Deduplication keys.
         deduplication: publishing = limit / 4,
         /// Bodies of queued transient messages. The excess is spilled to the journal.

@@ -42,7 +42,7 @@ const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// Each side announces its highest version, and the connection uses the lower of the two. A newer
 /// peer is therefore accepted: that peer either falls back or refuses the connection. `Hello` is
 /// sent before the peer's version is known, so its layout must never change.
-pub(crate) const VERSION: u16 = 31;
+pub(crate) const VERSION: u16 = 32;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
 

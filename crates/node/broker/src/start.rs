@@ -424,7 +424,7 @@ impl OpenedStorage {
     }
 
     /// Creates the cluster and the components attached to it.
-    fn subsystems(&self, group: MetadataGroup) -> Arc<Subsystems> {
+    fn subsystems(&self, group: MetadataGroup, router: Arc<Router>) -> Arc<Subsystems> {
         let deps = ClusterDeps {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
@@ -454,6 +454,7 @@ impl OpenedStorage {
             Arc::clone(&self.journal),
             Arc::clone(&self.shards),
             Arc::clone(&self.pairs),
+            router,
             Arc::clone(&self.totals.discards),
             Arc::new(move |loss: &str| {
                 journal_pair::loss_log::record(&data_dir, &data_dir.join("journal"), loss)

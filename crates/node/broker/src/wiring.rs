@@ -19,6 +19,7 @@ use queue_quorum::handle::NodeClusterHandle;
 use queue_quorum::local_replicas::{LocalReplicas, RecordLoss};
 use queue_shard::command::{Batch, Command, ShardEvent};
 use queue_shard::discards::Discards;
+use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use reconciler::triggers::Triggers;
 
@@ -42,6 +43,7 @@ impl Subsystems {
         journal: Arc<Journal>,
         shards: Arc<Shards>,
         pairs: Arc<PairRegistry>,
+        router: Arc<Router>,
         discards: Arc<Discards>,
         record_loss: RecordLoss,
     ) -> Arc<Self> {
@@ -61,7 +63,7 @@ impl Subsystems {
             pairs,
             triggers,
             client_ids: Arc::default(),
-            reply_to: Arc::new(ReplyToRegistry::new(Arc::clone(cluster), discards)),
+            reply_to: Arc::new(ReplyToRegistry::new(Arc::clone(cluster), router, discards)),
             connection_limits: Arc::new(ConnectionLimits::new(Arc::clone(cluster))),
         });
         for channel in NodeClusterHandle::CHANNELS {

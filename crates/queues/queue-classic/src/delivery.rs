@@ -259,7 +259,7 @@ impl ClassicQueue {
         );
         for delivery in &pending {
             let (consumer, first, last) = (delivery.consumer(), delivery.seq, delivery.seq);
-            let outcome = Outcome::Accept;
+            let outcome = Outcome::Unreadable;
             let bytes = self.state_machine.dropped_delivery_bytes(first);
             self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more: false });
             // The connection never sees this delivery, so it cannot return the credit and grant.

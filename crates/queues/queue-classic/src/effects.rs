@@ -18,6 +18,9 @@ impl ClassicQueue {
         cx: &mut ShardContext,
         incoming: Option<IncomingMessage<'_>>,
     ) {
+        if let Some(removals) = self.state_machine.take_removals() {
+            self.report_removals(cx, &removals, incoming);
+        }
         if cx.effects.is_empty() {
             if let Some(incoming) = incoming {
                 self.cache_body(incoming);

@@ -246,7 +246,8 @@ impl ClassicQueue {
         self.holders.cancelled.retain(|(id, _)| !detach.consumers.contains(id));
         // Unsent `no_ack` messages are already settled, so they are lost with the channel.
         for (seq, _) in unsent.into_iter().filter(|(_, retained)| *retained) {
-            cx.discard(&self.spec, DiscardReason::ConsumerGone, 1);
+            let message = self.bodies.get(seq).map(|body| &body.message);
+            cx.discard_one(&self.spec, DiscardReason::ConsumerGone, message);
             self.release(seq, seq);
         }
     }

@@ -230,7 +230,8 @@ impl ClassicQueue {
     }
 
     /// Sends `reply` once a restart can no longer bring back the messages removed so far.
-    fn reply_when_durable(&self, cx: &mut ShardContext, reply_to: ReplyTo, reply: Reply) {
+    fn reply_when_durable(&mut self, cx: &mut ShardContext, reply_to: ReplyTo, reply: Reply) {
+        self.persistence.end_delay();
         if self.spec.durable && self.persistence.is_in_journal() {
             cx.batch_replies.push((reply_to, reply));
         } else {

@@ -26,7 +26,6 @@ use queue_shard::command::{
     ShardEvent, send_reply,
 };
 use queue_shard::context::{DeleteRequest, ShardContext};
-use queue_shard::discards::DiscardReason;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
 use queue_shard::read_retry::READ_RETRY_DELAY;
 use queue_shard::rpc::command::QueueCommand;
@@ -313,7 +312,7 @@ impl QueueType for ClassicQueues {
                 let Published { accepted, needs_sync } =
                     queue.publish(cx, &enqueue, enqueue.is_forwarded());
                 if !accepted && !enqueue.is_forwarded() {
-                    cx.discard_refused(&queue.spec, 1);
+                    cx.discard_refused(&queue.spec, Some(enqueue.content.message()));
                 }
                 ((!accepted).then(|| FlowReason::QueueFull.of_queue(&queue.spec.name)), needs_sync)
             }
@@ -322,7 +321,9 @@ impl QueueType for ClassicQueues {
             None => {
                 let connection = publisher.connection.map(Arc::as_ref);
                 let accepted = enqueue.confirm_target.accepts_deleted_queue(connection);
-                cx.discards.add(DiscardReason::QueueDeleted, u64::from(accepted));
+                if accepted && let Some(connection) = connection {
+                    connection.record_missed_queue(enqueue.content.message());
+                }
                 ((!accepted).then(|| FlowReason::QueueDeleted.into()), false)
             }
         };

@@ -1,7 +1,8 @@
 //! The journal records of a classic queue: writes, releases, scans and the record metadata format.
 
 use std::io;
-use std::sync::Arc;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Weak};
 
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::recovery::{RecordRun, RecordVisitor, Recovery};
@@ -53,6 +54,8 @@ pub(crate) struct Persistence {
     meta_updates: Vec<Seq>,
     /// Inclusive ranges.
     releases: Vec<(Seq, Seq)>,
+    /// Discarded messages that are being read for the record of recent discards, until that is done.
+    delayed_release: Option<(RangeInclusive<Seq>, Weak<()>)>,
     /// Dead letters that a restart would make ready again, because their records are not marked.
     unmarked_dead_letters: Vec<Seq>,
 }
@@ -87,6 +90,26 @@ impl Persistence {
     /// Rewrites a record's metadata from the state machine at the end of the batch.
     pub(crate) fn update_meta(&mut self, seq: Seq) {
         self.meta_updates.push(seq);
+    }
+
+    /// Keeps the records of the sorted `seqs` while `reader` has an owner. Returns `false` if others
+    /// are being kept.
+    pub(crate) fn delay_release(&mut self, seqs: &[Seq], reader: Weak<()>) -> bool {
+        let is_free = self.delayed_seqs().is_none();
+        if let (true, Some(first), Some(last)) = (is_free, seqs.first(), seqs.last()) {
+            self.delayed_release = Some((*first..=*last, reader));
+        }
+        is_free
+    }
+
+    /// Includes all releases in the next write.
+    pub(crate) fn end_delay(&mut self) {
+        self.delayed_release = None;
+    }
+
+    fn delayed_seqs(&mut self) -> Option<RangeInclusive<Seq>> {
+        self.delayed_release.take_if(|(_, reader)| reader.strong_count() == 0);
+        self.delayed_release.as_ref().map(|(seqs, _)| seqs.clone())
     }
 
     /// Leaves a dead letter for [`Self::mark_dead_letters`].
@@ -348,7 +371,11 @@ impl ClassicQueue {
                 ops.push(Op::UpdateMeta { keyspace, seq, meta });
             }
         }
-        for (first, last) in self.persistence.releases.drain(..) {
+        let delayed = self.persistence.delayed_seqs();
+        let is_due = |(first, last): &mut (Seq, Seq)| {
+            delayed.as_ref().is_none_or(|seqs| *last < *seqs.start() || *seqs.end() < *first)
+        };
+        for (first, last) in self.persistence.releases.extract_if(.., is_due) {
             ops.push(Op::Release { keyspace, first, last });
         }
         has_puts

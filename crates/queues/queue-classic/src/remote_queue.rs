@@ -130,7 +130,9 @@ impl RpcQueue for RemoteQueue {
                 self.transport.send_commands(leader.node, self.proxy.spec.id, batch);
             }
         }
-        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
+        for command in self.proxy.client.take_refused() {
+            cx.discard_refused(&self.proxy.spec, command.message());
+        }
         self.proxy.next_deadline(cx).into_iter().chain(next_cut_off_check).min()
     }
 

@@ -1,6 +1,12 @@
 //! The statistics of a classic queue: its view, and its share of the shard's totals.
 
+use std::sync::Arc;
+
+use journal::handle::ReadCallback;
+use model::id::Seq;
+use model::message::Message;
 use model::time::Timestamp;
+use queue_core::effect::Removals;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::context::ShardContext;
@@ -9,7 +15,7 @@ use queue_shard::head_timestamp::{self, HeadTimestamp};
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
 
-use super::ClassicQueue;
+use super::{ClassicQueue, IncomingMessage};
 
 /// Operations record what they do in the visible fields. [`ClassicQueue::report_stats`] passes each
 /// change to the shard once.
@@ -35,12 +41,40 @@ impl Statistics {
 }
 
 impl ClassicQueue {
+    /// Records discards. Call before their bodies are released.
+    #[cold]
+    pub(crate) fn report_removals(
+        &mut self,
+        cx: &mut ShardContext,
+        removals: &Removals,
+        incoming: Option<IncomingMessage<'_>>,
+    ) {
+        let find = |seq| match incoming {
+            Some(incoming) if incoming.seq == seq => Some(incoming.message),
+            _ => self.bodies.get(seq).map(|body| &body.message),
+        };
+        let unread = cx.report_removals(&self.spec, self.state_machine.settings(), removals, find);
+        let Some(unread) = unread else { return };
+        let seqs: Vec<Seq> = unread.messages().map(|(seq, _)| seq).collect();
+        if !self.persistence.delay_release(&seqs, unread.in_progress()) {
+            return;
+        }
+        let requested = seqs.clone();
+        let on_read: ReadCallback = Box::new(move |records| {
+            let decode =
+                |(seq, record): (_, Result<_, _>)| Some((seq, Message::decode(record.ok()?).ok()?));
+            unread.complete(seqs.into_iter().zip(records).filter_map(decode));
+        });
+        Arc::clone(&cx.journal).read_in_background(self.keyspace(), requested, on_read);
+    }
+
     /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
-        if let Some(removals) = self.state_machine.take_removals() {
-            cx.report_removals(&self.spec, self.state_machine.settings(), &removals);
-        }
-        cx.discards.add(DiscardReason::Unreadable, std::mem::take(&mut self.stats.unreadable));
+        cx.discard(
+            &self.spec,
+            DiscardReason::Unreadable,
+            std::mem::take(&mut self.stats.unreadable),
+        );
         let usage = self.bodies.usage();
         cx.usage.apply_change(self.stats.reported_usage, usage);
         self.stats.reported_usage = usage;

@@ -220,6 +220,8 @@ pub enum Outcome {
     Discard,
     /// Requeue after the loss of a channel or connection. Counts as a failed delivery.
     Lost,
+    /// Remove a message whose body cannot be read.
+    Unreadable,
 }
 
 /// The result of a [`Command`].

@@ -1,5 +1,6 @@
 //! Side effects that the state machine asks its driver to perform.
 
+use model::balance::{Exit, ExitCounts};
 use model::id::{ConsumerId, Seq};
 use serde::{Deserialize, Serialize};
 
@@ -69,18 +70,16 @@ pub enum Effect {
     LastConsumerGone,
 }
 
-/// Counts of messages that left a queue without being consumed, from `Queue::take_removals`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The messages that have been discarded or dead-lettered since the last `Queue::take_removals`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Removals {
-    /// Dropped because the queue has no dead letter exchange, indexed like
-    /// [`DeadLetterReason::ALL`].
-    pub dropped: [u64; 4],
-    /// Dead-lettered, indexed like [`DeadLetterReason::ALL`].
-    pub dead_lettered: [u64; 4],
-    /// Ready and delayed messages removed by a purge.
-    pub purged: u64,
-    /// Ready, delayed and unsettled messages removed by deleting the queue.
-    pub deleted: u64,
+    pub counts: ExitCounts,
+    /// The first [`Self::MAX_LISTED`] of the discarded ones, with their `MessageMeta::size`.
+    pub discarded: Vec<(Seq, u64, Exit)>,
+}
+
+impl Removals {
+    pub const MAX_LISTED: usize = 1000;
 }
 
 /// The reason a message is dead-lettered or dropped.

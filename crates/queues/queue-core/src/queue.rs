@@ -38,6 +38,7 @@ pub mod select;
 mod settle;
 mod snapshot;
 
+use model::balance::{Balance, Exit};
 use model::id::{ConsumerId, Seq};
 use model::scheduling::GroupId;
 use model::settings::Overflow;
@@ -102,6 +103,7 @@ pub struct Queue {
     /// Scratch buffer, reused to avoid an allocation per requeue.
     requeue_buffer: Vec<Message>,
     evicted: u64,
+    balance: Balance,
     /// The newest message at the time when dropping began to wait for a page.
     dropping_up_to: Option<Seq>,
     /// See [`Self::redelivery_loop`]; not part of the snapshot.
@@ -142,6 +144,7 @@ impl Queue {
             next_timeout: NEVER,
             requeue_buffer: Vec::new(),
             evicted: 0,
+            balance: Balance::default(),
             dropping_up_to: None,
             redelivery_loop: None,
             removals: None,
@@ -170,6 +173,7 @@ impl Queue {
         self.last_seq = Some(seq);
         let mut message = Message::from_meta(seq, meta);
         message.delivered |= redelivered;
+        self.balance.initial += u64::from(meta.dead_letter_reason.is_none());
         match (meta.dead_letter_reason, group) {
             (Some(reason), _) => self.dead_letters.push(message, reason),
             (None, Some(group)) => self.ready.push_keyed(message, group),
@@ -466,7 +470,19 @@ impl Queue {
         self.evicted
     }
 
-    /// Takes the counts of messages removed since the last call; `None` if nothing removed any.
+    /// The messages that have entered and left, which add up to [`Self::present_count`].
+    pub fn balance(&self) -> Balance {
+        self.balance
+    }
+
+    /// The number of ready, delayed and unsettled messages.
+    pub fn present_count(&self) -> u64 {
+        self.ready.len() + self.delayed.len() + self.unsettled_count
+    }
+
+    /// Returns `None` if nothing has been removed. Call this before executing the releases among the
+    /// effects, while the bodies are still available.
+    #[inline]
     pub fn take_removals(&mut self) -> Option<Box<Removals>> {
         self.removals.take()
     }
@@ -482,7 +498,7 @@ impl Queue {
         let message = self.build_message(now, new);
         self.expire(now, effects);
         if let Some(reason) = new.restored.and_then(|state| state.dead_letter_reason) {
-            self.last_seq = Some(new.seq);
+            self.on_entered(new.seq);
             self.discard(message, reason, effects);
             return Reply::Enqueued;
         }
@@ -498,12 +514,12 @@ impl Queue {
             && self.exceeds_limits(Some(&message))
         {
             if self.settings.dead_letters_refusals() {
-                self.last_seq = Some(new.seq);
+                self.on_entered(new.seq);
                 self.discard(message, DeadLetterReason::MaxLen, effects);
             }
             return Reply::Rejected;
         }
-        self.last_seq = Some(new.seq);
+        self.on_entered(new.seq);
         self.record_arrival(new.seq, now);
         if self.is_limited() {
             let lacks_key = group.is_none() && new.restored.is_none();
@@ -540,6 +556,24 @@ impl Queue {
         Reply::Enqueued
     }
 
+    #[inline]
+    fn on_entered(&mut self, seq: Seq) {
+        self.last_seq = Some(seq);
+        self.balance.entered = self.balance.entered.wrapping_add(1);
+    }
+
+    /// Counts `count` messages that are discarded or dead-lettered. `listed` are the first of them
+    /// with their sizes.
+    fn on_removed(&mut self, exit: Exit, count: u64, listed: impl IntoIterator<Item = (Seq, u64)>) {
+        self.balance.add_left(exit, count);
+        let removals = self.removals.get_or_insert_default();
+        removals.counts[exit as usize] += count;
+        let room = Removals::MAX_LISTED - removals.discarded.len();
+        removals
+            .discarded
+            .extend(listed.into_iter().take(room).map(|(seq, size)| (seq, size, exit)));
+    }
+
     fn get(&mut self, now: Timestamp, no_ack: bool, effects: &mut Vec<Effect>) -> Reply {
         // RabbitMQ's classic queues allow `basic.get` despite a single active consumer.
         if self.settings.single_active_consumer && self.settings.semantics == Semantics::Quorum {
@@ -551,6 +585,7 @@ impl Queue {
         self.highest_delivered = self.highest_delivered.max(Some(seq));
         if no_ack {
             self.ready.on_finished(seq);
+            self.balance.add_left(Exit::Acknowledged, 1);
             release(effects, seq);
         } else {
             self.unsettled_count += 1;
@@ -708,6 +743,7 @@ impl Queue {
         }
         if consumer.subscription.no_ack {
             self.ready.on_finished(message.seq);
+            self.balance.add_left(Exit::Acknowledged, 1);
             deliver_and_release(effects, delivery, message.seq);
         } else {
             effects.push(delivery);
@@ -800,15 +836,15 @@ impl Queue {
         self.ready.on_finished(seq);
         self.evicted +=
             u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
-        let removals = self.removals.get_or_insert_default();
+        let [dropped, dead_lettered] = Exit::FAILURES[reason as usize];
         if self.settings.dead_letter {
-            removals.dead_lettered[reason as usize] += 1;
+            self.on_removed(dead_lettered, 1, []);
             self.dead_letters.push(message, reason);
             // A deletion that is already requested must wait for this dead letter too.
             self.expired = false;
             effects.push(Effect::DeadLetter { seq, reason });
         } else {
-            removals.dropped[reason as usize] += 1;
+            self.on_removed(dropped, 1, [(seq, message.size())]);
             release(effects, seq);
         }
     }

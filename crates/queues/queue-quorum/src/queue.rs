@@ -373,7 +373,9 @@ impl QuorumQueue {
     /// These steps are independent of each other.
     fn report_usage(&mut self, cx: &mut ShardContext) {
         self.send_limit.charge(cx, &self.proxy);
-        cx.discard_refused(&self.proxy.spec, self.proxy.client.take_refused());
+        for command in self.proxy.client.take_refused() {
+            cx.discard_refused(&self.proxy.spec, command.message());
+        }
         if let Some(replica) = self.replica.as_mut().filter(|it| it.group.records.is_some()) {
             let machine = replica.machine();
             let waiting = machine.queue().map_or(0, Queue::ready_count);

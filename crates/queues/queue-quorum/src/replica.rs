@@ -16,6 +16,7 @@ mod browse;
 pub mod compaction;
 mod deferral;
 mod delivery_priority;
+mod discards;
 mod fetch;
 mod forwarding;
 pub mod read;
@@ -46,7 +47,6 @@ use queue_shard::cc_bcc;
 use queue_shard::command::Settlement;
 use queue_shard::context::{DeleteRequest, ShardContext};
 use queue_shard::dead_letter::with_header;
-use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{Cause, Forwarder};
 use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
@@ -191,6 +191,8 @@ pub(crate) struct Replica {
     /// When to retry a read of records that failed or were not yet durable.
     read_retry_at: Option<Timestamp>,
     failed_records: Arc<read::FailedRecords>,
+    /// Has an owner while discarded messages are being read, whose records must stay until then.
+    discard_reader: std::sync::Weak<()>,
     /// Unreadable bodies to fetch from other replicas.
     fetch: fetch::FetchState,
     /// First sequence number of the container being compacted.
@@ -221,6 +223,7 @@ impl Replica {
             applied_lsn: journal::op::Lsn(0),
             read_retry_at: None,
             failed_records: Arc::default(),
+            discard_reader: std::sync::Weak::new(),
             fetch: fetch::FetchState::default(),
             compacting: None,
             stop_reason: None,
@@ -561,19 +564,13 @@ impl Replica {
                 leader.tick_pending = leader.internal_commands.iter().any(is_tick);
             }
             let mut outputs = std::mem::take(&mut self.outputs);
-            let duplicates = self.machine.duplicate_count();
             let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
                 self.stop_reason = Some(error.to_string());
             })?;
             self.body_index.lock().add_entry(EntrySpan { index, term, first, count }, position);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
             if self.last_leader_term == Some(term) {
-                cx.discard(
-                    spec,
-                    DiscardReason::Duplicate,
-                    self.machine.duplicate_count() - duplicates,
-                );
-                self.count_discards(cx, spec, &outputs);
+                self.record_discards(cx, spec, &outputs);
             }
             if let Some(leader) = &mut self.leader
                 && let Some(latency) = leader.commit_latency
@@ -600,18 +597,6 @@ impl Replica {
         Ok(())
     }
 
-    fn count_discards(&self, cx: &mut ShardContext, spec: &QueueSpec, outputs: &[Output]) {
-        for output in outputs {
-            match (output, self.machine.queue()) {
-                (Output::Removed(removals), Some(queue)) => {
-                    cx.report_removals(spec, queue.settings(), removals);
-                }
-                (Output::Discarded { reason, count }, _) => cx.discard(spec, *reason, *count),
-                _ => {}
-            }
-        }
-    }
-
     fn execute_outputs(
         &mut self,
         cx: &mut ShardContext,
@@ -636,7 +621,7 @@ impl Replica {
                     }
                 }
                 Output::Dropped { seq } => self.release(seq, seq),
-                Output::Removed(_) | Output::Discarded { .. } => {}
+                Output::Removed(_) | Output::Discarded { .. } | Output::Duplicate(_) => {}
                 Output::Due { seq } => self.push_letter(seq, Cause::Due),
                 Output::DuePurged | Output::Effect(Effect::DeadLettersPurged) => {
                     purged_letters = self.purge_letters(cx, spec);
@@ -1104,7 +1089,8 @@ impl Replica {
 
     /// Releases the journal records that no message needs any more.
     pub(crate) fn release_records(&self) {
-        let Some(records) = &self.group.records else { return };
+        let is_reading = self.discard_reader.strong_count() > 0;
+        let Some(records) = self.group.records.as_ref().filter(|_| !is_reading) else { return };
         let free = self.body_index.lock().take_free();
         if !free.is_empty() {
             records.release(&free);

@@ -32,7 +32,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use model::DecodeError;
+use model::balance::{Balance, Exit};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::message::Message;
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Timestamp;
 use queue_core::command::Detach;
@@ -76,8 +78,10 @@ pub enum Output {
     DuePurged,
     /// The messages that an entry removed from a quorum queue without a consumer accepting them.
     Removed(Box<Removals>),
-    /// Messages were removed from a delay queue before they were due.
-    Discarded { reason: DiscardReason, count: u64 },
+    /// Messages were removed from an internal queue. `seq` is set if it was a single one.
+    Discarded { reason: DiscardReason, count: u64, seq: Option<Seq> },
+    /// A publish was dropped because of its deduplication key.
+    Duplicate(Message),
     /// A publish was refused.
     Refused { sender: NodeBoot, number: u64 },
     /// The reply to a request.
@@ -300,11 +304,18 @@ impl QueueStateMachine {
         // An unused queue commits its settings with its first command.
         let unused = self.is_new().then(|| Store::new(&spec.settings, self.timestamp));
         let settings = self.settings().unwrap_or(&spec.settings);
+        let mut view = unused.as_ref().unwrap_or(&self.store).view(spec.id, consumers);
+        if view.stream.is_some() {
+            // Only retention removes messages from a stream.
+            let mut balance = Balance { entered: self.stats.enqueued, ..Balance::default() };
+            balance.add_left(Exit::Retention, self.stats.enqueued.saturating_sub(view.ready));
+            view.balance = Some(balance);
+        }
         QueueView {
             deduplication_keys: settings.deduplication().map(|_| self.deduplication_key_count()),
             duplicates: self.duplicate_count,
             machine_version: Some(self.version),
-            ..unused.as_ref().unwrap_or(&self.store).view(spec.id, consumers)
+            ..view
         }
     }
 
@@ -577,6 +588,7 @@ impl QueueStateMachine {
         if key.is_some_and(|key| self.is_duplicate(key)) {
             // Without a refusal the publish is confirmed, like the original earlier in the log.
             self.duplicate_count += 1;
+            cx.outputs.push(Output::Duplicate(publish.message));
             return cx.outputs.push(Output::Dropped { seq });
         }
         match self.store.publish(cx, seq, publish) {

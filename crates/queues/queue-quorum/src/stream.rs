@@ -91,7 +91,7 @@ impl StreamQueue {
                     .group
                     .stream_log()
                     .map(|log| log.count_from(offset) - log.count_from(next));
-                cx.discards.add(DiscardReason::Unreadable, lost.unwrap_or(1));
+                cx.discard(&self.group.proxy().spec, DiscardReason::Unreadable, lost.unwrap_or(1));
                 self.consumers.skip(offset..next);
                 Chunk { offset, next, end: next, messages: Vec::new() }
             }

@@ -7,10 +7,12 @@ use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, Event};
 use model::flow::FlowCause;
 use model::id::ConnectionId;
+use model::message::Message;
 use runtime::account::VhostAccount;
 use tokio::sync::{Notify, oneshot};
 
 use crate::command::Enqueue;
+use crate::discards::{DiscardReason, Source};
 use crate::event_sink::EventSink;
 use crate::totals::Totals;
 
@@ -36,6 +38,18 @@ impl ConnectionHandle {
     /// then never dropped as duplicates, nor confirmed for a deleted queue.
     pub fn is_shovel(&self) -> bool {
         self.is_shovel.load(Ordering::Relaxed)
+    }
+
+    /// Records a publish whose queue has been deleted since it was routed. The queue's name is no
+    /// longer known, so the exchange is the source.
+    pub fn record_missed_queue(&self, message: &Message) {
+        let (discards, source) = (&self.totals.discards, Source::Exchange(message.exchange()));
+        let vhost = self.in_flight.vhost.get().map_or("", |account| &account.name);
+        discards.list(
+            discards.record(vhost, source, DiscardReason::QueueDeleted, 1),
+            message,
+            None,
+        );
     }
 
     /// Counts `buffer` as in flight until the result and all its clones have been dropped.

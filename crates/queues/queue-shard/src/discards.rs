@@ -1,29 +1,58 @@
-//! Counters and logs of discarded and dead-lettered messages, cancelled consumers and held publishes.
+//! Records discarded messages, and counts dead letters, cancelled consumers and held publishes.
+//!
+//! [`Discards::record`] is the only function that counts a discard, for all protocols and queue types.
 
-use std::collections::BTreeSet;
+mod recent;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 
+use metadata::objects::Name;
+use model::balance::Exit;
 use model::cancel::CancelReason;
-pub use model::discards::DiscardReason;
-use model::discards::{DeadLetterSource, DiscardCounters};
+use model::discards::{DeadLetterSource, DiscardCounters, DiscardSeries, Publisher};
+pub use model::discards::{DiscardReason, Source};
 use model::flow::{FlowAction, FlowReason};
-use model::id::QueueId;
+use model::id::{QueueId, Seq};
+use model::message::Message;
 use model::time::{Millis, Timestamp};
+use parking_lot::Mutex;
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
+use runtime::memory::Reservation;
 use tokio::sync::Notify;
 
+use self::recent::RecentDiscards;
+pub use self::recent::Sample;
+use crate::command::{Batch, Command, QueueOp};
 use crate::context::ShardContext;
+use crate::inbox::Inbox;
 use crate::spec::QueueSpec;
 
 /// In this time, a shard logs one line per queue and reason, and [`MAX_LOG_LINES`] in all.
 const LOG_INTERVAL: Millis = Millis(60_000);
 const MAX_LOG_LINES: usize = 100;
+/// The number of exchanges of a virtual host for which refusals are counted. A stored message can
+/// name any exchange.
+const MAX_EXCHANGES: usize = 16_384;
+/// The bytes that a queue reads from disk at once, only to list discarded messages.
+const MAX_READ_BYTES: u64 = 2 << 20;
 
-/// The atomic counters behind [`DiscardCounters`].
+/// The copies of an exchange's messages that their queues have not stored.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RejectedCopies {
+    pub refused: u64,
+    pub duplicate: u64,
+}
+
+/// The node's recent discards, and the atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
 pub struct Discards {
+    recent: Mutex<RecentDiscards>,
+    /// By virtual host and exchange.
+    rejected_copies: Mutex<BTreeMap<Name, BTreeMap<Name, RejectedCopies>>>,
     discarded: [AtomicU64; DiscardReason::ALL.len()],
     dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
@@ -33,11 +62,95 @@ pub struct Discards {
 }
 
 impl Discards {
-    pub fn add(&self, reason: DiscardReason, count: u64) {
+    /// Counts `count` discards. Pass their messages to [`Self::list`] with the result, as far as they
+    /// are at hand.
+    pub fn record(
+        &self,
+        vhost: &str,
+        source: Source<&str>,
+        reason: DiscardReason,
+        count: u64,
+    ) -> Sample {
+        if count == 0 {
+            return Sample::default();
+        }
         add(&self.discarded[reason as usize], count);
-        if count > 0 && matches!(reason, DiscardReason::Unreadable) {
+        if reason == DiscardReason::Unreadable {
             self.unreadable_added.notify_one();
         }
+        let now = runtime::clock::now();
+        self.recent.lock().count(now, vhost, source, reason, count)
+    }
+
+    /// Adds a message to the recent discards, unless `sample` is empty.
+    pub fn list(&self, sample: Sample, message: &Message, publisher: Option<Publisher>) {
+        if !sample.is_empty() {
+            self.recent.lock().list(sample, message, publisher);
+        }
+    }
+
+    /// Records a message that was routed to `queue`, but is not stored there. `None` if it has not
+    /// been kept.
+    pub fn record_copy(
+        &self,
+        vhost: &Name,
+        queue: &str,
+        reason: DiscardReason,
+        message: Option<&Message>,
+    ) {
+        use DiscardReason::{Duplicate, PublishRefused, QueueUnavailable, Shortage};
+        let sample = self.record(vhost, Source::Queue(queue), reason, 1);
+        let Some(message) = message else { return };
+        self.list(sample, message, None);
+        if !matches!(reason, Duplicate | PublishRefused | QueueUnavailable | Shortage) {
+            return;
+        }
+        let mut vhosts = self.rejected_copies.lock();
+        let exchanges = vhosts.entry(Name::clone(vhost)).or_default();
+        if !exchanges.contains_key(message.exchange()) && exchanges.len() < MAX_EXCHANGES {
+            exchanges.insert(message.exchange().into(), RejectedCopies::default());
+        }
+        match exchanges.get_mut(message.exchange()) {
+            Some(copies) if reason == Duplicate => copies.duplicate += 1,
+            Some(copies) => copies.refused += 1,
+            None => {}
+        }
+    }
+
+    /// Returns the results of `describe` for the series of recent discards, in no particular order.
+    /// Further discards wait meanwhile.
+    pub fn recent<T>(&self, describe: impl FnMut(&DiscardSeries) -> Option<T>) -> Vec<T> {
+        self.recent.lock().iter().filter_map(describe).collect()
+    }
+
+    /// Lists the exchanges that have had refusals or duplicates, each with its virtual host.
+    pub fn rejected_copies(&self) -> Vec<((Name, Name), RejectedCopies)> {
+        let vhosts = self.rejected_copies.lock();
+        let all = vhosts.iter().flat_map(|(vhost, exchanges)| {
+            exchanges
+                .iter()
+                .map(|(name, copies)| ((Name::clone(vhost), Name::clone(name)), *copies))
+        });
+        all.collect()
+    }
+
+    /// Drops the counts of a deleted exchange. Its recent discards stay.
+    pub fn forget_exchange(&self, vhost: &str, exchange: &str) {
+        let mut vhosts = self.rejected_copies.lock();
+        let is_last = vhosts.get_mut(vhost).is_some_and(|exchanges| {
+            exchanges.remove(exchange);
+            exchanges.is_empty()
+        });
+        if is_last {
+            vhosts.remove(vhost);
+        }
+    }
+
+    /// Call when a virtual host is created: its users must not see the discards of a predecessor,
+    /// which continue after the deletion.
+    pub fn forget_vhost(&self, vhost: &str) {
+        self.recent.lock().retain(|series| &*series.vhost != vhost);
+        self.rejected_copies.lock().remove(vhost);
     }
 
     /// Waits until the number of messages discarded as unreadable exceeds `known`, and returns that
@@ -81,52 +194,131 @@ impl Discards {
 /// The discards that a shard has logged in the current [`LOG_INTERVAL`].
 #[derive(Debug, Default)]
 pub(crate) struct DiscardLog {
-    logged: BTreeSet<(QueueId, u8)>,
+    logged: BTreeSet<(QueueId, DiscardReason)>,
     ends_at: Timestamp,
 }
 
-impl ShardContext {
-    /// Counts and logs `count` messages that a queue has discarded.
-    pub fn discard(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) {
-        if count == 0 {
-            return;
+/// Discarded messages whose bodies must be read before they can be listed. The queue keeps their
+/// records while [`Self::in_progress`] has an owner, and is then resumed.
+#[derive(Debug)]
+pub struct UnreadDiscards {
+    /// Each with its size.
+    messages: BTreeMap<Seq, (u64, Sample)>,
+    discards: Arc<Discards>,
+    queue: (QueueId, Arc<Inbox>),
+    in_progress: Arc<()>,
+    _memory: Reservation,
+}
+
+impl UnreadDiscards {
+    /// The messages in ascending order, with their sizes.
+    pub fn messages(&self) -> impl Iterator<Item = (Seq, u64)> {
+        self.messages.iter().map(|(seq, (size, _))| (*seq, *size))
+    }
+
+    pub fn in_progress(&self) -> Weak<()> {
+        Arc::downgrade(&self.in_progress)
+    }
+
+    /// Lists the messages that could be read.
+    pub fn complete(self, read: impl IntoIterator<Item = (Seq, Message)>) {
+        for (seq, message) in read {
+            if let Some((_, sample)) = self.messages.get(&seq) {
+                self.discards.list(*sample, &message, None);
+            }
         }
-        self.discards.add(reason, count);
+        drop(self.in_progress);
+        let (queue, inbox) = self.queue;
+        inbox.post(Batch::single(Command::Queue(queue, QueueOp::Resume)));
+    }
+}
+
+impl ShardContext {
+    /// Records and logs `count` messages that a queue has discarded.
+    pub fn discard(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) -> Sample {
+        if count == 0 {
+            return Sample::default();
+        }
         let log = &mut self.discard_log;
         if log.ends_at <= self.now {
             *log = DiscardLog { logged: BTreeSet::new(), ends_at: self.now + LOG_INTERVAL };
         }
-        if log.logged.len() < MAX_LOG_LINES && log.logged.insert((queue.id, reason as u8)) {
+        if log.logged.len() < MAX_LOG_LINES && log.logged.insert((queue.id, reason)) {
             tracing::info!(
                 queue = %queue.name, vhost = %queue.vhost, reason = reason.label(), count,
                 "discarded messages; further ones are logged at most once a minute"
             );
         }
+        self.discards.record(&queue.vhost, Source::Queue(&queue.name), reason, count)
     }
 
-    /// Reports refused client publishes, unless the queue dead-letters them.
-    pub fn discard_refused(&mut self, queue: &QueueSpec, count: u64) {
+    /// Like [`Self::discard`] for one message, which is listed if it is at hand.
+    pub fn discard_one(
+        &mut self,
+        queue: &QueueSpec,
+        reason: DiscardReason,
+        message: Option<&Message>,
+    ) {
+        let sample = self.discard(queue, reason, 1);
+        if let Some(message) = message {
+            self.discards.list(sample, message, None);
+        }
+    }
+
+    /// Records a refused client publish, unless the queue dead-letters it.
+    pub fn discard_refused(&self, queue: &QueueSpec, message: Option<&Message>) {
         if !queue.settings.queue().is_some_and(Settings::dead_letters_refusals) {
-            self.discard(queue, DiscardReason::PublishRefused, count);
+            let reason = DiscardReason::PublishRefused;
+            self.discards.record_copy(&queue.vhost, &queue.name, reason, message);
         }
     }
 
-    /// Reports the messages that a state machine with `settings` has removed.
-    pub fn report_removals(&mut self, queue: &QueueSpec, settings: &Settings, removals: &Removals) {
-        use DeadLetterSource as Source;
-        let (disabled, enabled) = match (settings.semantics, settings.at_least_once) {
-            (Semantics::Classic, _) => (Source::ClassicDisabled, Source::ClassicAtMostOnce),
-            (Semantics::Quorum, false) => (Source::QuorumDisabled, Source::QuorumAtMostOnce),
-            (Semantics::Quorum, true) => (Source::QuorumDisabled, Source::QuorumAtLeastOnce),
+    /// Records the messages that a state machine with `settings` has removed. `find` returns a body
+    /// that is in memory. Returns the other messages that should be listed, if memory is available.
+    pub fn report_removals<'a>(
+        &mut self,
+        queue: &QueueSpec,
+        settings: &Settings,
+        removals: &Removals,
+        find: impl Fn(Seq) -> Option<&'a Message>,
+    ) -> Option<UnreadDiscards> {
+        use DeadLetterSource as Kind;
+        let kinds = match (settings.semantics, settings.at_least_once) {
+            (Semantics::Classic, _) => [Kind::ClassicDisabled, Kind::ClassicAtMostOnce],
+            (Semantics::Quorum, false) => [Kind::QuorumDisabled, Kind::QuorumAtMostOnce],
+            (Semantics::Quorum, true) => [Kind::QuorumDisabled, Kind::QuorumAtLeastOnce],
         };
-        for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
-            self.discard(queue, reason, removals.dropped[index]);
-            let dead_lettered = &self.discards.dead_lettered;
-            add(&dead_lettered[disabled as usize][index], removals.dropped[index]);
-            add(&dead_lettered[enabled as usize][index], removals.dead_lettered[index]);
+        for (index, exits) in Exit::FAILURES.into_iter().enumerate() {
+            for (kind, exit) in kinds.into_iter().zip(exits) {
+                let counter = &self.discards.dead_lettered[kind as usize][index];
+                add(counter, removals.counts[exit as usize]);
+            }
         }
-        self.discard(queue, DiscardReason::Purged, removals.purged);
-        self.discard(queue, DiscardReason::QueueDeleted, removals.deleted);
+        let mut samples = Exit::ALL.map(|exit| {
+            let (reason, count) = (exit.discard_reason(), removals.counts[exit as usize]);
+            reason.map(|reason| self.discard(queue, reason, count))
+        });
+        let (mut messages, mut bytes) = (BTreeMap::new(), 0);
+        for &(seq, size, exit) in &removals.discarded {
+            let sample = samples[exit as usize].as_mut().and_then(Sample::split_off);
+            let Some(sample) = sample else { continue };
+            if let Some(message) = find(seq) {
+                self.discards.list(sample, message, None);
+            } else if bytes + size <= MAX_READ_BYTES {
+                messages.insert(seq, (size, sample));
+                bytes += size;
+            }
+        }
+        if messages.is_empty() {
+            return None;
+        }
+        Some(UnreadDiscards {
+            _memory: self.memory.budget.account(&queue.vhost).reads.try_reserve(bytes)?,
+            messages,
+            discards: Arc::clone(&self.discards),
+            queue: (queue.id, Arc::clone(&self.inbox)),
+            in_progress: Arc::default(),
+        })
     }
 }
 

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use metadata::routes::RouteResult;
 use model::id::{QueueId, Seq};
+use model::message::Message;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
@@ -41,7 +42,7 @@ use self::route::{RoutedLetter, RoutingVersion, needs_pacing};
 use crate::body_cache::BodyCache;
 use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
-use crate::discards::DiscardReason;
+use crate::discards::{DiscardReason, Source};
 use crate::inbox::Inbox;
 use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
@@ -397,7 +398,8 @@ impl Forwarder {
             return;
         }
         if refusal.is_some() {
-            self.count_drop(cx, source, DiscardReason::DeadLetterRefused);
+            let message = source.bodies.get(seq).map(|body| &body.message);
+            self.record_drop(cx, source, DiscardReason::DeadLetterRefused, message);
         }
         if let Some(fanout) = self.fanouts.get_mut(&seq)
             && fanout.unsettled > 1
@@ -654,9 +656,10 @@ impl Forwarder {
             self.finish(letter.seq);
         } else {
             if let Some(routed) = routed {
-                self.count_drop(cx, source, routed.discard_reason);
+                self.record_drop(cx, source, routed.discard_reason, Some(routed.content.message()));
             } else if let Cause::DeadLetter(reason) = letter.cause {
-                cx.discard(source.spec, DiscardReason::DEAD_LETTERED[reason as usize], 1);
+                let message = source.bodies.get(letter.seq).map(|body| &body.message);
+                cx.discard_one(source.spec, DiscardReason::DEAD_LETTERED[reason as usize], message);
             }
             self.finish(letter.seq);
         }
@@ -711,8 +714,18 @@ impl Forwarder {
         }
     }
 
-    fn count_drop(&mut self, cx: &ShardContext, source: SourceQueue<'_>, reason: DiscardReason) {
-        cx.discards.add(reason, 1);
+    fn record_drop(
+        &mut self,
+        cx: &ShardContext,
+        source: SourceQueue<'_>,
+        reason: DiscardReason,
+        message: Option<&Message>,
+    ) {
+        let sample =
+            cx.discards.record(&source.spec.vhost, Source::Queue(&source.spec.name), reason, 1);
+        if let Some(message) = message {
+            cx.discards.list(sample, message, None);
+        }
         if self.warn_dropped_at <= cx.now {
             self.warn_dropped_at = cx.now + WARN_INTERVAL;
             let (queue, vhost, reason) = (&source.spec.name, &source.spec.vhost, reason.label());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::discards::{DiscardReason, Discards};
+use crate::discards::Discards;
 use crate::traffic::Traffic;
 
 macro_rules! counters {
@@ -35,7 +35,6 @@ macro_rules! counters {
                 $(if counted.$name != 0 {
                     self.$name.fetch_add(counted.$name, Ordering::Relaxed);
                 })*
-                self.discards.add(DiscardReason::Unroutable, counted.unroutable_dropped);
                 *counted = Counters::default();
             }
 
@@ -58,8 +57,6 @@ counters! {
     enqueued,
     /// Publishes that a queue refused.
     refused,
-    /// Unroutable messages that were dropped.
-    unroutable_dropped,
     /// Deliveries with manual acknowledgement.
     delivered,
     /// Deliveries with automatic acknowledgement.

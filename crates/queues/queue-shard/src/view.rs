@@ -2,6 +2,7 @@
 
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
+use model::balance::Balance;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::scheduling::{GroupTotals, WaitReason};
 use model::stream::StreamStats;
@@ -34,6 +35,8 @@ pub struct QueueView {
     pub duplicates: u64,
     /// See [`Queue::evicted_count`].
     pub evicted: u64,
+    /// `None` for the internal queues of delayed and retained messages.
+    pub balance: Option<Balance>,
     /// See [`Queue::waiting_for`].
     pub waiting_for: Option<WaitReason>,
     /// A wait can outlast the queue's last command, so the reader supplies the time.
@@ -107,6 +110,7 @@ impl QueueView {
             dead_letter_bytes: queue.dead_letter_bytes(),
             counters_id: id.0,
             evicted: queue.evicted_count(),
+            balance: Some(queue.balance()),
             waiting_for: queue.waiting_for(),
             limited_time: queue.limited_time(),
             groups: queue.group_totals(),

@@ -21,6 +21,7 @@ const RETAINED_QUEUES: usize = 64;
 #[derive(Debug)]
 pub struct ExchangeTotals {
     pub published_in: AtomicU64,
+    pub routed: AtomicU64,
     pub published_out: AtomicU64,
     pub confirm_requested: AtomicU64,
     pub returned: AtomicU64,
@@ -35,6 +36,7 @@ impl ExchangeTotals {
     fn new(pair_memory: Pool) -> Self {
         Self {
             published_in: AtomicU64::new(0),
+            routed: AtomicU64::new(0),
             published_out: AtomicU64::new(0),
             confirm_requested: AtomicU64::new(0),
             returned: AtomicU64::new(0),
@@ -103,9 +105,10 @@ impl ExchangeCounts {
 pub(crate) struct ExchangeMeter {
     current: Option<(String, Arc<ExchangeTotals>)>,
     published_in: u64,
-    published_out: u64,
+    routed: u64,
+    pub(crate) published_out: u64,
     /// `published_out` by queue. A queue can occur more than once.
-    routed: Vec<(QueueId, u64)>,
+    by_queue: Vec<(QueueId, u64)>,
     pub(crate) confirm_requested: u64,
     pub(crate) returned: u64,
     pub(crate) dropped: u64,
@@ -132,15 +135,16 @@ impl ExchangeMeter {
     /// and share their entries.
     pub(crate) fn count_publish(&mut self, targets: &[Target]) {
         self.published_in += 1;
+        self.routed += u64::from(!targets.is_empty());
         self.published_out += targets.len() as u64;
-        let start = self.routed.len().saturating_sub(targets.len());
-        let previous = &mut self.routed[start..];
+        let start = self.by_queue.len().saturating_sub(targets.len());
+        let previous = &mut self.by_queue[start..];
         if previous.iter().map(|(queue, _)| *queue).eq(targets.iter().map(|target| target.id)) {
             for (_, count) in previous {
                 *count += 1;
             }
         } else {
-            self.routed.extend(targets.iter().map(|target| (target.id, 1)));
+            self.by_queue.extend(targets.iter().map(|target| (target.id, 1)));
         }
     }
 
@@ -155,6 +159,7 @@ impl ExchangeMeter {
         let Some((_, totals)) = &self.current else { return };
         for (pending, total) in [
             (&mut self.published_in, &totals.published_in),
+            (&mut self.routed, &totals.routed),
             (&mut self.published_out, &totals.published_out),
             (&mut self.confirm_requested, &totals.confirm_requested),
             (&mut self.returned, &totals.returned),
@@ -164,10 +169,10 @@ impl ExchangeMeter {
                 total.fetch_add(std::mem::take(pending), Ordering::Relaxed);
             }
         }
-        if !self.routed.is_empty() {
-            totals.add_routed(&self.routed);
-            self.routed.clear();
-            self.routed.shrink_to(RETAINED_QUEUES);
+        if !self.by_queue.is_empty() {
+            totals.add_routed(&self.by_queue);
+            self.by_queue.clear();
+            self.by_queue.shrink_to(RETAINED_QUEUES);
         }
     }
 }

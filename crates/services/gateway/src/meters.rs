@@ -61,7 +61,6 @@ impl Meters {
             self.publishers.entry(publish.channel).and_modify(|dropped| *dropped += 1);
             self.traffic.publishes().drop_unroutable += 1;
             self.exchange.dropped += 1;
-            self.counters.unroutable_dropped += 1;
         }
     }
 

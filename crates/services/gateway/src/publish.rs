@@ -12,6 +12,7 @@ use metadata::refusal::Refusal;
 use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
+use model::discards::Publisher;
 use model::flow::{FlowCause, FlowReason};
 use model::message::Message;
 use model::mqtt;
@@ -20,7 +21,7 @@ use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::command::ConfirmTarget;
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
-use queue_shard::discards::DiscardReason;
+use queue_shard::discards::{DiscardReason, Source};
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use runtime::clock;
 use tokio::sync::oneshot;
@@ -349,7 +350,7 @@ impl Gateway {
         if !accepted && publish.mandatory {
             self.return_unroutable(publish);
         } else if !accepted {
-            self.cx.totals.discards.add(DiscardReason::DirectReply, 1);
+            self.discard(&message, DiscardReason::DirectReply, 1);
         }
         self.confirm_unrouted(mode);
     }
@@ -374,7 +375,7 @@ impl Gateway {
         }
         if let Some((cause, others)) = self.shortage_refusal(&publish, targets) {
             // As with a full queue, the other targets still get the message.
-            self.nack(&publish, cause, DiscardReason::Shortage);
+            self.refuse_for_shortage(&publish, cause, targets, &others);
             let publish = Publish { confirm: None, mandatory: false, ..publish };
             if others.is_empty() {
                 return Ok(());
@@ -387,14 +388,19 @@ impl Gateway {
             && targets.iter().all(|target| self.is_skipped(*target))
             && !self.record.handle.is_shovel()
         {
-            self.cx.totals.discards.add(DiscardReason::TemporaryQueueSkipped, targets.len() as u64);
+            self.discard(&publish.message, DiscardReason::TemporaryQueueSkipped, targets.len());
             targets = &[];
         }
         self.meters.count_routed(&publish, targets);
         self.trace_publish(&publish, targets);
+        if targets.is_empty() && !publish.mandatory {
+            self.discard(&publish.message, DiscardReason::Unroutable, 1);
+        }
         // After the counting, because a message for offline sessions is not unroutable.
-        let skipped = online.as_ref().map_or(0, |online| targets.len() - online.len());
-        self.cx.totals.discards.add(DiscardReason::SessionOffline, skipped as u64);
+        if let Some(online) = &online {
+            let skipped = targets.len() - online.len();
+            self.discard(&publish.message, DiscardReason::SessionOffline, skipped);
+        }
         let targets = online.as_deref().unwrap_or(targets);
         if targets.is_empty() {
             if publish.mandatory {
@@ -422,13 +428,49 @@ impl Gateway {
     /// tell the publisher.
     pub(super) fn refuse_outdated(&mut self, publish: &Publish) -> Result<(), Error> {
         publish.confirm.ok_or_else(|| self.outdated_error())?;
-        self.nack(publish, FlowReason::NoMajority.into(), DiscardReason::NoMajority);
+        self.discard(&publish.message, DiscardReason::NoMajority, 1);
+        self.nack(publish, FlowReason::NoMajority.into());
         Ok(())
     }
 
-    fn nack(&mut self, publish: &Publish, cause: FlowCause, reason: DiscardReason) {
+    /// Nacks a publish, and counts it for those of its `targets` that are not in `accepting`.
+    fn refuse_for_shortage(
+        &mut self,
+        publish: &Publish,
+        cause: FlowCause,
+        targets: &[Target],
+        accepting: &[Target],
+    ) {
+        if accepting.is_empty() {
+            self.meters.count_routed(publish, targets);
+        } else {
+            self.meters.exchange.published_out += (targets.len() - accepting.len()) as u64;
+        }
+        let refusing = targets.iter().filter(|target| !accepting.contains(target));
+        for queue in refusing.filter_map(|it| self.phase.as_open()?.state.queue_by_id(it.id)) {
+            let (discards, message) = (&self.cx.totals.discards, Some(&publish.message));
+            discards.record_copy(&queue.vhost, &queue.name, DiscardReason::Shortage, message);
+        }
+        self.nack(publish, cause);
+    }
+
+    /// Records that the exchange of `message` has not passed on `count` copies.
+    fn discard(&self, message: &Message, reason: DiscardReason, count: usize) {
+        let Some(session) = self.phase.as_open() else { return };
+        let (discards, source) = (&self.cx.totals.discards, Source::Exchange(message.exchange()));
+        let sample = discards.record(&session.vhost, source, reason, count as u64);
+        if !sample.is_empty() {
+            let publisher = Publisher {
+                user: session.access.user.name.to_string(),
+                user_backend: self.record.user_backend(),
+                connection: self.record.name.clone(),
+            };
+            discards.list(sample, message, Some(publisher));
+        }
+    }
+
+    fn nack(&mut self, publish: &Publish, cause: FlowCause) {
         let (channel, Some(number)) = (publish.channel, publish.confirm) else { return };
-        self.cx.totals.discards.add(reason, 1);
         self.outbox.stage_event(Event::Nacked { channel, number, cause });
     }
 
@@ -466,6 +508,7 @@ impl Gateway {
 
     fn return_unroutable(&mut self, publish: &Publish) {
         self.meters.traffic.publishes().return_unroutable += 1;
+        self.discard(&publish.message, DiscardReason::Returned, 1);
         self.outbox.stage_event(Event::Returned {
             channel: publish.channel,
             reply_code: 312,

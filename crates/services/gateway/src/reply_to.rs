@@ -23,7 +23,8 @@ use model::message::Message;
 use parking_lot::Mutex;
 use peer::responder::Responder;
 use queue_shard::connection_handle::ConnectionHandle;
-use queue_shard::discards::{DiscardReason, Discards};
+use queue_shard::discards::{DiscardReason, Discards, Source};
+use queue_shard::router::Router;
 
 pub(crate) const PSEUDO_QUEUE_NAME: &str = "amq.rabbitmq.reply-to";
 pub(crate) const ADDRESS_PREFIX: &str = "amq.rabbitmq.reply-to.";
@@ -58,13 +59,14 @@ struct Requester {
 #[derive(Debug)]
 pub struct ReplyToRegistry {
     cluster: Arc<Cluster>,
+    router: Arc<Router>,
     discards: Arc<Discards>,
     requesters: Mutex<HashMap<String, Requester>>,
 }
 
 impl ReplyToRegistry {
-    pub fn new(cluster: Arc<Cluster>, discards: Arc<Discards>) -> Self {
-        Self { cluster, discards, requesters: Mutex::default() }
+    pub fn new(cluster: Arc<Cluster>, router: Arc<Router>, discards: Arc<Discards>) -> Self {
+        Self { cluster, router, discards, requesters: Mutex::default() }
     }
 
     /// Registers a local consumer and returns its new reply address.
@@ -143,7 +145,14 @@ impl ChannelHandler for ReplyToRegistry {
     fn on_message(&self, from: NodeId, _: u8, reply: Bytes) {
         match Message::decode(reply) {
             Ok(message) if self.deliver(message.routing_key(), &message) => {}
-            Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
+            Ok(message) => {
+                let (state, incarnation) =
+                    (self.router.state(), parse_vhost_incarnation(message.routing_key()));
+                let vhost = state.vhosts().find(|vhost| Some(vhost.incarnation) == incarnation);
+                let (vhost, reason) = (vhost.map_or("", |it| &it.name), DiscardReason::DirectReply);
+                let sample = self.discards.record(vhost, Source::Exchange(""), reason, 1);
+                self.discards.list(sample, &message, None);
+            }
             Err(error) => {
                 let name = self.cluster.peers.lock().get(&from).map(|peer| peer.name.clone());
                 let node = name.unwrap_or_else(|| from.to_string().into());

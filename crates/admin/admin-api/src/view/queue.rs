@@ -1,5 +1,6 @@
 //! Queue statistics.
 
+use model::balance::Balance;
 use model::counters::MessageCounters;
 use model::is_zero;
 use model::scheduling::{GroupTotals, WaitReason};
@@ -53,6 +54,9 @@ pub struct QueueStats {
     /// Messages that a TTL, a length limit or a purge has removed.
     #[serde(skip_serializing_if = "is_zero")]
     pub evicted: u64,
+    /// `None` for an internal queue, or if the queue is unavailable.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub balance: Option<Balance>,
     /// Why the ready messages are not being delivered. `None` if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<WaitReason>,

@@ -145,6 +145,7 @@ fn modules() -> Vec<Module> {
         ("permissions", super::permissions::routes),
         ("policies", super::policies::routes),
         ("problems", super::problems::routes),
+        ("discards", super::discards::routes),
         ("warnings", super::warnings::routes),
         ("queues", super::queues::routes),
         ("quorum", super::quorum::routes),

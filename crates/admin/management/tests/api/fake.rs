@@ -105,6 +105,7 @@ struct Inner {
     /// Members on other nodes. None of them is intact.
     remote_members: BTreeMap<(QueueId, NodeId), RaftMember>,
     closed_connections: Vec<(String, String)>,
+    discards: Vec<model::discards::DiscardSeries>,
     stats_queries: Vec<StatsQuery>,
     copies: Vec<NodeCopies>,
     amendments: Vec<(NodeId, CopyAmendment)>,
@@ -362,6 +363,10 @@ impl FakeNode {
     }
 
     /// Returns the name and close reason of each closed connection.
+    pub(crate) fn add_discards(&self, series: model::discards::DiscardSeries) {
+        self.inner.lock().discards.push(series);
+    }
+
     pub(crate) fn closed_connections(&self) -> Vec<(String, String)> {
         self.inner.lock().closed_connections.clone()
     }

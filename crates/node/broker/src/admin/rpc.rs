@@ -315,6 +315,10 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::RecentWarnings(it) => {
                 it.reply(Ok(crate::logging::recent::list(&node.gateway.config.node_name)))
             }
+            AdminRequest::Discards(it) => {
+                let describe = |series: &_| it.query.describe(series, runtime::clock::to_wall_time);
+                it.reply(Ok(node.totals.discards.recent(describe)))
+            }
             AdminRequest::Config(it) => it.reply(Ok(node.reloader.settings())),
             AdminRequest::ReloadConfig(it) => {
                 it.reply(reload::reload(node).await.map_err(Refusal::invalid))

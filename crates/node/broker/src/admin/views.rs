@@ -1,6 +1,6 @@
 //! Converts node state to the types that the HTTP API and the metrics expose.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
 use client_api::status::ConnectionStatus;
 use gateway::connections::ConnectionRecord;
+use metadata::objects::Name;
 use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
 use model::counters::{
@@ -67,6 +68,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         deduplication_keys: view.deduplication_keys,
         duplicates: view.duplicates,
         evicted: view.evicted,
+        balance: view.balance,
         waiting_for: view.waiting_for,
         limited_seconds: limited_seconds.iter().any(|total| *total > 0).then_some(limited_seconds),
         groups: view.groups.map(|groups| GroupTotals {
@@ -120,18 +122,29 @@ fn queue_counters(counters: &Counters) -> MessageCounters {
 
 /// Exchanges that had traffic through this node.
 pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
-    let mut reports = Vec::new();
-    for ((vhost, name), counts) in node.gateway.exchange_counts.all() {
+    let mut all: BTreeMap<_, ExchangeCounters> = BTreeMap::new();
+    for (key, counts) in node.gateway.exchange_counts.all() {
         let counters = ExchangeCounters {
             publish_in: counts.published_in.load(Ordering::Relaxed),
+            routed: counts.routed.load(Ordering::Relaxed),
             publish_out: counts.published_out.load(Ordering::Relaxed),
             confirm: counts.confirm_requested.load(Ordering::Relaxed),
             return_unroutable: counts.returned.load(Ordering::Relaxed),
             drop_unroutable: counts.dropped.load(Ordering::Relaxed),
+            ..ExchangeCounters::default()
         };
-        reports.push(ExchangeReport { vhost: vhost.to_string(), name: name.to_string(), counters });
+        all.insert(key, counters);
     }
-    reports
+    for (key, copies) in node.totals.discards.rejected_copies() {
+        let counters = all.entry(key).or_default();
+        (counters.refused, counters.duplicate) = (copies.refused, copies.duplicate);
+    }
+    let to_report = |((vhost, name), counters): ((Name, Name), _)| ExchangeReport {
+        vhost: vhost.to_string(),
+        name: name.to_string(),
+        counters,
+    };
+    all.into_iter().map(to_report).collect()
 }
 
 pub(super) fn queue_exchange_counters(node: &Node) -> Vec<QueueExchangeCounter> {

@@ -75,7 +75,7 @@ pub(super) async fn join(
         formed: AtomicBool::new(formed),
         membership_change: tokio::sync::Mutex::default(),
     };
-    let subsystems = opened.subsystems(group);
+    let subsystems = opened.subsystems(group, Arc::clone(&router));
     let cluster = Arc::clone(&subsystems.cluster);
     let last_move = log.as_ref().and_then(|log| move_queues::find_last_move(opened, log));
     if let Some(log) = log {

@@ -19,7 +19,7 @@ use journal::atomic_file;
 use journal_pair::import::copy_queues;
 use journal_pair::loss_log;
 use metadata::command::{Command, JournalChange};
-use queue_shard::discards::DiscardReason;
+use queue_shard::discards::{DiscardReason, Source};
 use raft::api::CommittedEntry;
 use raft::offline::{OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
@@ -139,7 +139,7 @@ pub(super) async fn run(
             }
         };
         let dropped: u64 = skipped.values().sum();
-        for (queue, messages) in skipped {
+        for (&queue, messages) in &skipped {
             let (vhost, queue) = state.queue_label(queue);
             tracing::error!(
                 %vhost, %queue, messages,
@@ -159,7 +159,11 @@ pub(super) async fn run(
         // records of this one.
         if dropped > 0 && loss_log::record_discards(&config.data_dir, dropped).is_err() {
             // The loss log task reports the error and retries.
-            opened.totals.discards.add(DiscardReason::Unreadable, dropped);
+            for (queue, count) in skipped {
+                let (vhost, queue) = state.queue_label(queue);
+                let source = Source::Queue(&*queue);
+                opened.totals.discards.record(&vhost, source, DiscardReason::Unreadable, count);
+            }
         }
     }
     let marker = config.data_dir.join(MARKER_FILE);

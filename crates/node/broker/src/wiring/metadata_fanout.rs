@@ -105,6 +105,10 @@ impl MetadataObserver for MetadataFanout {
         }
         for exchange in &outcome.exchanges_deleted {
             self.exchange_counts.remove(&exchange.vhost, &exchange.name);
+            self.totals.discards.forget_exchange(&exchange.vhost, &exchange.name);
+        }
+        if let Some(vhost) = &outcome.vhost_created {
+            self.totals.discards.forget_vhost(vhost);
         }
     }
 

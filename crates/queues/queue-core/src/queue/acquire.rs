@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use model::balance::Exit;
 use model::id::Seq;
 use model::time::Timestamp;
 
@@ -34,6 +35,7 @@ impl Queue {
     pub(super) fn remove_acquired(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) {
         if self.take_acquired(now, seq).is_some() {
             self.ready.on_finished(seq);
+            self.balance.add_left(Exit::Moved, 1);
             release(effects, seq);
         }
     }
@@ -44,11 +46,10 @@ impl Queue {
         seq: Seq,
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        if self.ready.remove(seq, Removal::Discard).or_else(|| self.delayed.remove(seq)).is_none() {
-            return Reply::Count(0);
-        }
+        let removed = self.ready.remove(seq, Removal::Discard).or_else(|| self.delayed.remove(seq));
+        let Some(message) = removed else { return Reply::Count(0) };
         self.ready.on_finished(seq);
-        self.removals.get_or_insert_default().purged += 1;
+        self.on_removed(Exit::Deleted, 1, [(seq, message.size())]);
         self.evicted += 1;
         release(effects, seq);
         self.expire(now, effects);

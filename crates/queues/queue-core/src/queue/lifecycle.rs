@@ -1,13 +1,15 @@
 //! Queue-wide operations: purge, deletion, reconfiguration and timers.
 
+use model::balance::Exit;
 use model::id::Seq;
 use model::time::Timestamp;
 
+use super::browse::Stage;
 use super::{Queue, release};
 use crate::command::Reply;
 use crate::consumers::Consumers;
 use crate::delayed::DelayedMessages;
-use crate::effect::Effect;
+use crate::effect::{Effect, Removals};
 use crate::message::NEVER;
 use crate::settings::{Semantics, Settings};
 use crate::unsettled::Unsettled;
@@ -24,7 +26,7 @@ impl Queue {
 
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        self.removals.get_or_insert_default().purged += count;
+        self.on_cleared(Exit::Purged, count, &[Stage::Ready, Stage::Delayed]);
         self.evicted += count;
         if !self.dead_letters.is_empty() {
             effects.push(Effect::DeadLettersPurged);
@@ -48,6 +50,14 @@ impl Queue {
         Reply::Count(count)
     }
 
+    /// Counts the `count` messages in `stages`, which are about to be removed.
+    fn on_cleared(&mut self, exit: Exit, count: u64, stages: &[Stage]) {
+        let oldest = self.browse(Seq(0)).take(Removals::MAX_LISTED);
+        let cleared = oldest.filter(|(.., stage)| stages.contains(stage));
+        let listed: Vec<_> = cleared.map(|(seq, meta, _)| (seq, meta.size())).collect();
+        self.on_removed(exit, count, listed);
+    }
+
     pub(super) fn delete(
         &mut self,
         if_unused: bool,
@@ -62,6 +72,8 @@ impl Queue {
         if if_unused && self.consumers.live_count() > 0 {
             return Reply::InUse;
         }
+        let stages = [Stage::Ready, Stage::Delayed, Stage::Unsettled];
+        self.on_cleared(Exit::QueueDeleted, self.present_count(), &stages);
         for consumer in self.consumers.iter().filter(|consumer| !consumer.cancelled) {
             effects.push(Effect::ConsumerCancelled { consumer: consumer.subscription.consumer });
         }
@@ -70,7 +82,6 @@ impl Queue {
         }
         self.ready.clear(|_| {});
         self.delayed = DelayedMessages::default();
-        self.removals.get_or_insert_default().deleted += count + self.unsettled_count;
         self.consumers = Consumers::default();
         self.consumers.set_single_active(Self::single_active_policy(&self.settings));
         self.unsettled_gets = Unsettled::default();

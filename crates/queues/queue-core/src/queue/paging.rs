@@ -8,6 +8,7 @@
 use std::iter::successors;
 use std::ops::RangeInclusive;
 
+use model::balance::Exit;
 use model::id::Seq;
 use model::settings::Overflow;
 
@@ -95,6 +96,7 @@ impl Queue {
             return Err(DecodeError::Value("the queue is not paged"));
         }
         self.last_seq = Some(page.last);
+        self.balance.initial += u64::from(page.len);
         self.ready.push_page(page);
         Ok(())
     }
@@ -120,7 +122,9 @@ impl Queue {
     pub fn page_in(&mut self, page: Page, messages: &[(Seq, MessageMeta)], keep_loaded: bool) {
         let messages: Vec<_> =
             messages.iter().map(|(seq, meta)| Message::from_meta(*seq, meta)).collect();
+        let before = self.ready.len();
         self.ready.page_in(page, &messages, keep_loaded);
+        self.balance.add_left(Exit::Unreadable, before.saturating_sub(self.ready.len()));
     }
 
     /// Whether the next message to deliver is paged out.

@@ -1,5 +1,6 @@
 //! Settlement, requeueing and consumer timeouts.
 
+use model::balance::Exit;
 use model::capacity::KEPT_CAPACITY;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
@@ -35,7 +36,7 @@ impl Queue {
             Some(slot) => &mut self.consumers.at_mut(slot).unsettled,
             None => &mut self.unsettled_gets,
         };
-        if outcome == Outcome::Accept {
+        if matches!(outcome, Outcome::Accept | Outcome::Unreadable) {
             let (mut messages, mut bytes) = (0, 0);
             unsettled.take(first, last, |message| {
                 messages += 1;
@@ -45,6 +46,9 @@ impl Queue {
             });
             self.unsettled_count -= messages;
             self.unsettled_bytes -= bytes;
+            let exit =
+                if outcome == Outcome::Accept { Exit::Acknowledged } else { Exit::Unreadable };
+            self.balance.add_left(exit, messages);
         } else {
             let mut requeued = std::mem::take(&mut self.requeue_buffer);
             unsettled.take(first, last, |message| requeued.push(*message));

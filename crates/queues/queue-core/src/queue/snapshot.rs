@@ -3,14 +3,16 @@
 //! ```text
 //!  header · arrival times · ready messages · delayed messages · consumers
 //!  unsettled `basic.get` messages · pending dead letters · acquired messages
-//!  [state of the limits · groups]
+//!  [state of the limits · groups · balance]
 //! ```
 //!
-//! The last part is omitted while it has its default, as in every snapshot of version 0.3.0.
+//! The last part is omitted while it has its default, as in every snapshot of version 0.3.0. The
+//! balance then starts with the messages in the snapshot.
 //!
 //! A decoded queue behaves exactly like the original and encodes to the same bytes. Memory layout
 //! and spare capacity are omitted, so replicas with the same history produce identical snapshots.
 
+use model::balance::Balance;
 use model::id::Seq;
 use model::time::Timestamp;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -82,8 +84,9 @@ impl Queue {
         self.unsettled_gets.encode(out);
         self.dead_letters.encode(out);
         self.acquired.encode(out);
-        if self.limits != Limits::default() || self.has_groups() {
-            varint::put_derived(out, &(self.limits, self.ready.groups()));
+        let has_counted = self.balance != Balance::starting_with(self.present_count());
+        if has_counted || self.limits != Limits::default() || self.has_groups() {
+            varint::put_derived(out, &(self.limits, self.ready.groups(), Some(self.balance)));
         }
     }
 
@@ -106,8 +109,11 @@ impl Queue {
         let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
         let dead_letters = PendingDeadLetters::decode(reader)?;
         let acquired = Unsettled::decode(unsettled_count, reader)?;
-        let (limits, groups) =
-            if reader.is_empty() { (Limits::default(), None) } else { reader.take_derived()? };
+        let (limits, groups, balance): (_, _, Option<Balance>) = if reader.is_empty() {
+            (Limits::default(), None, None)
+        } else {
+            reader.take_derived()?
+        };
         reader.finish()?;
         match groups {
             Some(groups) => ready.restore_groups(groups),
@@ -136,6 +142,7 @@ impl Queue {
         if unsettled_messages.len() as u64 != unsettled_count {
             return Err(DecodeError::Value("unsettled count does not match the holders"));
         }
+        queue.balance = balance.unwrap_or_else(|| Balance::starting_with(queue.present_count()));
         queue.unsettled_bytes =
             unsettled_messages.iter().map(|message| u64::from(message.bytes)).sum();
         let mut not_ready = unsettled_messages;

@@ -86,11 +86,6 @@ impl RecentKeys {
 }
 
 impl QueueStateMachine {
-    /// The number of publishes dropped as duplicates since the queue was created.
-    pub(crate) fn duplicate_count(&self) -> u64 {
-        self.duplicate_count
-    }
-
     /// The number of keys that currently make a publish a duplicate.
     pub(super) fn deduplication_key_count(&self) -> u64 {
         (self.recent_keys.len() + self.keys.len()) as u64

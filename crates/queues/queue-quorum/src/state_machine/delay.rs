@@ -231,8 +231,8 @@ impl DelayStore {
     fn cancel_pending(&mut self, cx: &mut Context<'_>, seq: Seq) -> bool {
         let is_pending = self.take_pending(seq).is_some();
         if is_pending {
-            cx.outputs
-                .push(Output::Discarded { reason: DiscardReason::DelayedCancelled, count: 1 });
+            let reason = DiscardReason::DelayedCancelled;
+            cx.outputs.push(Output::Discarded { reason, count: 1, seq: Some(seq) });
             cx.release(seq..=seq);
         }
         is_pending
@@ -240,7 +240,7 @@ impl DelayStore {
 
     /// Removes and returns all pending messages.
     fn discard_pending(&mut self, cx: &mut Context<'_>, reason: DiscardReason) -> MessageIndex {
-        cx.outputs.push(Output::Discarded { reason, count: self.pending.len() });
+        cx.outputs.push(Output::Discarded { reason, count: self.pending.len(), seq: None });
         self.keys = MessageKeys::default();
         std::mem::take(&mut self.pending)
     }

@@ -100,7 +100,11 @@ impl QueueStore {
                 ranges.iter().map(|range| range.last.0.saturating_sub(range.first.0).min(held) + 1);
             stats.acknowledged += lengths.sum::<u64>().min(held);
         }
-        let outcome = CoreOutcome::from(outcome);
+        let outcome = match CoreOutcome::from(outcome) {
+            // The leader settles only what it cannot read.
+            CoreOutcome::Accept if cx.sender == LEADER_SENDER => CoreOutcome::Unreadable,
+            outcome => outcome,
+        };
         for (index, range) in ranges.iter().enumerate() {
             let more = index + 1 < ranges.len();
             let Some(holder) = range.holder else {

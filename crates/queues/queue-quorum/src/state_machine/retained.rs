@@ -191,7 +191,7 @@ impl MessageStore for RetainedStore {
     fn apply(&mut self, cx: &mut Context<'_>, _: &mut Stats, command: QueueCommand) {
         if matches!(command, QueueCommand::Purge) {
             let count = self.message_count();
-            cx.outputs.push(Output::Discarded { reason: DiscardReason::Purged, count });
+            cx.outputs.push(Output::Discarded { reason: DiscardReason::Purged, count, seq: None });
             cx.release_all(std::mem::take(&mut self.index).by_seq.into_keys());
             return cx.reply(Reply::Purged(count));
         }

@@ -50,6 +50,7 @@ use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use self::waiter::Destination;
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
@@ -145,7 +146,7 @@ struct AttachState {
 #[derive(Debug)]
 pub struct QueueClient {
     queue: QueueId,
-    name: Arc<str>,
+    destination: Destination,
     local_boot: NodeBoot,
     leader: KnownLeader,
     failover: Failover,
@@ -168,11 +169,9 @@ pub struct QueueClient {
     /// Publishes that reached the queue after its deletion, oldest first. They are answered when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
-    refused: u64,
+    refused: Vec<QueueCommand>,
     /// Only a single command may exceed this size.
     max_batch_bytes: usize,
-    /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
-    is_temporary: bool,
 }
 
 impl QueueClient {
@@ -181,7 +180,11 @@ impl QueueClient {
     pub(super) fn new(spec: &QueueSpec, local_boot: NodeBoot, failover: Failover) -> Self {
         Self {
             queue: spec.id,
-            name: Arc::clone(&spec.name),
+            destination: Destination {
+                vhost: Arc::clone(&spec.vhost),
+                name: Arc::clone(&spec.name),
+                is_temporary: !spec.durable,
+            },
             local_boot,
             leader: KnownLeader::None,
             failover,
@@ -195,9 +198,8 @@ impl QueueClient {
             attaching: None,
             disk_full_at: Timestamp(0),
             after_deletion: Vec::new(),
-            refused: 0,
+            refused: Vec::new(),
             max_batch_bytes: command::target_entry_bytes(&spec.settings),
-            is_temporary: !spec.durable,
         }
     }
 
@@ -281,8 +283,8 @@ impl QueueClient {
         })
     }
 
-    /// Returns and resets the number of client publishes that the queue has refused.
-    pub fn take_refused(&mut self) -> u64 {
+    /// Takes the client publishes that the queue has refused since the last call.
+    pub fn take_refused(&mut self) -> Vec<QueueCommand> {
         std::mem::take(&mut self.refused)
     }
 
@@ -574,8 +576,7 @@ impl QueueClient {
             match pending.waiter {
                 Waiter::None => {}
                 Waiter::Publisher(_) if deleted.contains(&number) => {
-                    self.after_deletion
-                        .push(PendingCommand { command: QueueCommand::Noop, ..pending });
+                    self.after_deletion.push(pending);
                 }
                 Waiter::Publisher(PendingPublish { connection, bytes, confirm }) => {
                     let previous = confirms.connection.as_ref().map(Arc::as_ptr);
@@ -585,9 +586,12 @@ impl QueueClient {
                     }
                     confirms.bytes += bytes;
                     if refused.contains(&number) {
-                        self.refused += u64::from(confirms.connection.is_some());
-                        confirm
-                            .refuse(confirms.connection.as_deref(), QueueFull.of_queue(&self.name));
+                        self.refused
+                            .extend(confirms.connection.is_some().then_some(pending.command));
+                        confirm.refuse(
+                            confirms.connection.as_deref(),
+                            QueueFull.of_queue(&self.destination.name),
+                        );
                         continue;
                     }
                     match confirm {
@@ -801,7 +805,7 @@ impl QueueClient {
         match waiter {
             Waiter::None => {}
             Waiter::Publisher(publish) => {
-                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
+                publish.fail(&self.destination, &command, QueueUnavailable);
             }
             Waiter::Reply(reply_to) => {
                 self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
@@ -818,8 +822,8 @@ impl QueueClient {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if let (_, Waiter::Publisher(publish)) = pending.withdraw() {
-                publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
+            if let (command, Waiter::Publisher(publish)) = pending.withdraw() {
+                publish.fail(&self.destination, &command, QueueUnavailable);
                 refused += 1;
             }
         }
@@ -939,10 +943,11 @@ impl QueueClient {
                 Waiter::Publisher(publish)
                     if publish.confirm.accepts_deleted_queue(publish.connection.as_deref()) =>
                 {
-                    publish.confirm_dropped(DiscardReason::QueueDeleted);
+                    let reason = DiscardReason::QueueDeleted;
+                    publish.confirm_dropped(&self.destination, &pending.command, reason);
                 }
                 Waiter::Publisher(publish) => {
-                    publish.fail(self.is_temporary, QueueDeleted.of_queue(&self.name));
+                    publish.fail(&self.destination, &pending.command, QueueDeleted);
                 }
                 waiter => self.fail(outboxes, pending.command, waiter),
             }

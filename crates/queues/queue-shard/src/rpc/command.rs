@@ -437,6 +437,11 @@ pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, Forma
 }
 
 impl QueueCommand {
+    /// The message of a publish.
+    pub fn message(&self) -> Option<&Message> {
+        if let Self::Publish(publish) = self { Some(&publish.message) } else { None }
+    }
+
     pub fn get(connection: ConnectionId, acks: AckMode, max_bytes: u64) -> Self {
         Self::Get { connection, acks, max_bytes }
     }

@@ -150,6 +150,12 @@ impl FakeNode {
                 )
             }
             AdminRequest::RecentWarnings(it) => it.reply(Ok(Vec::new())),
+            AdminRequest::Discards(it) => {
+                let series = inner.discards.iter();
+                it.reply(Ok(series
+                    .filter_map(|series| it.query.describe(series, |at| at))
+                    .collect()))
+            }
             AdminRequest::CloseConnection(it) => {
                 inner.connections.retain(|connection| connection.name != it.name);
                 inner.closed_connections.push((it.name.clone(), it.reason.clone()));

@@ -37,7 +37,13 @@ fn duplicate_is_confirmed_but_not_enqueued() {
     let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
     fixture.apply_next(A, &[keyed("a"), publish(), publish(), keyed(""), keyed("")]);
     let outputs = fixture.apply_next(B, &[keyed("a")]);
-    assert!(matches!(outputs[..], [Output::Dropped { .. }, Output::Applied { .. }]), "{outputs:?}");
+    assert!(
+        matches!(
+            outputs[..],
+            [Output::Duplicate(_), Output::Dropped { .. }, Output::Applied { .. }]
+        ),
+        "{outputs:?}"
+    );
     assert_eq!(fixture.machine.queue().unwrap().ready_count(), 5, "messages without a key pass");
 }
 
@@ -48,7 +54,7 @@ fn window_outlives_messages_and_snapshots_until_it_is_full() {
     fixture.apply_next(A, &[QueueCommand::Purge]);
     fixture.reload();
     assert_eq!(fixture.enqueued("bacba"), "ca");
-    assert_eq!(fixture.machine.duplicate_count(), 4);
+    assert_eq!(fixture.machine.duplicate_count, 4);
 }
 
 #[test]

@@ -156,8 +156,8 @@ impl QueueClient {
             }
             match pending.withdraw() {
                 (_, Waiter::None) => {}
-                (_, Waiter::Publisher(publish)) => {
-                    publish.fail(self.is_temporary, QueueUnavailable.of_queue(&self.name));
+                (command, Waiter::Publisher(publish)) => {
+                    publish.fail(&self.destination, &command, QueueUnavailable);
                 }
                 (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use model::flow::FlowCause;
+use metadata::objects::Name;
+use model::flow::FlowReason;
 
 use crate::command::ConfirmTarget;
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
 use crate::discards::DiscardReason;
+use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
 
 /// The recipient of a command's result.
@@ -17,6 +19,15 @@ pub enum Waiter {
     Publisher(PendingPublish),
     /// A command that has a reply. That of a resubscription goes to [`ReplyTo::None`].
     Reply(ReplyTo),
+}
+
+/// The queue to which publishes are sent.
+#[derive(Debug)]
+pub(super) struct Destination {
+    pub(super) vhost: Name,
+    pub(super) name: Name,
+    /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
+    pub(super) is_temporary: bool,
 }
 
 /// A publish that has not been confirmed or nacked yet.
@@ -34,27 +45,37 @@ impl PendingPublish {
         matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
     }
 
-    /// Nacks the publish for `cause`, or skips its queue if it `is_temporary`.
-    pub(super) fn fail(self, is_temporary: bool, cause: FlowCause) {
-        if is_temporary && self.confirm.may_skip_queue(self.connection.as_deref()) {
-            return self.confirm_dropped(DiscardReason::TemporaryQueueSkipped);
+    /// Nacks the publish in `command`, or skips its queue if that is temporary.
+    pub(super) fn fail(self, queue: &Destination, command: &QueueCommand, reason: FlowReason) {
+        if queue.is_temporary && self.confirm.may_skip_queue(self.connection.as_deref()) {
+            return self.confirm_dropped(queue, command, DiscardReason::TemporaryQueueSkipped);
         }
+        self.record(queue, command, DiscardReason::QueueUnavailable);
         // Dropping the receipt makes the forwarder retry.
         if !matches!(self.confirm, ConfirmTarget::Forwarder(_)) {
-            self.confirm.refuse(self.connection.as_deref(), cause);
+            self.confirm.refuse(self.connection.as_deref(), reason.of_queue(&queue.name));
         }
         if let Some(connection) = self.connection {
-            connection.totals.discards.add(DiscardReason::QueueUnavailable, 1);
             connection.in_flight.release(self.bytes);
         }
     }
 
-    /// Confirms and counts a publish that its queue has not stored.
-    pub(super) fn confirm_dropped(self, reason: DiscardReason) {
-        let Self { connection, bytes, confirm } = self;
-        if let Some(connection) = &connection {
-            connection.totals.discards.add(reason, 1);
+    fn record(&self, queue: &Destination, command: &QueueCommand, reason: DiscardReason) {
+        if let Some(connection) = &self.connection {
+            let discards = &connection.totals.discards;
+            discards.record_copy(&queue.vhost, &queue.name, reason, command.message());
         }
+    }
+
+    /// Confirms and records a publish that its queue has not stored.
+    pub(super) fn confirm_dropped(
+        self,
+        queue: &Destination,
+        command: &QueueCommand,
+        reason: DiscardReason,
+    ) {
+        self.record(queue, command, reason);
+        let Self { connection, bytes, confirm } = self;
         let mut confirms = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
         // Dropping the receipt makes the forwarder route the message again.
         if !matches!(confirm, ConfirmTarget::Forwarder(_)) {

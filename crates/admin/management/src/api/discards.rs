@@ -1,0 +1,167 @@
+//! `/discards/VHOST`: the messages that the nodes have recently discarded.
+
+use std::collections::BTreeSet;
+
+use admin_api::body::discards::{Discard, DiscardGroup, RecentDiscards};
+use admin_api::request::{Discards, NodesExt as _};
+use admin_api::view::discards::{self, DiscardQuery, DiscardReport, SeriesReport};
+use axum::extract::OriginalUri;
+use metadata::access::{self, Right};
+use metadata::objects::exchange::ExchangeKind;
+use model::discards::{DiscardReason, Publisher, Source};
+use serde::Deserialize;
+
+use super::access::{Access, UserObject};
+use super::browse::parse_query;
+use super::context::RequestContext;
+use super::router::{Route, handler};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+
+const MAX_SERIES: usize = 200;
+const DEFAULT_MESSAGES: usize = 20;
+/// An estimate of the memory for the responses of the nodes, which are usually much smaller.
+const RESPONSE_BYTES: usize = 2 << 20;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::new(Access::VhostPermission, handler!(list))]
+}
+
+/// The query of a listing of recent discards.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DiscardParams {
+    /// Selects the discards of this queue.
+    queue: Option<String>,
+    /// Selects the discards of this exchange. The default exchange is `amq.default`.
+    exchange: Option<String>,
+    /// Selects one reason.
+    reason: Option<String>,
+    /// The number of messages for each source and reason. The default is 20.
+    count: Option<usize>,
+}
+
+impl UserObject for Publisher {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.user, self.user_backend.as_deref())
+    }
+}
+
+/// Lists the recent discards in a virtual host, by source and reason.
+///
+/// The messages require read permission on their queue, or on their exchange and its topic. A node
+/// forgets its discards when it restarts.
+#[utoipa::path(get, path = "/discards/{vhost}", params(DiscardParams),
+    responses((status = 200, body = RecentDiscards)))]
+async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
+    let [vhost] = cx.params();
+    let DiscardParams { queue, exchange, reason, count } = parse_query(&uri.0)?;
+    let source = match (queue, exchange.as_deref()) {
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("give either queue or exchange")),
+        (None, Some("amq.default")) => Some(Source::Exchange(String::new())),
+        (queue, _) => queue.map(Source::Queue).or(exchange.map(Source::Exchange)),
+    };
+    let reasons = reason.as_deref().map(parse_reason).transpose()?.into_iter().collect();
+    let max_messages = count.unwrap_or(DEFAULT_MESSAGES);
+    let query = DiscardQuery { vhost: Some(vhost.to_owned()), source, reasons, max_messages };
+    let access = cx.user.access(&cx.state, vhost).await?;
+    let _memory = cx.memory.reserve(RESPONSE_BYTES).await?;
+    let (all, unreachable_nodes) = collect(&cx, query).await;
+    let omitted = all.len().saturating_sub(MAX_SERIES) as u64;
+    let mut series = Vec::new();
+    for mut report in all.into_iter().take(MAX_SERIES) {
+        report.messages.truncate(max_messages);
+        series.push(describe(&cx, &access, report).await);
+    }
+    Ok(ApiResponse::json(&RecentDiscards { series, omitted, unreachable_nodes }))
+}
+
+fn parse_reason(label: &str) -> ApiResult<DiscardReason> {
+    DiscardReason::ALL.into_iter().find(|reason| reason.label() == label).ok_or_else(|| {
+        let labels = DiscardReason::ALL.map(DiscardReason::label).join(", ");
+        ApiError::bad_request(format!("unknown reason '{label}'; use one of {labels}"))
+    })
+}
+
+/// Returns the merged series of all nodes, and the names of the nodes that have not responded.
+pub(super) async fn collect(
+    cx: &RequestContext,
+    query: DiscardQuery,
+) -> (Vec<SeriesReport>, Vec<String>) {
+    let (mut all, mut responded) = (Vec::new(), BTreeSet::new());
+    for (node, outcome) in cx.node.broadcast(Discards { query }).await {
+        if let Ok(series) = outcome {
+            responded.insert(node);
+            all.extend(series);
+        }
+    }
+    let missing = cx.state.nodes().filter(|node| !responded.contains(&node.id));
+    (discards::merge(all), missing.map(|node| node.name.to_string()).collect())
+}
+
+/// Whether the user may read a message that `source` has discarded: in a queue as a consumer could,
+/// and at an exchange as a binding could.
+pub(super) async fn may_read(
+    cx: &RequestContext,
+    access: &access::Access,
+    source: &Source<String>,
+    routing_key: &str,
+) -> bool {
+    let check = |access: &access::Access| match source {
+        Source::Queue(queue) => access.check_queue(Right::Read, queue),
+        Source::Exchange(exchange) => {
+            access.check_exchange(Right::Read, exchange)?;
+            // A deleted exchange may have been a topic exchange.
+            let kind = cx.state.exchange(&access.vhost, exchange).map(|it| it.routing_kind());
+            if kind.is_none_or(|kind| kind == ExchangeKind::Topic) {
+                access.check_topic(Right::Read, exchange, routing_key)?;
+            }
+            Ok(())
+        }
+    };
+    cx.user.authorize(access, check).await.is_ok()
+}
+
+/// Converts a series, without the messages that the user may not read.
+pub(super) async fn describe(
+    cx: &RequestContext,
+    access: &access::Access,
+    series: SeriesReport,
+) -> DiscardGroup {
+    let mut messages = Vec::new();
+    for message in series.messages {
+        if may_read(cx, access, &series.source, &message.routing_key).await {
+            messages.push(describe_message(cx, message));
+        }
+    }
+    let (source_type, source) = match series.source {
+        Source::Queue(name) => ("queue", name),
+        Source::Exchange(name) => ("exchange", name),
+    };
+    DiscardGroup {
+        source_type: source_type.to_owned(),
+        source,
+        reason: series.reason.label().to_owned(),
+        count: series.count,
+        listed: series.listed,
+        first_at: series.first_at,
+        last_at: series.last_at,
+        messages,
+    }
+}
+
+fn describe_message(cx: &RequestContext, message: DiscardReport) -> Discard {
+    let publisher = message.publisher.filter(|publisher| cx.can_view_object(publisher));
+    let (user, connection) = publisher.map(|it| (it.user, it.connection)).unzip();
+    Discard {
+        time: message.at,
+        exchange: message.exchange,
+        routing_key: message.routing_key,
+        message_id: message.message_id,
+        correlation_id: message.correlation_id,
+        payload_bytes: message.body_bytes,
+        user: user.or(message.user_id),
+        connection,
+        app_id: message.app_id,
+    }
+}

@@ -1,0 +1,122 @@
+//! The account of a queue: every message that has entered it is still present or has left.
+
+use serde::{Deserialize, Serialize};
+
+use crate::discards::DiscardReason;
+
+/// How a message has left a queue. Stored formats depend on the order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Exit {
+    /// Acknowledged by a consumer, or delivered with automatic acknowledgement.
+    Acknowledged,
+    Moved,
+    Rejected,
+    Expired,
+    MaxLen,
+    DeliveryLimit,
+    DeadLetteredRejected,
+    DeadLetteredExpired,
+    DeadLetteredMaxLen,
+    DeadLetteredDeliveryLimit,
+    Purged,
+    Deleted,
+    QueueDeleted,
+    Unreadable,
+    /// Removed by the size or age limit of a stream.
+    Retention,
+}
+
+impl Exit {
+    pub const ALL: [Self; 15] = [
+        Self::Acknowledged,
+        Self::Moved,
+        Self::Rejected,
+        Self::Expired,
+        Self::MaxLen,
+        Self::DeliveryLimit,
+        Self::DeadLetteredRejected,
+        Self::DeadLetteredExpired,
+        Self::DeadLetteredMaxLen,
+        Self::DeadLetteredDeliveryLimit,
+        Self::Purged,
+        Self::Deleted,
+        Self::QueueDeleted,
+        Self::Unreadable,
+        Self::Retention,
+    ];
+
+    /// For each of [`DiscardReason::DEAD_LETTERED`], the exit without and with a dead letter exchange.
+    pub const FAILURES: [[Self; 2]; 4] = [
+        [Self::Rejected, Self::DeadLetteredRejected],
+        [Self::Expired, Self::DeadLetteredExpired],
+        [Self::MaxLen, Self::DeadLetteredMaxLen],
+        [Self::DeliveryLimit, Self::DeadLetteredDeliveryLimit],
+    ];
+
+    /// The name in the HTTP API and in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Acknowledged => "acknowledged",
+            Self::Moved => "moved",
+            Self::DeadLetteredRejected => "dead_lettered_rejected",
+            Self::DeadLetteredExpired => "dead_lettered_expired",
+            Self::DeadLetteredMaxLen => "dead_lettered_maxlen",
+            Self::DeadLetteredDeliveryLimit => "dead_lettered_delivery_limit",
+            Self::Unreadable => DiscardReason::Unreadable.label(),
+            Self::Retention => "retention",
+            _ => self.discard_reason().map_or("", DiscardReason::label),
+        }
+    }
+
+    /// `Some` if the queue itself decides to discard the message.
+    pub fn discard_reason(self) -> Option<DiscardReason> {
+        Some(match self {
+            Self::Rejected => DiscardReason::Rejected,
+            Self::Expired => DiscardReason::Expired,
+            Self::MaxLen => DiscardReason::MaxLen,
+            Self::DeliveryLimit => DiscardReason::DeliveryLimit,
+            Self::Purged => DiscardReason::Purged,
+            Self::Deleted => DiscardReason::Deleted,
+            Self::QueueDeleted => DiscardReason::QueueDeleted,
+            _ => return None,
+        })
+    }
+}
+
+/// Numbers of messages, indexed by [`Exit`].
+pub type ExitCounts = [u64; Exit::ALL.len()];
+
+/// The messages that have entered and left a queue since it began to count.
+///
+/// `initial + entered` equals the sum of `left` plus the ready, delayed and unsettled messages. A dead
+/// letter has left, even while the queue still forwards it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Balance {
+    /// The messages that were present when counting began.
+    pub initial: u64,
+    pub entered: u64,
+    pub left: ExitCounts,
+}
+
+impl Balance {
+    pub fn starting_with(initial: u64) -> Self {
+        Self { initial, ..Self::default() }
+    }
+
+    #[inline]
+    pub fn add_left(&mut self, exit: Exit, count: u64) {
+        // A decoded snapshot can have any value.
+        self.left[exit as usize] = self.left[exit as usize].wrapping_add(count);
+    }
+
+    /// The exits that messages have taken, with their numbers.
+    pub fn exits(&self) -> impl Iterator<Item = (Exit, u64)> + use<> {
+        Exit::ALL.into_iter().zip(self.left).filter(|(_, count)| *count > 0)
+    }
+
+    /// Whether the counts account for exactly `present` remaining messages.
+    pub fn adds_up_to(&self, present: u64) -> bool {
+        let left = self.left.into_iter().fold(present, u64::wrapping_add);
+        self.initial.wrapping_add(self.entered) == left
+    }
+}
