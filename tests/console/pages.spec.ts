@@ -65,6 +65,7 @@ test("every page shows hostile text literally and is accessible", async ({
     ["nodes/leveret%40a?tab=links", "Receiving"],
     ["nodes/leveret%40a?tab=memory", "Category"],
     ["journals", "Healthy"],
+    ["discards", "All reasons"],
     ["limits", "Limits"],
     ["warnings", "latest warnings"],
     ["shovels", "No shovels"],

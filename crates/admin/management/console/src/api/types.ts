@@ -323,6 +323,30 @@ export interface DeletedMessages {
   not_deleted?: Array<string>;
 }
 
+export interface Discard {
+  app_id?: string | null;
+  connection?: string | null;
+  correlation_id?: string | null;
+  exchange: string;
+  message_id?: string | null;
+  payload_bytes: number;
+  routing_key: string;
+  time: number;
+  user?: string | null;
+}
+
+export interface DiscardGroup {
+  count: number;
+  first_at: number;
+  last_at: number;
+  listed: number;
+  messages: Array<Discard>;
+  reason: string;
+  source: string;
+  source_type: string;
+  vhost: string;
+}
+
 export interface DrainFailure {
   name: string;
   reason: string;
@@ -351,6 +375,7 @@ export interface Exchange {
   delay_queue?: string;
   durable: boolean;
   internal: boolean;
+  message_balance?: ExchangeBalance;
   message_stats?: ExchangeStats;
   messages_delayed?: number;
   messages_due?: number;
@@ -359,6 +384,16 @@ export interface Exchange {
   type: string;
   user_who_performed_action: string;
   vhost: string;
+}
+
+export interface ExchangeBalance {
+  copies: number;
+  duplicate: number;
+  received: number;
+  refused: number;
+  returned: number;
+  routed: number;
+  unroutable: number;
 }
 
 export interface ExchangeDeclaration {
@@ -1045,6 +1080,7 @@ export interface Queue {
   max_unacked?: number;
   members: Array<string>;
   memory?: number;
+  message_balance?: QueueBalance;
   message_bytes?: number;
   message_bytes_dlx?: number;
   message_bytes_paged_out?: number;
@@ -1092,6 +1128,13 @@ export interface Queue {
 
 export interface QueueAction {
   action: string;
+}
+
+export interface QueueBalance {
+  entered: number;
+  initial: number;
+  left: Record<string, number>;
+  present: number;
 }
 
 export interface QueueDeclaration {
@@ -1198,6 +1241,12 @@ export interface Rate {
 export interface RebalanceResult {
   failed: number;
   nodes: Array<LeaderCount>;
+}
+
+export interface RecentDiscards {
+  omitted: number;
+  series: Array<DiscardGroup>;
+  unreachable_nodes: Array<string>;
 }
 
 export interface ReconciliationReport {

@@ -5,10 +5,12 @@ import type { Paged, Scoped } from "../api/shapes";
 import type { Binding, Exchange, Overview, RouteTestResult } from "../api/types";
 import { count, rate } from "../lib/format";
 import { navigate } from "../lib/router";
+import { ExchangeBalance } from "../parts/balances";
 import { BindingDiagram } from "../parts/BindingDiagram";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, counter, History, useHistory } from "../parts/charts";
 import { DELAYED_TYPE, DelayedCounts, DelayedLoss, PendingMessages } from "../parts/delayed";
+import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import {
   DEFAULT_EXCHANGE,
   ExchangeLink,
@@ -95,7 +97,14 @@ export function ExchangePage({ vhost, name }: Scoped) {
     <Page
       title={isDefault ? "Default exchange" : name}
       parent={["Exchanges", "exchanges"]}
-      subtitle={exchange && <Badges of={features(exchange)} />}
+      subtitle={
+        exchange && (
+          <>
+            <Badges of={features(exchange)} />
+            <DiscardStatus vhost={vhost} source_type="exchange" source={exchange.name} />
+          </>
+        )
+      }
       actions={
         exchange && (
           <>
@@ -218,6 +227,16 @@ function Summary({ exchange }: { exchange: Exchange }) {
   const stats = exchange.message_stats;
   return (
     <>
+      <ExchangeBalance exchange={exchange} />
+      <SourceDiscards vhost={exchange.vhost} source_type="exchange" source={exchange.name} />
+      {exchange.delay_queue && (
+        <SourceDiscards
+          title="Recent discards of delayed messages"
+          vhost={exchange.vhost}
+          source_type="queue"
+          source={exchange.delay_queue}
+        />
+      )}
       <Activity>
         <History
           title="Message rates"

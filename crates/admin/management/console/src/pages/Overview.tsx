@@ -4,6 +4,7 @@ import type { Overview } from "../api/types";
 import { count, rate } from "../lib/format";
 import { href, useParam } from "../lib/router";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
+import { LatestDiscards } from "../parts/discards";
 import { NodeTable } from "../parts/NodeTable";
 import { Problems } from "../parts/Problems";
 import { Action, FormDialog } from "../ui/dialog";
@@ -42,6 +43,7 @@ export function OverviewPage() {
           </>
         )}
       </Loaded>
+      <LatestDiscards />
       {can("monitoring") && (
         <Section title="Nodes">
           <NodeTable />

@@ -4,9 +4,11 @@ import type { Scoped } from "../api/shapes";
 import type { Binding, Queue } from "../api/types";
 import { age, amount, bytes, count, percent } from "../lib/format";
 import { navigate, withQuery } from "../lib/router";
+import { QueueBalance } from "../parts/balances";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { DelayedCounts } from "../parts/delayed";
+import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import { GetMessages } from "../parts/GetMessages";
 import { Groups } from "../parts/Groups";
 import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
@@ -42,6 +44,7 @@ export function QueuePage({ vhost, name }: Scoped) {
           <>
             <QueueState queue={queue} />
             <QueueBadges queue={queue} />
+            <DiscardStatus vhost={vhost} source_type="queue" source={name} />
           </>
         )
       }
@@ -169,6 +172,8 @@ function Summary({ queue }: { queue: Queue }) {
           }}
         />
       )}
+      <QueueBalance queue={queue} />
+      <SourceDiscards vhost={queue.vhost} source_type="queue" source={queue.name} />
       <Activity>
         <DepthChart of={queue} isStream={isStream} />
         <RateChart of={queue.message_stats} />

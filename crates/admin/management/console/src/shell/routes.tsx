@@ -6,6 +6,7 @@ import { ChannelPage, Channels } from "../pages/Channels";
 import { ConnectionPage, Connections } from "../pages/Connections";
 import { Consumers } from "../pages/Consumers";
 import { Definitions } from "../pages/Definitions";
+import { Discards } from "../pages/Discards";
 import { ExchangePage, Exchanges } from "../pages/Exchanges";
 import { Journals } from "../pages/Journals";
 import { Limits } from "../pages/Limits";
@@ -50,6 +51,7 @@ export const NAVIGATION: { title?: string; items: Item[] }[] = [
       item("Queues", "queue", "queues", Queues),
       item("Exchanges", "exchange", "exchanges", Exchanges),
       item("Bindings", "binding", "bindings", Bindings),
+      item("Discards", "discard", "discards", Discards),
       item("Moves", "move", "moves", Moves),
       item("Shovels", "shovel", "shovels", Shovels, ["monitoring", "policymaker"]),
     ],
