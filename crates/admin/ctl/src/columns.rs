@@ -37,13 +37,14 @@ pub(crate) const QUEUES: Columns = Columns {
              head_message_timestamp idle_since delivery_limit delayed_exchange \
              messages_deduplicated deduplication_keys first_offset next_offset first_timestamp \
              messages_evicted segments tracked_offsets max_lag waiting_for delayed_retry \
-             delivery_rate delivery_burst max_unacked message_groups",
+             delivery_rate delivery_burst max_unacked message_groups message_balance",
     aliases: &[("pid", "node"), ("owner_pid", "owner_pid_details.name")],
 };
 
 pub(crate) const EXCHANGES: Columns = Columns {
     defaults: "name type",
-    others: "durable auto_delete internal arguments policy messages_delayed messages_due delay_queue",
+    others: "durable auto_delete internal arguments policy messages_delayed messages_due delay_queue \
+             message_balance",
     aliases: &[],
 };
 

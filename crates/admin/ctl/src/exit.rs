@@ -10,7 +10,7 @@ pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 pub enum Exit {
     /// 0: the command succeeded.
     Success,
-    /// 3: a backup or restore finished, but lacks messages.
+    /// 3: the command finished, but its result lacks messages.
     Incomplete,
     /// 64: invalid command line.
     Usage,

@@ -22,6 +22,7 @@ mod connectivity;
 mod copy_state;
 mod definitions;
 mod diagnostics;
+mod discards;
 mod doctor;
 mod journals;
 mod lifecycle;

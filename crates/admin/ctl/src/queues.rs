@@ -11,7 +11,7 @@ use crate::client::path;
 use crate::exit::Result;
 use crate::output::parse_json;
 use crate::run::CommandContext;
-use crate::{columns, list, moves};
+use crate::{columns, discards, list, moves};
 
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Result<()> {
     let vhost = &cx.arguments.vhost;
@@ -67,6 +67,10 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         QueueCommand::ListUnacknowledged { queue, paging } => {
             let columns = "id age_ms redelivered holder consumer_tag channel connection user node";
             list_pages(cx, path!("queues/{}/{}/unacknowledged", vhost, queue), &[], paging, columns)
+        }
+        QueueCommand::ListDiscards { queue, exchange, reason, count } => {
+            let filters = [("queue", queue), ("exchange", exchange), ("reason", reason)];
+            discards::list(cx, &filters.map(|(name, value)| (name, value.as_deref())), *count)
         }
         QueueCommand::ListStreamOffsets { stream } => {
             cx.print_info(&format!("Listing the tracked offsets of stream '{stream}' ..."))?;

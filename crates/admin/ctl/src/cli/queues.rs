@@ -116,6 +116,26 @@ pub enum QueueCommand {
         #[command(flatten)]
         paging: Paging,
     },
+    /// Lists the messages that the nodes have recently discarded, and why.
+    ///
+    /// The discards that are not listed individually share one row for each queue or exchange and
+    /// reason, so the column `count` adds up to the exact number. Exits with 3 if a node did not
+    /// respond.
+    #[command(after_help = examples(&["list_discards --queue orders --reason expired"]))]
+    ListDiscards {
+        /// Only the discards of this queue.
+        #[arg(long, conflicts_with = "exchange")]
+        queue: Option<String>,
+        /// Only the discards of this exchange, or of `amq.default`.
+        #[arg(long)]
+        exchange: Option<String>,
+        /// Only this reason, such as `expired`, `delivery_limit` or `unroutable`.
+        #[arg(long)]
+        reason: Option<String>,
+        /// Maximum number of messages to print for each queue or exchange and reason.
+        #[arg(long, default_value_t = 10)]
+        count: usize,
+    },
     /// Lists the offsets that a stream tracks for its consumers, and their lag in messages.
     ListStreamOffsets {
         /// Stream name.

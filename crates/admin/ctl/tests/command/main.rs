@@ -5,6 +5,7 @@ mod browse;
 mod config;
 mod connection;
 mod delayed;
+mod discards;
 mod doctor;
 mod fixtures;
 mod help;
