@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The recent discards in a virtual host.
+/// The recent discards in one or all virtual hosts.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RecentDiscards {
     /// At most 200, ordered by their last discard, newest first.
@@ -17,6 +17,7 @@ pub struct RecentDiscards {
 /// The discards of one queue or exchange for one reason, summed over the nodes.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DiscardGroup {
+    pub vhost: String,
     /// `queue` or `exchange`.
     pub source_type: String,
     /// Its name. It may have been deleted since.

@@ -1,4 +1,4 @@
-//! `/discards/VHOST`: the messages that the nodes have recently discarded.
+//! `/discards`: the messages that the nodes have recently discarded.
 
 use std::collections::BTreeSet;
 
@@ -8,6 +8,7 @@ use admin_api::view::discards::{self, DiscardQuery, DiscardReport, SeriesReport}
 use axum::extract::OriginalUri;
 use metadata::access::{self, Right};
 use metadata::objects::exchange::ExchangeKind;
+use model::address::qualified_node_name;
 use model::discards::{DiscardReason, Publisher, Source};
 use serde::Deserialize;
 
@@ -24,7 +25,7 @@ const DEFAULT_MESSAGES: usize = 20;
 const RESPONSE_BYTES: usize = 2 << 20;
 
 pub(super) fn routes() -> Vec<Route> {
-    vec![Route::new(Access::VhostPermission, handler!(list))]
+    vec![Route::new(Access::Management, handler!(list)).alias("/discards/{vhost}")]
 }
 
 /// The query of a listing of recent discards.
@@ -47,14 +48,16 @@ impl UserObject for Publisher {
     }
 }
 
-/// Lists the recent discards in a virtual host, by source and reason.
+/// Lists recent discards by source and reason.
 ///
-/// The messages require read permission on their queue, or on their exchange and its topic. A node
-/// forgets its discards when it restarts.
-#[utoipa::path(get, path = "/discards/{vhost}", params(DiscardParams),
+/// The messages are included only with a `vhost` in the path, and require read permission on their
+/// queue, or on their exchange and its topic. A node forgets its discards when it restarts.
+#[utoipa::path(get, path = "/discards", params(DiscardParams),
     responses((status = 200, body = RecentDiscards)))]
 async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
-    let [vhost] = cx.params();
+    let vhost = cx.param("vhost");
+    let visible: BTreeSet<&str> =
+        cx.visible_vhosts(vhost)?.into_iter().map(|vhost| &*vhost.name).collect();
     let DiscardParams { queue, exchange, reason, count } = parse_query(&uri.0)?;
     let source = match (queue, exchange.as_deref()) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("give either queue or exchange")),
@@ -62,16 +65,24 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         (queue, _) => queue.map(Source::Queue).or(exchange.map(Source::Exchange)),
     };
     let reasons = reason.as_deref().map(parse_reason).transpose()?.into_iter().collect();
-    let max_messages = count.unwrap_or(DEFAULT_MESSAGES);
-    let query = DiscardQuery { vhost: Some(vhost.to_owned()), source, reasons, max_messages };
-    let access = cx.user.access(&cx.state, vhost).await?;
+    // The counts are statistics, which an administrator sees even without a permission entry.
+    let access = match vhost {
+        Some(vhost) => cx.user.access(&cx.state, vhost).await.ok(),
+        None => None,
+    };
+    let max_messages = if access.is_some() { count.unwrap_or(DEFAULT_MESSAGES) } else { 0 };
+    let query = DiscardQuery { vhost: vhost.map(str::to_owned), source, reasons, max_messages };
     let _memory = cx.memory.reserve(RESPONSE_BYTES).await?;
-    let (all, unreachable_nodes) = collect(&cx, query).await;
+    let (mut all, unreachable_nodes) = collect(&cx, query).await;
+    all.retain(|report| visible.contains(report.vhost.as_str()));
     let omitted = all.len().saturating_sub(MAX_SERIES) as u64;
     let mut series = Vec::new();
     for mut report in all.into_iter().take(MAX_SERIES) {
         report.messages.truncate(max_messages);
-        series.push(describe(&cx, &access, report).await);
+        series.push(match &access {
+            Some(access) => describe(&cx, access, report).await,
+            None => describe_counts(report),
+        });
     }
     Ok(ApiResponse::json(&RecentDiscards { series, omitted, unreachable_nodes }))
 }
@@ -96,7 +107,7 @@ pub(super) async fn collect(
         }
     }
     let missing = cx.state.nodes().filter(|node| !responded.contains(&node.id));
-    (discards::merge(all), missing.map(|node| node.name.to_string()).collect())
+    (discards::merge(all), missing.map(|node| qualified_node_name(&node.name)).collect())
 }
 
 /// Whether the user may read a message that `source` has discarded: in a queue as a consumer could,
@@ -126,19 +137,24 @@ pub(super) async fn may_read(
 pub(super) async fn describe(
     cx: &RequestContext,
     access: &access::Access,
-    series: SeriesReport,
+    mut series: SeriesReport,
 ) -> DiscardGroup {
     let mut messages = Vec::new();
-    for message in series.messages {
+    for message in std::mem::take(&mut series.messages) {
         if may_read(cx, access, &series.source, &message.routing_key).await {
             messages.push(describe_message(cx, message));
         }
     }
+    DiscardGroup { messages, ..describe_counts(series) }
+}
+
+fn describe_counts(series: SeriesReport) -> DiscardGroup {
     let (source_type, source) = match series.source {
         Source::Queue(name) => ("queue", name),
         Source::Exchange(name) => ("exchange", name),
     };
     DiscardGroup {
+        vhost: series.vhost,
         source_type: source_type.to_owned(),
         source,
         reason: series.reason.label().to_owned(),
@@ -146,7 +162,7 @@ pub(super) async fn describe(
         listed: series.listed,
         first_at: series.first_at,
         last_at: series.last_at,
-        messages,
+        messages: Vec::new(),
     }
 }
 

@@ -52,6 +52,8 @@ response! {
     } optional {
         /// Absent with `disable_stats`.
         message_stats: ExchangeStats,
+        /// Absent with `disable_stats`.
+        message_balance: ExchangeBalance,
         /// The queue that stores the messages of an `x-delayed-message` exchange.
         delay_queue: &'a str =
             state.delay_queue(&exchange.vhost, &exchange.name).map(|queue| &*queue.name),
@@ -61,6 +63,26 @@ response! {
         /// Messages that are due, but that their target queues have not confirmed yet. Present with
         /// `messages_delayed`.
         messages_due: u64 = delayed.map(|stats| stats.dead_letters),
+    }
+}
+
+response! {
+    /// Where the messages that clients published to an exchange went: `received` equals
+    /// `routed + unroutable + returned`. Each running node contributes its counts since its start.
+    struct ExchangeBalance(counters: &ExchangeCounters) {
+        received: u64 = counters.publish_in,
+        /// Messages that were routed to at least one queue.
+        routed: u64 = counters.routed,
+        /// Messages that matched no queue and were dropped.
+        unroutable: u64 = counters.drop_unroutable,
+        /// Messages that matched no queue and were returned, because they were `mandatory`.
+        returned: u64 = counters.return_unroutable,
+        /// The routed messages, counted once for each of their queues.
+        copies: u64 = counters.publish_out,
+        /// Copies that their queue refused, or did not confirm in time.
+        refused: u64 = counters.refused,
+        /// Copies that their queue dropped as duplicates.
+        duplicate: u64 = counters.duplicate,
     }
 }
 
@@ -181,14 +203,17 @@ impl CollectedStats {
     }
 
     fn describe<'a>(&self, cx: &'a RequestContext, exchange: &'a Exchange) -> ExchangeBody<'a> {
-        let message_stats = self.counters.as_ref().map(|counters| {
+        let stats = self.counters.as_ref().map(|all| {
             let key = (exchange.vhost.to_string(), exchange.name.to_string());
+            let counters = all.get(&key).copied().unwrap_or_default();
             let samples = cx.rates.map(|sample| sample.exchanges.get(&key).copied());
-            ExchangeStats::new(&counters.get(&key).copied().unwrap_or_default(), &samples)
+            (ExchangeStats::new(&counters, &samples), ExchangeBalance::new(&counters))
         });
+        let (message_stats, message_balance) = stats.unzip();
         let queue = cx.state.delay_queue(&exchange.vhost, &exchange.name);
         let info = queue.and_then(|queue| self.delay_queues.get(&queue.id));
         let delayed = info.filter(|info| info.has_stats).map(|info| &info.stats);
-        ExchangeBody { message_stats, ..ExchangeBody::new(exchange, &cx.state, delayed) }
+        let body = ExchangeBody::new(exchange, &cx.state, delayed);
+        ExchangeBody { message_stats, message_balance, ..body }
     }
 }

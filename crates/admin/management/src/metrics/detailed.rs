@@ -240,6 +240,7 @@ pub fn write_queues(
             series,
         );
         write_limits(families, state, &selected);
+        write_balances(families, &selected);
     }
     // Also coarse, because alerts on the queue depth need these series to recognize streams.
     if is_requested("queue_coarse_metrics") || is_requested("queue_metrics") {
@@ -294,6 +295,25 @@ fn write_limits(families: &mut MetricFamilies, state: &State, queues: &[LabeledQ
     families.gauges("leveret_queue_paused", "1 while the queue is paused", paused);
     let help = "Total time for which a pause or a limit has held back ready messages";
     families.counters("leveret_queue_limited_seconds_total", help, limited);
+}
+
+/// Writes the messages that have entered and left each queue. A reason has no series until it
+/// occurs, because most queues would have fourteen that stay at zero.
+fn write_balances(families: &mut MetricFamilies, queues: &[LabeledQueue<'_>]) {
+    let (mut entered, mut left) = (Vec::new(), Vec::new());
+    for LabeledQueue { labels, stats, .. } in queues {
+        let Some(balance) = &stats.balance else { continue };
+        entered.push((labels.clone(), balance.entered));
+        for (exit, count) in balance.exits() {
+            let mut labels = labels.clone();
+            labels.push(("reason", exit.label()));
+            left.push((labels, count));
+        }
+    }
+    let help = "Total number of messages that a queue has accepted";
+    families.counters("leveret_queue_messages_entered_total", help, entered);
+    let help = "Total number of messages that have left a queue, by reason";
+    families.counters("leveret_queue_messages_left_total", help, left);
 }
 
 /// Writes `rabbitmq_queue_info` for the selected queues that this node hosts or is a member of.

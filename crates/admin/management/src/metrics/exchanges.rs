@@ -22,6 +22,19 @@ const EXCHANGE_TOTALS: [ExchangeMetric; 4] = [
     }),
 ];
 
+/// The totals that RabbitMQ does not have.
+const BALANCE_TOTALS: [ExchangeMetric; 3] = [
+    ("routed", "Messages that an exchange routed to at least one queue", |counters| {
+        counters.routed
+    }),
+    ("refused", "Routed copies that their queue refused or did not confirm", |counters| {
+        counters.refused
+    }),
+    ("duplicate", "Routed copies that their queue dropped as duplicates", |counters| {
+        counters.duplicate
+    }),
+];
+
 const DELAYED_GAUGES: [QueueMetric; 2] = [
     ("delayed", "Messages of a delayed exchange that are not due yet", |queue| queue.delayed),
     ("due", "Due messages that their target queues have not confirmed", |queue| queue.dead_letters),
@@ -36,12 +49,14 @@ pub fn write_exchanges(
     exchanges: &[ExchangeReport],
     selection: &Selection,
 ) {
-    for (name, help, value) in EXCHANGE_TOTALS {
+    let standard = EXCHANGE_TOTALS.into_iter().map(|metric| ("rabbitmq", metric));
+    let own = BALANCE_TOTALS.into_iter().map(|metric| ("leveret", metric));
+    for (prefix, (name, help, value)) in standard.chain(own) {
         let selected = exchanges.iter().filter(|report| selection.includes_vhost(&report.vhost));
         let series = selected.map(|report| {
             (vec![("vhost", &*report.vhost), ("exchange", &*report.name)], value(&report.counters))
         });
-        families.counters(&format!("rabbitmq_exchange_messages_{name}_total"), help, series);
+        families.counters(&format!("{prefix}_exchange_messages_{name}_total"), help, series);
     }
 }
 

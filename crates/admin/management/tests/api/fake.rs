@@ -23,7 +23,7 @@ use admin_api::view::node::{Listener, ListenerCertificates, NodeStats, RemoteNod
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
-use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
+use admin_api::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::{Authenticator, Login, Principal, Secret};
 use bytes::Bytes;
@@ -89,6 +89,7 @@ struct Inner {
     delayed: BTreeMap<QueueId, BTreeSet<DelayedPosition>>,
     /// Replaces the default statistics of quorum queues that this node leads.
     leader_stats: BTreeMap<QueueId, QueueStats>,
+    exchanges: Vec<ExchangeReport>,
     /// The tracked offsets of streams.
     offsets: BTreeMap<QueueId, BTreeMap<String, u64>>,
     /// The ID of a move is its index.
@@ -294,6 +295,11 @@ impl FakeNode {
         self.inner.lock().leader_stats.insert(queue, stats);
     }
 
+    /// Adds the counters that this node reports for an exchange.
+    pub(crate) fn add_exchange_report(&self, report: ExchangeReport) {
+        self.inner.lock().exchanges.push(report);
+    }
+
     /// Returns the local member of `queue`.
     pub(crate) fn member(&self, queue: QueueId) -> RaftMember {
         *self.inner.lock().members.iter().find(|replica| replica.queue == queue).unwrap()
@@ -351,7 +357,7 @@ impl FakeNode {
             channels: inner.connections.iter().map(channel).collect(),
             connections: inner.connections.clone(),
             clients: Vec::new(),
-            exchanges: Vec::new(),
+            exchanges: inner.exchanges.clone(),
             messages: inner.counters.messages(),
             churn: inner.counters.churn,
             leaderless: Vec::new(),
@@ -362,11 +368,11 @@ impl FakeNode {
         }
     }
 
-    /// Returns the name and close reason of each closed connection.
     pub(crate) fn add_discards(&self, series: model::discards::DiscardSeries) {
         self.inner.lock().discards.push(series);
     }
 
+    /// Returns the name and close reason of each closed connection.
     pub(crate) fn closed_connections(&self) -> Vec<(String, String)> {
         self.inner.lock().closed_connections.clone()
     }

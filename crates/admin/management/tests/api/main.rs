@@ -4,6 +4,7 @@
 
 mod access;
 mod activation;
+mod balances;
 mod browse;
 mod browsers;
 mod cluster;
@@ -11,6 +12,7 @@ mod deduplication;
 mod definitions;
 mod delayed;
 mod description;
+mod discards;
 mod fake;
 mod groups;
 mod history;

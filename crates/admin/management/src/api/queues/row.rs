@@ -16,6 +16,7 @@ use metadata::effective::QueueSettings;
 use metadata::objects::Name;
 use metadata::objects::queue::{self, QueueKind};
 use metadata::state::State;
+use model::balance::Balance;
 use model::counters::MessageCounters;
 use model::scheduling::{Grouping, WaitReason};
 use serde::Serialize;
@@ -183,6 +184,9 @@ response! {
         /// Present only while `group-by` is in effect.
         message_groups: MessageGroups =
             grouping.map(|grouping| MessageGroups::new(grouping, stats.groups.unwrap_or_default())),
+        /// Absent for the internal queues of delayed and retained messages.
+        message_balance: QueueBalance =
+            stats.balance.as_ref().map(|balance| QueueBalance::new(balance, stats)),
         /// Messages that a TTL, a length limit or a purge has removed, including dead-lettered
         /// ones. Absent for a stream.
         messages_evicted: u64 = kind.capabilities().destructive_reads.then_some(stats.evicted),
@@ -200,6 +204,25 @@ response! {
             QueueKind::Quorum => Some(stats.ready_by_priority.iter().copied().collect()),
             QueueKind::Classic | QueueKind::Stream => None,
         },
+    }
+}
+
+response! {
+    /// Where the messages of a queue went: `initial + entered` equals `present` plus the sum of
+    /// `left`. A classic queue starts counting again when a node begins to serve it.
+    #[derive(PartialEq)]
+    struct QueueBalance(balance: &Balance, stats: &QueueStats) {
+        /// Messages that were present when counting began.
+        initial: u64 = balance.initial,
+        /// Messages that the queue has accepted since, without refused ones and duplicates.
+        entered: u64 = balance.entered,
+        /// Ready, unacknowledged and delayed messages. Pending dead letters have already left.
+        present: u64 = stats.ready + stats.unsettled + stats.delayed,
+        /// Messages by the reason for which they left, such as `acknowledged`, `expired` or
+        /// `dead_lettered_expired`. A reason without messages is absent.
+        #[schema(value_type = BTreeMap<String, u64>)]
+        left: BTreeMap<&'static str, u64> =
+            balance.exits().map(|(exit, count)| (exit.label(), count)).collect(),
     }
 }
 
