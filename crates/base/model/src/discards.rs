@@ -63,10 +63,18 @@ pub enum DiscardReason {
     Returned,
     /// Deleted by an operator, who selected it by its ID or its group.
     Deleted,
+    /// Refused by a permission, when it was published or was to be sent to an MQTT client.
+    AccessRefused,
+    /// Queued for an MQTT subscription that has ended since.
+    Unsubscribed,
+    /// Queued for an MQTT client, with a routing key that is not a valid topic.
+    InvalidTopic,
+    /// Larger than the Maximum Packet Size of an MQTT client.
+    PacketTooLarge,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 29] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -92,6 +100,10 @@ impl DiscardReason {
         Self::Shortage,
         Self::Returned,
         Self::Deleted,
+        Self::AccessRefused,
+        Self::Unsubscribed,
+        Self::InvalidTopic,
+        Self::PacketTooLarge,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -126,6 +138,10 @@ impl DiscardReason {
             Self::Shortage => "shortage",
             Self::Returned => "returned",
             Self::Deleted => "deleted",
+            Self::AccessRefused => "access_refused",
+            Self::Unsubscribed => "unsubscribed",
+            Self::InvalidTopic => "invalid_topic",
+            Self::PacketTooLarge => "packet_too_large",
         }
     }
 }

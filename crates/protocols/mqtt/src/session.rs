@@ -379,6 +379,7 @@ impl Protocol for Session {
                 self.on_connect_refused(&error);
             }
             (Some(action), Reply::Refused(error)) => self.on_filter_refused(&action, &error),
+            (_, Reply::Checked(result)) => self.backlog.checked = Some(result),
             (_, Reply::Authenticated { user }) => self.core.user = user,
             (_, Reply::Session(stored)) => self.on_session_opened(*stored),
             (

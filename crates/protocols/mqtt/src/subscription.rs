@@ -149,19 +149,21 @@ pub(crate) struct Match {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) ids: Vec<NonZeroU32>,
+    /// Whether a filter matches the topic itself, so that the subscription's permission covers it.
+    pub(crate) is_exact: bool,
 }
 
 /// The subscriptions of a session, by filter.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
     exact: BTreeMap<String, Box<Subscription>>,
-    /// Those with wildcards, and the shared ones.
+    /// Those whose binding keys have wildcards, and the shared ones.
     patterns: BTreeMap<String, Box<Subscription>>,
     no_local_count: usize,
 }
 
 fn is_pattern(filter: &str) -> bool {
-    filter.contains(['+', '#']) || filter.starts_with(SHARE_PREFIX)
+    filter.contains(['+', '#', '*']) || filter.starts_with(SHARE_PREFIX)
 }
 
 impl Subscriptions {
@@ -216,12 +218,12 @@ impl Subscriptions {
             let exact = self.exact.get(topic).filter(|_| matches!(source, Source::Own(_)));
             patterns.map(|(_, subscription)| subscription).chain(exact)
         };
+        let new_match = |qos, is_exact| Match { qos, retain: false, ids: Vec::new(), is_exact };
         let (mut found, mut has_own) = (None, false);
-        let mut add = |subscription: &Subscription| {
+        let mut add = |subscription: &Subscription, is_exact: bool| {
             let Subscription { options, id, .. } = subscription;
             if !(options.no_local && message.is_from(client_id)) {
-                let found =
-                    found.get_or_insert(Match { qos: options.qos, retain: false, ids: Vec::new() });
+                let found = found.get_or_insert(new_match(options.qos, is_exact));
                 found.qos = found.qos.max(options.qos);
                 found.retain |= options.retain_as_published && message.is_retained();
                 found.ids.extend(id);
@@ -229,23 +231,37 @@ impl Subscriptions {
         };
         for subscription in matching().filter(|it| it.source == *source) {
             has_own = true;
-            add(subscription);
+            add(subscription, true);
         }
-        // A subscription whose QoS has changed leaves messages in the other queue.
-        if !has_own && matching().next().is_some() && !self.routes_to(source, message) {
-            matching().for_each(|subscription| add(subscription));
+        if has_own {
+            return found;
         }
-        found.filter(|_| mqtt::is_valid_topic(topic))
+        let bound = self.bound_to(source, message.message.routing_key());
+        if bound.is_empty() {
+            // Another binding has routed the message, or its subscription has ended.
+            if matching().next().is_none() {
+                return Some(new_match(QoS::AtLeastOnce, false));
+            }
+            // A subscription whose QoS has changed leaves messages in the other queue.
+            matching().for_each(|subscription| add(subscription, true));
+        }
+        // A routing key does not say which of its dots belong to a level.
+        for (filter, subscription) in bound.into_iter().filter(|_| !topic.contains('.')) {
+            if mqtt::matches(&mqtt::topic_of_key(mqtt::without_group(filter)), topic) {
+                add(subscription, false);
+            }
+        }
+        found
     }
 
-    /// Whether a wildcard binding of `source` matches the message, by the rules of the exchange.
-    fn routes_to(&self, source: &Source, message: &Outgoing<'_>) -> bool {
+    /// The subscriptions of `source` whose bindings match `key`, by the rules of the exchange.
+    fn bound_to(&self, source: &Source, key: &str) -> Vec<(&str, &Subscription)> {
         // A further level makes `$` an ordinary character.
-        let key = format!("/{}", mqtt::topic_of_key(message.message.routing_key()));
-        let bindings =
-            self.patterns.values().filter(|it| it.source == *source).flat_map(|it| &it.bindings);
-        bindings
-            .map(|it| format!("/{}", mqtt::filter_of_key(&it.binding_key)))
-            .any(|it| mqtt::matches(&it, &key))
+        let topic = format!("/{}", mqtt::topic_of_key(key));
+        let matches = |key: &str| mqtt::matches(&format!("/{}", mqtt::filter_of_key(key)), &topic);
+        let patterns = self.patterns.iter().filter(|(_, it)| matches(&it.bindings[0].binding_key));
+        let exact = self.exact.iter().filter(|(_, it)| it.bindings[0].binding_key == key);
+        let bound = patterns.chain(exact).filter(|(_, it)| it.source == *source);
+        bound.map(|(filter, subscription)| (filter.as_str(), &**subscription)).collect()
     }
 }

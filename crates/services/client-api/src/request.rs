@@ -6,6 +6,7 @@
 
 use amq_protocol::types::FieldTable;
 use model::cancel::CancelReason;
+use model::discards::DiscardReason;
 use model::flow::{FlowCause, FlowReason};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -136,6 +137,12 @@ pub enum Request {
         /// Their maximum total size; see [`Reply::TooLarge`].
         max_bytes: u64,
     },
+    /// Asks whether an MQTT client may receive a message of `queue` whose topic matches none of its
+    /// filters. Answered by [`Reply::Checked`] or an error.
+    CheckDelivery { queue: QueueId, message: Message },
+    /// Records that the session has not sent a message, but does not settle it. `queue` is `None`
+    /// for a retained message. No reply.
+    Discard { queue: Option<QueueId>, message: Message, reason: DiscardReason },
 }
 
 impl Request {
@@ -151,6 +158,7 @@ impl Request {
                 | Self::ConsumerEnded { .. }
                 | Self::ChannelClosed { .. }
                 | Self::CloseSession(_)
+                | Self::Discard { .. }
         )
     }
 }
@@ -378,6 +386,8 @@ pub enum Reply {
         /// Where to continue; `None` after the last message.
         next: Option<TopicCursor>,
     },
+    /// Whether the message may be sent, or why it must be discarded.
+    Checked(Result<(), DiscardReason>),
     Refused(Error),
 }
 

@@ -110,7 +110,11 @@ impl Gateway {
             Request::ReadRetained { cursor, max_bytes, .. } => {
                 self.read_retained(cursor, max_bytes).await
             }
+            Request::CheckDelivery { queue, message } => {
+                self.check_delivery(queue, &message).await.map(Reply::Checked)
+            }
             Request::Publish(_)
+            | Request::Discard { .. }
             | Request::CloseSession(_)
             | Request::Settle { .. }
             | Request::RequireGrants { .. }

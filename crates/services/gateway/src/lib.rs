@@ -446,6 +446,7 @@ impl ClientSession for Gateway {
                 self.channel_permits.pop();
             }
             Request::CloseSession(close) => self.on_session_closed(close),
+            Request::Discard { queue, message, reason } => self.on_unsent(queue, &message, reason),
             other => {
                 debug_assert!(false, "{other:?} requires a reply and must be sent with `call`");
             }

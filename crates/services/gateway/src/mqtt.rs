@@ -11,6 +11,7 @@
 
 pub mod client_ids;
 mod closed_session;
+mod delivery;
 pub mod retained;
 
 use std::collections::BTreeSet;

@@ -139,8 +139,10 @@ impl Gateway {
         publish: Publish,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
-        let remote_access = self.authorize_remotely(&publish.message).await?;
-        self.prepare_retained(&publish).await?;
+        let result = self.authorize_remotely(&publish.message).await;
+        let remote_access = result.inspect_err(|it| self.on_refused(&publish.message, it, mode))?;
+        let result = self.prepare_retained(&publish).await;
+        result.inspect_err(|error| self.on_refused(&publish.message, error, mode))?;
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 
@@ -189,7 +191,23 @@ impl Gateway {
                 return result;
             }
         }
-        self.publish_checked(publish, remote_access, mode)
+        let message = publish.message.clone();
+        let result = self.publish_checked(publish, &message, remote_access, mode);
+        result.inspect_err(|error| self.on_refused(&message, error, mode))
+    }
+
+    /// Records a publish without permission. Its exchange must exist, or any user could displace the
+    /// recent discards with invented names.
+    fn on_refused(&self, message: &Message, error: &Error, mode: &ConfirmMode) {
+        if error.code == code::ACCESS_REFUSED
+            && !matches!(mode, ConfirmMode::DryRun(_))
+            && self
+                .phase
+                .as_open()
+                .is_some_and(|it| it.routes.exchange(message.exchange()).is_some())
+        {
+            self.discard(message, DiscardReason::AccessRefused, 1);
+        }
     }
 
     /// # Errors
@@ -211,11 +229,11 @@ impl Gateway {
     fn publish_checked(
         &mut self,
         mut publish: Publish,
+        message: &Message,
         remote_access: Option<&Access>,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
-        let message = publish.message.clone();
-        let properties = parse_properties(&message)?;
+        let properties = parse_properties(message)?;
         let session = self.phase.session()?;
         let (vhost, name) = (&session.vhost, message.exchange());
         remote_access.unwrap_or(&session.access).check_exchange(Right::Write, name)?;
@@ -232,7 +250,7 @@ impl Gateway {
         let extra_keys = Self::extra_routing_keys(&properties)?;
         let session @ VhostSession { vhost, state, .. } = self.phase.session()?;
         let access = remote_access.unwrap_or(&session.access);
-        check_topic_permissions(access, &exchange, &message, &extra_keys)?;
+        check_topic_permissions(access, &exchange, message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
         let options = delivery_options(&properties, ttl);
@@ -247,7 +265,7 @@ impl Gateway {
         let (routed, found) = if extra_keys.is_empty() {
             self.routing.route(session, &exchange, &[message.routing_key()], &content)
         } else {
-            let keys: Vec<&str> = routing_keys(&message, &extra_keys).collect();
+            let keys: Vec<&str> = routing_keys(message, &extra_keys).collect();
             self.routing.route(session, &exchange, &keys, &content)
         };
         check_complete(routed, name)?;
@@ -257,7 +275,7 @@ impl Gateway {
             && properties.headers.is_none()
             && !targets.is_empty()
         {
-            self.routing.cache(&message, &targets);
+            self.routing.cache(message, &targets);
         }
         if let Some(extra) = &publish.options {
             let key = message.routing_key();
@@ -303,7 +321,7 @@ impl Gateway {
     }
 
     /// The routing keys that `CC` and `BCC` add.
-    fn extra_routing_keys(properties: &Properties<'_>) -> Result<Vec<String>, Error> {
+    pub(super) fn extra_routing_keys(properties: &Properties<'_>) -> Result<Vec<String>, Error> {
         if properties.headers.is_none() {
             return Ok(Vec::new());
         }

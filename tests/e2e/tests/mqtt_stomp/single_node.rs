@@ -4,13 +4,14 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use e2e::broker::Broker;
+use e2e::content::Properties;
 use e2e::mqtt::{
     Client, DisconnectReasonCode as Reason, LastWill, Options, Packet, QoS, ack, ack2, message,
     retained, v5, will,
 };
 use e2e::node::NodeBuilder;
-use e2e::stomp;
 use e2e::wait::{scaled_count, until, until_equal};
+use e2e::{stomp, table};
 use serde_json::json;
 
 use super::{
@@ -183,6 +184,7 @@ async fn topic_permissions() {
     let Some((mut broker, address)) = start() else { return };
     subscriptions_are_authorised_again_on_resumption_and_revocation(&broker, address).await;
     topic_permissions_expand_the_client_id(&broker, address).await;
+    other_protocols_reach_the_topics_that_a_client_may_read(&broker, address).await;
     // These come last because they restrict `guest`.
     a_stomp_subscription_ends_with_its_topic_permission(&mut broker);
     topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot(&mut broker, address)
@@ -231,6 +233,56 @@ async fn topic_permissions_expand_the_client_id(broker: &Broker, address: Socket
         assert_not_authorized(other.publish(retained("devices/one/state", "off")).await);
         assert_not_authorized(device(id).will(will("devices/one/state", "off")).connect().await);
     }
+}
+
+async fn other_protocols_reach_the_topics_that_a_client_may_read(
+    broker: &Broker,
+    address: SocketAddr,
+) {
+    broker.add_user("edge.1", ".*", ".*", ".*");
+    set_topic_permission(broker, "edge.1", "^$", r"^(spBv1[./]0|open|{username})\.");
+    let device = Options::new(address, "edge").login("edge.1", "secret").session(HOUR);
+    let mut client = subscriber(&device, "spBv1.0/#").await;
+    client.subscribe("edge.1/#", QoS::AtLeastOnce).await.unwrap();
+    let (mut backend, queue) = (broker.channel(), "mqtt-subscription-edgeqos1");
+    backend.bind(1, queue, "amq.topic", "open.*", &table! {}).unwrap();
+    backend.bind(1, queue, "amq.fanout", "", &table! {}).unwrap();
+    for (exchange, key) in [
+        ("amq.topic", "spBv1.0.plant.NCMD"),
+        // This is also the key of `edge/1/state`, which belongs to the user `edge`.
+        ("amq.topic", "edge.1.state"),
+        ("amq.fanout", "private.a"),
+        ("amq.fanout", "open.#"),
+        ("amq.fanout", "open.a"),
+        ("amq.topic", "open.b"),
+    ] {
+        backend.publish(1, exchange, key, &Properties::persistent(), "m").unwrap();
+    }
+    backend.flush().unwrap();
+    for topic in ["spBv1/0/plant/NCMD", "open/a", "open/b"] {
+        assert_eq!(client.consume().await.unwrap().topic, topic);
+    }
+    client.disconnect().await.unwrap();
+    until_equal("the client has left", &json!(0), || {
+        broker.api.get_json(&broker.queue_path(queue))["consumers"].clone()
+    });
+
+    backend.confirm_select(1).unwrap();
+    backend.publish(1, "amq.topic", "open.c", &Properties::persistent(), "m").unwrap();
+    backend.collect_confirms(1, 1).unwrap();
+    backend.unbind(1, queue, "amq.topic", "open.*", &table! {}).unwrap();
+    let mut client = connect(&device).await;
+    let count = |query: &str| {
+        broker.api.get_json(&format!("discards/%2F?{query}"))["series"][0]["count"].clone()
+    };
+    for (reason, expected) in [("access_refused", 2), ("invalid_topic", 1), ("unsubscribed", 1)] {
+        until_equal(reason, &json!(expected), || count(&format!("queue={queue}&reason={reason}")));
+    }
+    let refused = || count("exchange=amq.topic&reason=access_refused").as_u64().unwrap_or(0);
+    let before = refused();
+    client.send_publish(message("open/d", "m", QoS::AtMostOnce)).await.unwrap();
+    assert_eq!(client.closed().await.unwrap(), Some(Reason::NotAuthorized));
+    assert_eq!(refused(), before + 1);
 }
 
 async fn topic_permissions_separate_a_name_from_one_that_extends_it_with_a_dot(

@@ -156,6 +156,10 @@ impl<'a> Broker<'a> {
                 let next = has_more.then(|| TopicCursor { after: "a".into(), ..cursor });
                 return Reply::Retained { messages, next };
             }
+            Request::CheckDelivery { .. } => {
+                let reason = model::discards::DiscardReason::Unsubscribed;
+                return Reply::Checked(if self.choices.one_in(2) { Ok(()) } else { Err(reason) });
+            }
             Request::Bind(binding) => self.bindings.push(stored(binding)),
             Request::Unbind(binding) => {
                 let binding = stored(binding);

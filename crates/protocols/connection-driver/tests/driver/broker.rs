@@ -196,6 +196,9 @@ impl ClientSession for EchoBroker {
                 Request::ReadRetained { .. } => {
                     Reply::Retained { messages: Vec::new(), next: None }
                 }
+                Request::CheckDelivery { .. } => {
+                    Reply::Checked(Err(model::discards::DiscardReason::Unsubscribed))
+                }
                 Request::Commit { publishes, .. } => {
                     self.shared.record(format!("commit {}", publishes.len()));
                     Reply::Done

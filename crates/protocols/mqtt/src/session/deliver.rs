@@ -5,13 +5,14 @@ use std::num::NonZeroU16;
 
 use client_api::request::{Delivery, Outcome, Request, Unsettled};
 use connection_driver::protocol::{CHANNEL, Phase};
-use model::id::Seq;
+use model::discards::DiscardReason;
+use model::id::{QueueId, Seq};
 use model::message::Message;
-use model::mqtt::TopicCursor;
+use model::mqtt::{TopicCursor, is_valid_topic};
 use rmqtt_codec::v5::{self, Packet, QoS};
 
-use super::Session;
 use super::publish::is_refusal;
+use super::{Action, Session};
 use crate::message::{Envelope, Outgoing};
 use crate::packet::{self, Failure};
 use crate::subscription::Source;
@@ -34,6 +35,8 @@ pub(super) struct Backlog {
     next_page: Option<TopicCursor>,
     /// Bounded by the windows of the consumers, because they are not reported as written.
     live: VecDeque<Delivery>,
+    /// The broker's answer to [`Request::CheckDelivery`] for the first of `live`.
+    pub(super) checked: Option<Result<(), DiscardReason>>,
     /// The size of `page` and `live`.
     pub(super) bytes: u64,
 }
@@ -90,7 +93,7 @@ impl Session {
         no_ack
     }
 
-    /// Sends what the window allows. Returns `true` if it has requested more retained messages.
+    /// Sends what the window allows. Returns `true` if it has a request for the broker.
     #[inline]
     pub(super) fn send_backlog(&mut self) -> bool {
         if self.phase != Phase::Running {
@@ -122,7 +125,7 @@ impl Session {
                 self.backlog.live.shrink_to(16);
             }
         }
-        false
+        !self.actions.is_empty()
     }
 
     fn read_retained(&mut self) {
@@ -150,11 +153,10 @@ impl Session {
         let subscription_ids = subscription.id.into_iter().collect();
         let assigned = (qos != QoS::AtMostOnce).then(|| self.assign_id(None, qos, None));
         let Ok(packet_id) = assigned.transpose() else { return false };
-        if self.write_publish(
-            &outgoing,
-            &Envelope { packet_id, dup: false, retain: true, subscription_ids },
-        ) && let Some((id, qos)) = packet_id
-        {
+        let envelope = Envelope { packet_id, dup: false, retain: true, subscription_ids };
+        if !self.write_publish(&outgoing, &envelope) {
+            self.discard(None, message, DiscardReason::PacketTooLarge);
+        } else if let Some((id, qos)) = packet_id {
             let in_flight = InFlight {
                 qos,
                 stage: Stage::Sent,
@@ -166,12 +168,20 @@ impl Session {
         true
     }
 
-    /// Sends or skips a delivery. Returns `false` if it must wait for an acknowledgement.
+    fn discard(&mut self, queue: Option<QueueId>, message: &Message, reason: DiscardReason) {
+        self.core.requests.push(Request::Discard { queue, message: message.clone(), reason });
+    }
+
+    /// Sends or skips a delivery. Returns `false` if it must wait.
     fn try_deliver(&mut self, delivery: &Delivery) -> bool {
         let start = self.core.outbox.queued_total();
         let consumer = delivery.consumer.and_then(|id| self.consumer(id));
         let no_ack = consumer.is_some_and(|consumer| consumer.status.no_ack);
         let Ok(outcome) = self.send_delivery(delivery, no_ack) else { return false };
+        self.backlog.checked = None;
+        if outcome == Some(Outcome::Discard) {
+            self.discard(Some(delivery.queue), &delivery.message, DiscardReason::PacketTooLarge);
+        }
         if let Some(outcome) = outcome.filter(|_| !no_ack) {
             self.core.requests.settle_batch(CHANNEL, outcome).push(unsettled(delivery));
         }
@@ -184,7 +194,7 @@ impl Session {
         &mut self,
         delivery: &Delivery,
         no_ack: bool,
-    ) -> Result<Option<Outcome>, WindowFull> {
+    ) -> Result<Option<Outcome>, MustWait> {
         // The consumer of a shared subscription has ended, and the other members get the message.
         let Some(consumer) = delivery.consumer.and_then(|id| self.consumer(id)) else {
             return Ok(Some(Outcome::Return));
@@ -195,6 +205,21 @@ impl Session {
             return Ok(Some(Outcome::Accept));
         };
         let is_redeliverable = self.window.derives_ids && consumer.source == Source::Own(1);
+        let Delivery { queue, message, .. } = delivery;
+        let checked = match self.backlog.checked {
+            _ if !is_valid_topic(&outgoing.topic) => Err(DiscardReason::InvalidTopic),
+            _ if found.is_exact => Ok(()),
+            Some(checked) => checked,
+            None => {
+                let request = Request::CheckDelivery { queue: *queue, message: message.clone() };
+                self.actions.push_back(Action::call(request));
+                return Err(MustWait);
+            }
+        };
+        if let Err(reason) = checked {
+            self.discard(Some(*queue), message, reason);
+            return Ok(Some(Outcome::Accept));
+        }
         let qos = if no_ack { QoS::AtMostOnce } else { outgoing.qos.min(found.qos) };
         let mut envelope =
             Envelope { retain: found.retain, subscription_ids: found.ids, ..Envelope::default() };
@@ -238,7 +263,7 @@ impl Session {
         seq: Option<Seq>,
         qos: QoS,
         fingerprint: Option<u32>,
-    ) -> Result<(NonZeroU16, QoS), WindowFull> {
+    ) -> Result<(NonZeroU16, QoS), MustWait> {
         self.window.assign_id(seq, qos, fingerprint).map_err(|wait| {
             if !wait.release.is_empty() {
                 self.client.released_at = self.core.timers.now();
@@ -247,7 +272,7 @@ impl Session {
             for id in wait.release {
                 self.write(Packet::PublishRelease(packet::release(id, true)));
             }
-            WindowFull
+            MustWait
         })
     }
 
@@ -328,5 +353,5 @@ impl Session {
     }
 }
 
-/// A delivery must wait until the client has acknowledged another.
-struct WindowFull;
+/// A delivery must wait until the client has acknowledged another, or the broker has checked it.
+struct MustWait;

@@ -136,6 +136,7 @@ impl Session {
     pub(super) fn on_unsubscribed(&mut self, filter: &str) {
         self.subscriptions.remove(filter);
         self.backlog.cancel_retained(filter);
+        self.backlog.checked = None;
         self.reason_codes.push(UnsubscribeAckReason::Success.into());
     }
 

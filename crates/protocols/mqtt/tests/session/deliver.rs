@@ -28,7 +28,16 @@ fn a_message_that_the_client_refuses_or_cannot_receive_is_discarded() {
     }
     harness.write(b"\x40\x03\0\x02\x80").write(b"\x50\x03\0\x03\x80");
     assert_eq!(harness.responses(), format!("a={} q1 #2; a=x q2 #3", "x".repeat(56)));
-    assert_eq!(harness.requests(), "Discard [1]; Discard [2]; Discard [3]");
+    assert_eq!(harness.requests(), "packet_too_large; Discard [1]; Discard [2]; Discard [3]");
+}
+
+#[test]
+fn a_large_message_is_recorded_even_if_it_needs_no_settlement() {
+    let mut harness = Harness::connect(5, b"\x27\0\0\0\x40");
+    let large = message("a", 0, &"x".repeat(64));
+    harness.retained.push(large.clone());
+    assert_eq!(harness.subscribe("a", 0, &[]).deliver(QOS_0, 1, &large).responses(), "SUBACK [0]");
+    assert!(harness.requests().ends_with("read a>; packet_too_large; packet_too_large"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use bytes::{Buf, BytesMut};
 use client_api::mqtt::{StoredSession, StoredSubscription, Will};
 use client_api::request::{Binding, Delivery, Error, Event, Publish, Reply, Request, Unsettled};
 use connection_driver::session::Session;
+use model::discards::DiscardReason;
 use model::flow::FlowReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -53,6 +54,8 @@ pub(crate) struct Harness {
     requests: Vec<String>,
     /// Each refuses the next request whose description starts with the text.
     pub(crate) refusals: Vec<(&'static str, u16)>,
+    /// The answer to each `CheckDelivery`.
+    pub(crate) checked: Result<(), DiscardReason>,
     pub(crate) published: Vec<Publish>,
     pub(crate) will: Option<Will>,
     pub(crate) stored: StoredSession,
@@ -70,6 +73,7 @@ impl Harness {
             input: BytesMut::new(),
             requests: Vec::new(),
             refusals: Vec::new(),
+            checked: Ok(()),
             published: Vec::new(),
             will: None,
             stored: StoredSession::default(),
@@ -253,6 +257,7 @@ impl Harness {
                 let binding = to_stored(binding);
                 subscriptions.retain(|it| *it != binding);
             }
+            Request::CheckDelivery { .. } => return Reply::Checked(self.checked),
             Request::ReadRetained { cursor, .. } => {
                 let topic = amqp_codec::mqtt::topic;
                 let found = self.retained.iter().filter(|message| {
@@ -377,6 +382,8 @@ fn describe(request: &Request) -> String {
         Request::Publish(it) => format!("publish {}", it.message.routing_key()),
         Request::Settle { unsettled, outcome, .. } => format!("{outcome:?} {:?}", seqs(unsettled)),
         Request::ReadRetained { cursor, .. } => format!("read {}>{}", cursor.filter, cursor.after),
+        Request::CheckDelivery { message, .. } => format!("check {}", message.routing_key()),
+        Request::Discard { reason, .. } => reason.label().to_owned(),
         other => panic!("unexpected request {other:?}"),
     }
 }

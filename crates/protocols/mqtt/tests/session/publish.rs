@@ -99,7 +99,10 @@ fn headers_from_other_protocols_are_validated() {
     }
     assert_eq!(harness.responses(), "a/b=x");
     assert_eq!(harness.properties, user_properties(&[("a", "b")]));
-    assert_eq!(harness.requests(), "Accept [1]; Accept [2]; Accept [3]; Accept [4]");
+    assert_eq!(
+        harness.requests(),
+        "Accept [1]; invalid_topic; Accept [2]; invalid_topic; Accept [3]; invalid_topic; Accept [4]"
+    );
 }
 
 #[test]

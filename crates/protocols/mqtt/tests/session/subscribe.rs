@@ -1,5 +1,6 @@
 //! Subscriptions, their options and their stored form.
 
+use model::discards::DiscardReason;
 use mqtt::Config;
 
 use crate::harness::{Harness, PERSISTENT, QOS_0, QOS_1, SHARED, message, string};
@@ -22,21 +23,68 @@ fn a_subscription_is_a_binding_that_a_later_one_replaces() {
     }
     let message = message("a/b", 2, "x");
     assert_eq!(harness.deliver(QOS_0, 1, &message).responses(), "a/b=x", "it was queued before");
+    harness.checked = Err(DiscardReason::Unsubscribed);
     harness.unsubscribe("a/+").unsubscribe("a/+").deliver(QOS_1, 1, &message);
     assert_eq!(harness.responses(), "UNSUBACK [0]; UNSUBACK [11]");
-    assert_eq!(harness.requests(), "unbind qos1 a.*; Accept [1]");
+    assert_eq!(harness.requests(), "unbind qos1 a.*; check a.b; unsubscribed; Accept [1]");
     assert!(harness.stored.subscriptions.is_empty());
 }
 
 #[test]
-fn a_message_that_only_the_exchange_matches_is_dropped() {
-    for (filter, topic) in [("#", "$SYS/a"), ("a/b", "a.b"), ("a.b", "a/b"), ("a/*", "a/b")] {
+fn a_message_that_only_the_exchange_matches_is_skipped() {
+    for (filter, topic) in [("#", "$SYS/a"), ("a/b", "a.b"), ("a.b/c", "a/b.c"), ("a/*", "a/b")] {
         let mut harness = Harness::connect(5, PERSISTENT).with_subscription(filter, 1);
         harness.reconnect().responses();
+        harness.requests();
         assert_eq!(harness.deliver(QOS_1, 1, &message(topic, 1, "")).responses(), "", "{filter}");
-        assert!(harness.requests().ends_with("Accept [1]"));
+        assert_eq!(harness.requests(), "Accept [1]");
         assert_eq!(harness.unsubscribe(filter).responses(), "UNSUBACK [0]");
     }
+}
+
+#[test]
+fn a_message_that_matches_no_filter_is_sent_if_the_broker_allows_it() {
+    let message = message("v1/0/a", 1, "x");
+    for (filter, consumer) in
+        [("v1.0/a", QOS_1), ("v1.0/#", QOS_1), ("$share/g.h/v1.0/+", SHARED), ("other", QOS_1)]
+    {
+        let mut harness = Harness::connect(5, &[]).with_subscription(filter, 1);
+        assert_eq!(
+            harness.deliver(consumer, 1, &message).responses(),
+            "v1/0/a=x q1 #1",
+            "{filter}"
+        );
+        harness.checked = Err(DiscardReason::AccessRefused);
+        assert_eq!(harness.deliver(consumer, 2, &message).responses(), "");
+        assert_eq!(harness.requests(), "check v1.0.a; check v1.0.a; access_refused; Accept [2]");
+        // Without an answer, the message stays in its queue.
+        harness.refusals.push(("check", 541));
+        assert_eq!(harness.deliver(consumer, 3, &message).responses(), "DISCONNECT 0x83; closed");
+        assert_eq!(harness.requests(), "check v1.0.a; release [3, 1]");
+    }
+}
+
+#[test]
+fn a_checked_message_keeps_its_place_until_its_subscription_ends() {
+    // The client's Receive Maximum is 1.
+    let mut harness = Harness::connect(5, b"\x21\0\x01");
+    harness = harness.with_subscription("a.b", 1).with_subscription("c", 1);
+    for (seq, topic) in (1..).zip(["c", "a/b", "a/b", "c"]) {
+        harness.deliver(QOS_1, seq, &message(topic, 1, &seq.to_string()));
+    }
+    assert_eq!(harness.requests(), "check a.b");
+    assert_eq!(harness.ack("PUBACK", 1).responses(), "c=1 q1 #1; a/b=2 q1 #2");
+    harness.checked = Err(DiscardReason::Unsubscribed);
+    let responses = harness.unsubscribe("a.b").ack("PUBACK", 2).responses();
+    assert_eq!(responses, "UNSUBACK [0]; c=4 q1 #3");
+}
+
+#[test]
+fn no_local_applies_to_a_filter_with_a_dot() {
+    let mut harness = Harness::connect(5, &[]).with_subscription("a.b", 1 | NO_LOCAL);
+    let own = harness.publish(0, 0, "a/b", &[], "own").published.remove(0).message;
+    assert_eq!(harness.deliver(QOS_1, 1, &own).responses(), "");
+    assert_eq!(harness.requests(), "publish a.b; Accept [1]");
 }
 
 #[test]

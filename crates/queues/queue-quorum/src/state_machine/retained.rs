@@ -202,6 +202,12 @@ impl MessageStore for RetainedStore {
             let expired = self.index.by_expiry.first().filter(|(at, _)| *at <= cx.now);
             let Some(&(_, seq)) = expired else { return };
             self.index.remove(seq);
+            // Not listed, because permissions on the store do not separate its topics.
+            cx.outputs.push(Output::Discarded {
+                reason: DiscardReason::Expired,
+                count: 1,
+                seq: None,
+            });
             cx.release(seq..=seq);
         }
     }

@@ -108,7 +108,9 @@ fn an_expired_message_is_hidden_at_once_and_removed_by_a_tick() {
     for (now, seq) in [(1000, 1), (2000, 2)] {
         assert_eq!(fixture.machine.next_deadline(), Some(Timestamp(now)));
         fixture.machine.timestamp = Timestamp(now);
-        assert_eq!(released(&fixture.apply_internal(QueueCommand::Tick)), [seq]);
+        let outputs = fixture.apply_internal(QueueCommand::Tick);
+        assert_eq!(released(&outputs), [seq]);
+        assert!(outputs.iter().any(|output| matches!(output, Output::Discarded { count: 1, .. })));
     }
     assert_eq!((fixture.machine.next_deadline(), find(&fixture, "#", "", 0)), (None, vec![4]));
 }
