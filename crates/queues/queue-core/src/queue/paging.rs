@@ -232,6 +232,7 @@ mod tests {
         fn run(&mut self, now: Timestamp, command: Command) -> Reply {
             let mut effects = Vec::new();
             let reply = self.queue.apply(now, command, &mut effects);
+            assert!(self.queue.balance().adds_up_to(self.queue.present_count()));
             for effect in effects {
                 if let Effect::Release { first, last } = effect {
                     self.journal.retain(|seq, _| !(first..=last).contains(seq));

@@ -769,7 +769,7 @@ impl Model {
         }
         for seq in seqs {
             match outcome {
-                Outcome::Accept => {
+                Outcome::Accept | Outcome::Unreadable => {
                     self.remove(seq);
                     self.effects.push(Effect::Release { first: seq, last: seq });
                 }

@@ -127,6 +127,7 @@ fn outcome() -> impl Strategy<Value = Outcome> {
         1 => Just(Outcome::Retry),
         1 => Just(Outcome::Discard),
         1 => Just(Outcome::Lost),
+        1 => Just(Outcome::Unreadable),
     ]
 }
 
@@ -332,6 +333,8 @@ impl Harness {
         assert_eq!(snapshot(queue), snapshot(replica));
         assert_eq!(queue.next_deadline(), replica.next_deadline());
         assert_eq!(queue.unsettled_bytes(), replica.unsettled_bytes());
+        assert_eq!(queue.balance(), replica.balance());
+        assert!(replica.balance().adds_up_to(replica.present_count()), "{:?}", replica.balance());
         for consumer in &self.model.consumers {
             let id = consumer.subscription.consumer;
             assert!(queue.unsettled_deliveries(id).eq(replica.unsettled_deliveries(id)));
@@ -385,6 +388,8 @@ impl Harness {
     fn check_state(&self) {
         let (queue, model) = (&self.queue, &self.model);
         let bytes = |message: &crate::model::Message| u64::from(message.meta.bytes);
+        assert_eq!(queue.present_count(), model.messages.len() as u64);
+        assert!(queue.balance().adds_up_to(queue.present_count()), "{:?}", queue.balance());
         assert_eq!(queue.ready_count(), model.ready().count() as u64);
         assert_eq!(queue.ready_bytes(), model.ready().map(bytes).sum::<u64>());
         assert_eq!(queue.delayed_count(), model.delayed().count() as u64);

@@ -191,6 +191,9 @@ impl Judge {
         });
         assert_eq!((reply, &effects), (on_follower.0, &on_follower.1), "the members diverged");
         assert_eq!(self.leader.next_deadline(), self.follower.next_deadline());
+        let balance = self.leader.balance();
+        assert_eq!(balance, self.follower.balance());
+        assert!(balance.adds_up_to(self.leader.present_count()), "{balance:?} after {command:?}");
 
         let published = self.live.clone();
         self.check_removals(command, reply, &effects);

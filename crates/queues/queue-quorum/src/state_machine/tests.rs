@@ -626,11 +626,17 @@ fn snapshot_matches_golden() {
     let mut delay = Fixture::with_settings(&delay::settings(None, None));
     delay.apply_next(A, &[delay::schedule("5", "a"), delay::schedule("50", "b")]);
     delay.tick(10);
-    let states =
-        [("Quorum", fixture), ("Stream", stream), ("Delay", delay)].map(|(name, mut fixture)| {
-            fixture.reload();
-            (name, fixture.machine.encode().freeze())
-        });
+    // Written before queues had a balance, which therefore starts with the messages in it.
+    let none: [(&str, Bytes); 0] = [];
+    let mut bytes = golden::load("queue-snapshots", &none).remove("Quorum").unwrap();
+    let mut old = Fixture::new();
+    old.machine = QueueStateMachine::decode(&mut bytes, LATEST).unwrap();
+    assert_eq!(old.machine.queue().unwrap().balance(), Balance::starting_with(3));
+    let states = [("Quorum", old), ("Quorum.2", fixture), ("Stream", stream), ("Delay", delay)];
+    let states = states.map(|(name, mut fixture)| {
+        fixture.reload();
+        (name, fixture.machine.encode().freeze())
+    });
     golden::assert_bytes("queue-snapshots", &states);
 }
 
