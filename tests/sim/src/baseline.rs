@@ -7,6 +7,7 @@ use anyhow::{Result, ensure};
 use runtime::disk::{Access, Disk};
 use serde_json::Value;
 
+use crate::balance;
 use crate::client::http;
 use crate::operator::{Operator, eventually};
 use crate::world::host;
@@ -33,7 +34,7 @@ pub(crate) async fn check(operator: &Operator) {
 
 /// Removes the messages that no client has consumed, such as unconfirmed ones.
 async fn remove_leftovers(node: usize) -> Result<()> {
-    let queues = http::get(node, "queues?columns=name,type,messages").await?;
+    let queues = http::get(node, &format!("queues?columns={}", balance::COLUMNS)).await?;
     // A purge could hide a leak in a queue that its consumers have emptied.
     for queue in queues.as_array().into_iter().flatten().filter(|queue| queue["messages"] != 0) {
         let suffix = if queue["type"] == "stream" { "" } else { "/contents" };

@@ -12,12 +12,14 @@
 //!                                             ├─ mqtt
 //!                                             ├─ stomp
 //!                                             ├─ work_queues
+//!                                             ├─ balance
 //!                                             ├─ faults
 //!                                             ├─ baseline
 //!                                             └─ operator
 //!  world ─► steps each host (clock, disk, store) and the network
 //! ```
 
+mod balance;
 mod baseline;
 mod client;
 mod deduplication;
@@ -54,6 +56,9 @@ enum Command {
         /// Print faults, client events and the logs of all nodes, with this log filter.
         #[arg(long, value_name = "FILTER", num_args = 0..=1, default_missing_value = "info")]
         trace: Option<String>,
+        /// Compare the balances of queues with what clients see, instead of the other workloads.
+        #[arg(long, env = "SIM_BALANCE")]
+        balance: bool,
     },
     /// Run consecutive seeds on all cores.
     Sweep(sweep::Options),
@@ -61,12 +66,13 @@ enum Command {
 
 fn main() -> ExitCode {
     match Command::parse() {
-        Command::Run { seed, trace } => {
+        Command::Run { seed, trace, balance } => {
             entropy::seed(seed);
             // A new thread has not drawn its hash keys or seeded its generators yet.
             let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
                 trace::init(trace.as_deref());
-                world::run(scenario::run(plan::Plan::new(seed)));
+                let plan = plan::Plan::new(seed);
+                world::run(scenario::run(if balance { plan.for_balance() } else { plan }));
                 trace::print_summary();
                 // The nodes are still running, and dropping them serves no purpose.
                 std::process::exit(0)

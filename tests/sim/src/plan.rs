@@ -9,7 +9,7 @@ use crate::client::{AMQP_PORT, HTTP_PORT, METRICS_PORT, MQTT_PORT, STOMP_PORT};
 use crate::entropy::{one_in, pick};
 use crate::faults::Fault;
 use crate::network::address;
-use crate::world;
+use crate::{balance, world};
 
 const PEER_PORT: u16 = 25672;
 
@@ -36,6 +36,8 @@ pub(crate) struct Plan {
     /// Whether the run includes the MQTT and STOMP listeners and workloads.
     pub(crate) has_mqtt_and_stomp: bool,
     pub(crate) has_work_queues: bool,
+    /// Whether the run consists of the balance workload alone.
+    pub(crate) compares_balances: bool,
     pub(crate) segment_size: u64,
     /// The threshold of the disk alarm in bytes, or 0 if it is disabled.
     pub(crate) disk_free_limit: u64,
@@ -112,10 +114,25 @@ impl Plan {
             has_mqtt_and_stomp: protocol_rng.one_in(5)
                 || matches!(first_fault, Fault::Shortage | Fault::LocalAlarm),
             has_work_queues: Self::includes_work_queues(seed),
+            compares_balances: false,
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
             disk_free_limit: if has_disk_alarm { 1536 << 10 } else { 0 },
             settings,
+        }
+    }
+
+    /// Keeps the settings, but replaces the cluster, the workloads and the faults.
+    pub(crate) fn for_balance(self) -> Self {
+        Self {
+            nodes: 3,
+            victim: 0,
+            // A failover resets the counts of a classic queue.
+            pair: None,
+            first_fault: balance::FAULTS[0],
+            faults: balance::FAULTS.into(),
+            compares_balances: true,
+            ..self
         }
     }
 

@@ -8,7 +8,6 @@ use futures_util::future::{join_all, join3, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::baseline;
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::deduplication::DeduplicationFlow;
@@ -25,12 +24,15 @@ use crate::stream::StreamFlow;
 use crate::work_queues::WorkQueueFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
+use crate::{balance, baseline};
 
 pub(crate) async fn run(plan: Plan) {
     tracing::info!("{plan:?}");
     let operator = &Operator::new(plan);
     form_cluster(operator).await;
-    if operator.plan.first_fault.runs_alone() {
+    if operator.plan.compares_balances {
+        Box::pin(balance::run(operator)).await;
+    } else if operator.plan.first_fault.runs_alone() {
         faults::inject(operator, operator.plan.first_fault).await;
     } else {
         Box::pin(run_workloads(operator)).await;

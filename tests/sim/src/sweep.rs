@@ -26,6 +26,9 @@ pub(crate) struct Options {
     /// Run only seeds that include the work-queue workload.
     #[arg(long, env = "SIM_WORK_QUEUES")]
     work_queues: bool,
+    /// Compare the balances of queues with what clients see, instead of the other workloads.
+    #[arg(long, env = "SIM_BALANCE", conflicts_with = "fault")]
+    balance: bool,
     /// Stop after the first failure.
     #[arg(long, env = "SIM_FAIL_FAST")]
     fail_fast: bool,
@@ -47,12 +50,12 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
-    let has_all_kinds = options.count >= kinds && !options.work_queues;
+    let has_all_kinds = options.count >= kinds && !options.work_queues && !options.balance;
     let is_expected = |fault| options.fault.map_or(has_all_kinds, |only| only == fault);
     let is_missed =
         |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));
     let run_and_count = |seed| {
-        for (name, count) in run_seed(seed) {
+        for (name, count) in run_seed(seed, options.balance) {
             *counts.lock().entry(name).or_default() += count;
         }
     };
@@ -84,9 +87,10 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn run_seed(seed: u64) -> BTreeMap<String, u64> {
+fn run_seed(seed: u64, balance: bool) -> BTreeMap<String, u64> {
     let mut command = Command::new(std::env::current_exe().expect("the executable has a path"));
-    let output = command.args(["run", &seed.to_string()]).output().expect("failed to run a seed");
+    command.args(["run", &seed.to_string()]).args(balance.then_some("--balance"));
+    let output = command.output().expect("failed to run a seed");
     if !output.status.success() {
         let text = [output.stdout, output.stderr].concat();
         println!("seed {seed} failed {}", String::from_utf8_lossy(&text).trim());

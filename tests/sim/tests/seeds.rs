@@ -19,6 +19,13 @@ fn invariants_hold_under_faults() {
 }
 
 #[test]
+fn balances_match_what_clients_observed() {
+    let counts = simulate(&["sweep", "0", "2", "--balance"]);
+    assert!(counts.contains(r#""balances compared with clients": 2,"#), "{counts}");
+    assert!(counts.contains("balances checked"), "{counts}");
+}
+
+#[test]
 fn same_seed_gives_same_trace() {
     for seed in ["2", "18", "21"] {
         assert_eq!(simulate(&["run", seed]), simulate(&["run", seed]));

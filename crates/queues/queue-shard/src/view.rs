@@ -96,6 +96,7 @@ impl QueueView {
 
     /// Fills in the statistics that are common to classic and quorum queues.
     pub fn from_state_machine(id: QueueId, queue: &Queue, consumers: Vec<ConsumerView>) -> Self {
+        debug_assert!(queue.balance().adds_up_to(queue.present_count()), "{:?}", queue.balance());
         let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));
         let ids = consumers.iter().map(|consumer| consumer.id);
         Self {

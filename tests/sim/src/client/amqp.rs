@@ -142,6 +142,27 @@ impl Client {
         properties: BasicProperties,
     ) -> Result<()> {
         let publish = method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into(), mandatory: true);
+        self.send_message(publish, &body, properties).await
+    }
+
+    /// Like [`Self::publish`], but not mandatory.
+    pub(crate) async fn publish_without_return(
+        &mut self,
+        exchange: &str,
+        key: &str,
+        body: Vec<u8>,
+    ) -> Result<()> {
+        let publish =
+            method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into());
+        self.send_message(publish, &body, BasicProperties::default()).await
+    }
+
+    async fn send_message(
+        &mut self,
+        publish: AMQPClass,
+        body: &[u8],
+        properties: BasicProperties,
+    ) -> Result<()> {
         let properties = properties.with_delivery_mode(2);
         let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
         let mut frames = vec![AMQPFrame::Method(1, publish), AMQPFrame::Header(1, header)];

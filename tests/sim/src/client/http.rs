@@ -26,10 +26,12 @@ pub(crate) async fn metrics(node: usize) -> Result<String> {
     send(node, super::METRICS_PORT, "GET", "metrics", &Value::Null).await
 }
 
-/// Requests `/api/PATH`. Fails unless the status is 2xx.
+/// Requests `/api/PATH`. Fails unless the status is 2xx. Checks any balances in the response.
 pub(crate) async fn request(node: usize, method: &str, path: &str, body: &Value) -> Result<Value> {
     let body = send(node, super::HTTP_PORT, method, &format!("api/{path}"), body).await?;
-    Ok(serde_json::from_str(&body).unwrap_or_default())
+    let response: Value = serde_json::from_str(&body).unwrap_or_default();
+    crate::balance::check_equations(&response);
+    Ok(response)
 }
 
 async fn send(node: usize, port: u16, method: &str, path: &str, body: &Value) -> Result<String> {
