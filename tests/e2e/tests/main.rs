@@ -27,6 +27,7 @@ mod dead_letter_safety;
 mod dead_letters;
 mod deduplication;
 mod delayed;
+mod discards;
 mod durability;
 mod extensions;
 mod failover;
