@@ -23,6 +23,7 @@ mod walk;
 
 pub mod content;
 pub mod exchange;
+pub mod near_match;
 pub mod targets;
 pub mod trace;
 

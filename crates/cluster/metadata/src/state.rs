@@ -266,6 +266,11 @@ impl State {
         bindings.into_iter().flatten()
     }
 
+    /// Whether an exchange has outgoing bindings. The default exchange always counts as having some.
+    pub fn has_bindings(&self, vhost: &str, source: &str) -> bool {
+        source.is_empty() || self.bindings_from(vhost, source).next().is_some()
+    }
+
     /// Returns the incoming bindings of a queue or exchange.
     pub fn bindings_to(
         &self,

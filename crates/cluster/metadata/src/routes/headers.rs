@@ -36,10 +36,10 @@ const ALWAYS: u64 = 0;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Criteria {
     /// Whether a single matching header suffices. Otherwise all must match.
-    match_any: bool,
+    pub(super) match_any: bool,
     /// Header names and values, sorted by name. A void value only requires the header to be
     /// present.
-    expected: Vec<(Name, AMQPValue)>,
+    pub(super) expected: Vec<(Name, AMQPValue)>,
 }
 
 impl HeadersTable {
@@ -156,11 +156,13 @@ impl Criteria {
         Self { match_any, expected }
     }
 
+    pub(super) fn accepts(expected: &AMQPValue, value: &AMQPValue) -> bool {
+        matches!(expected, AMQPValue::Void) || arguments::values_equal(expected, value)
+    }
+
     pub(crate) fn matches(&self, headers: &FieldTable) -> bool {
         let mut results = self.expected.iter().map(|(name, expected)| {
-            headers.inner().get(&**name).is_some_and(|value| {
-                matches!(expected, AMQPValue::Void) || arguments::values_equal(expected, value)
-            })
+            headers.inner().get(&**name).is_some_and(|value| Self::accepts(expected, value))
         });
         if self.match_any { results.any(|matched| matched) } else { results.all(|matched| matched) }
     }

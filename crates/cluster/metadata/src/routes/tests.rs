@@ -1,6 +1,7 @@
 //! Routing tests for each exchange type.
 
 mod naive;
+mod near_match;
 mod properties;
 mod trace;
 

@@ -143,6 +143,6 @@ impl TrieNode {
 }
 
 /// Splits a key at dots. The empty key has no words.
-fn split_words(key: &str) -> impl Iterator<Item = &str> {
+pub(super) fn split_words(key: &str) -> impl Iterator<Item = &str> {
     key.split('.').take(if key.is_empty() { 0 } else { usize::MAX })
 }
