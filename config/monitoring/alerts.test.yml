@@ -704,12 +704,50 @@ tests:
               summary: "Node a discarded damaged messages that had no intact replica"
               runbook: docs/monitoring.md#journal-damage
 
+  - name: LeveretDeliveryLimitDiscards
+    interval: 1m
+    input_series:
+      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="delivery_limit"}
+        values: 0x5 1x90
+      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="maxlen"}
+        values: 0+1x90
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: LeveretDeliveryLimitDiscards
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret}
+            exp_annotations:
+              summary: "Queues of leveret without a dead letter exchange dropped messages at their delivery limit"
+              runbook: docs/monitoring.md#discarded-messages
+      - eval_time: 70m
+        alertname: LeveretDeliveryLimitDiscards
+        exp_alerts: []
+
+  - name: LeveretDeadLettersDiscarded
+    interval: 1m
+    input_series:
+      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="dead_letter_unroutable"}
+        values: 0x5 1x90
+      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="expired"}
+        values: 0+1x90
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: LeveretDeadLettersDiscarded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: leveret, reason: dead_letter_unroutable}
+            exp_annotations:
+              summary: "Queues of leveret dropped dead letters: dead_letter_unroutable"
+              runbook: docs/monitoring.md#discarded-messages
+      - eval_time: 70m
+        alertname: LeveretDeadLettersDiscarded
+        exp_alerts: []
+
   - name: LeveretMessagesUnroutable
     interval: 1m
     input_series:
       - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="unroutable"}
-        values: 0+1x20
-      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="dead_letter_unroutable"}
+        values: 0+1x130
+      - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="delayed_unroutable"}
         values: 0 1x20
       - series: leveret_messages_discarded_total{job="leveret", instance="a", reason="expired"}
         values: 0+1x20
@@ -723,7 +761,10 @@ tests:
           - exp_labels: {severity: warning, job: leveret, reason: unroutable}
             exp_annotations:
               summary: "Messages in leveret are dropped because they match no queue: unroutable"
-              runbook: docs/monitoring.md#unroutable-messages
+              runbook: docs/monitoring.md#discarded-messages
+      - eval_time: 120m
+        alertname: LeveretMessagesUnroutable
+        exp_alerts: []
 
   - name: LeveretConsumerStuck
     interval: 1m

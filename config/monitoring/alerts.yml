@@ -313,17 +313,40 @@ groups:
           summary: "Node {{ $labels.instance }} discarded damaged messages that had no intact replica"
           runbook: docs/monitoring.md#journal-damage
 
+      - alert: LeveretDeliveryLimitDiscards
+        expr: sum by (namespace, job) (increase(leveret_messages_discarded_total{reason="delivery_limit"}[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queues of {{ $labels.job }} without a dead letter exchange dropped messages at their delivery limit"
+          runbook: docs/monitoring.md#discarded-messages
+
+      - alert: LeveretDeadLettersDiscarded
+        expr: |
+          sum by (namespace, job, reason) (
+            increase(leveret_messages_discarded_total{reason=~"dead_letter_.*"}[1h])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Queues of {{ $labels.job }} dropped dead letters: {{ $labels.reason }}"
+          runbook: docs/monitoring.md#discarded-messages
+
+      # Publishing without subscribers can be normal, so a rate that is not new raises no alert.
       - alert: LeveretMessagesUnroutable
         expr: |
           sum by (namespace, job, reason) (
-            rate(leveret_messages_discarded_total{reason=~"unroutable|dead_letter_unroutable"}[5m])
+            rate(leveret_messages_discarded_total{reason=~"unroutable|delayed_unroutable"}[5m])
           ) > 0
+          unless
+          sum by (namespace, job, reason) (rate(leveret_messages_discarded_total[5m]))
+            < 2 * sum by (namespace, job, reason) (rate(leveret_messages_discarded_total[1h] offset 1h))
         for: 15m
         labels:
           severity: warning
         annotations:
           summary: "Messages in {{ $labels.job }} are dropped because they match no queue: {{ $labels.reason }}"
-          runbook: docs/monitoring.md#unroutable-messages
+          runbook: docs/monitoring.md#discarded-messages
 
       - alert: LeveretConsumerStuck
         expr: leveret_queue_oldest_unacked_age_seconds{job=~".*leveret"} > 15 * 60
