@@ -106,10 +106,10 @@ export class Cluster {
     await this.waitUntilHealthy();
   }
 
-  /** Waits until no problems remain, except backlogs, which earlier tests may have left. */
+  /** Waits until no problems remain, except the backlogs and discards of earlier tests. */
   async waitUntilHealthy() {
     const isRelevant = ({ summary }: { summary: string }) =>
-      !/^(Growing backlog|Consumers are too slow)/.test(summary);
+      !/^(Growing backlog|Consumers are too slow|Dead letters)|are dropped/.test(summary);
     const problems = async () => (await this.api("GET", "problems")).problems.filter(isRelevant);
     await expect.poll(problems).toEqual([]);
   }

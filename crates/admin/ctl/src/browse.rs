@@ -1,6 +1,6 @@
 //! Commands that inspect messages and routing without changing anything.
 
-use admin_api::body::messages::RouteTestResult;
+use admin_api::body::messages::{RouteTestNearMatch, RouteTestResult};
 use admin_api::body::with_fields;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -91,7 +91,7 @@ struct Page {
     next: Option<String>,
 }
 
-/// Prints one row per binding that the message follows, then the resulting queues.
+/// Prints one row per binding that the message follows, then the resulting queues and near matches.
 pub(crate) fn print_route(cx: &mut CommandContext<'_>, route: RouteTestResult) -> Result<()> {
     let mut rows = Vec::new();
     for step in route.steps {
@@ -103,7 +103,8 @@ pub(crate) fn print_route(cx: &mut CommandContext<'_>, route: RouteTestResult) -
                 "destination_type": "exchange", "destination": alternate,
             }));
         } else if step.bindings.is_empty() && !route.truncated {
-            rows.push(json!({"exchange": step.exchange, "via": "no match"}));
+            let via = if step.has_bindings { "no match" } else { "no bindings" };
+            rows.push(json!({"exchange": step.exchange, "via": via}));
         }
     }
     let columns = "exchange via destination_type destination routing_key arguments matched_key";
@@ -118,6 +119,15 @@ pub(crate) fn print_route(cx: &mut CommandContext<'_>, route: RouteTestResult) -
     if route.truncated {
         summary.push(("note", json!("some matching bindings are not listed")));
     }
-    summary.extend(route.refusal.map(|refusal| ("refused", refusal.into())));
+    for RouteTestNearMatch { binding, reason, .. } in &route.near_matches {
+        let (key, kind, name) =
+            (&binding.routing_key, &binding.destination_type, &binding.destination);
+        summary.push(("near_match", format!("'{key}' to {kind} '{name}': {reason}").into()));
+    }
+    if route.near_matches_truncated {
+        summary.push(("note", json!("not all bindings were searched for near matches")));
+    }
+    let refusals = route.refusal.into_iter().chain(route.permission_refusal);
+    summary.extend(refusals.map(|refusal| ("refused", refusal.into())));
     cx.print_pairs(&summary)
 }

@@ -47,13 +47,17 @@ fn describe(problem: &Problem) -> String {
     ];
     lines.extend(problem.command.iter().map(|command| format!("  Run:    {command}")));
     lines.push(format!("  Manual: {}", problem.manual));
-    for ProblemExample { vhost, name, detail } in &problem.examples {
+    for ProblemExample { vhost, name, detail, routing_keys } in &problem.examples {
         // The summary already names a single object.
         if problem.count != 1 || detail.is_some() {
             let vhost =
                 vhost.as_ref().map(|vhost| format!(" in vhost {vhost}")).unwrap_or_default();
             let detail = detail.as_ref().map(|detail| format!(": {detail}")).unwrap_or_default();
             lines.push(format!("  - {name}{vhost}{detail}"));
+        }
+        for key in routing_keys {
+            let near = key.near_match.as_ref().map(|near| format!(" nearly matches {near}"));
+            lines.push(format!("    Key '{}'{}", key.routing_key, near.unwrap_or_default()));
         }
     }
     lines.extend(problem.consequences.iter().map(|it| format!("  Effect: {}", it.summary)));

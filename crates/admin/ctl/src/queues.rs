@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::browse::{self, list_pages};
 use crate::cli::{Paging, QueueCommand};
 use crate::client::path;
-use crate::exit::Result;
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::parse_json;
 use crate::run::CommandContext;
 use crate::{columns, discards, list, moves};
@@ -100,21 +100,28 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
             cx.print_info(&format!("Purging the delayed messages of exchange '{exchange}' ..."))?;
             cx.client.delete(path!("exchanges/{}/{}/contents", vhost, exchange))
         }
-        QueueCommand::TestRoute {
+        QueueCommand::ExplainRoute {
             exchange,
             routing_key,
+            header,
             headers,
             message_id,
             correlation_id,
             timestamp,
         } => {
-            let request = RouteTestRequest {
+            let mut request = RouteTestRequest {
                 routing_key: routing_key.clone(),
                 headers: parse_json(headers)?,
                 message_id: message_id.clone(),
                 correlation_id: correlation_id.clone(),
                 timestamp: *timestamp,
             };
+            for pair in header {
+                let (name, value) = pair.split_once('=').ok_or_else(|| {
+                    CommandError::new(Exit::Usage, format!("header '{pair}' is not NAME=VALUE"))
+                })?;
+                request.headers.insert(name.to_owned(), value.into());
+            }
             let route =
                 cx.client.post(path!("exchanges/{}/{}/route", vhost, exchange), &request)?;
             cx.print_body(&route, browse::print_route)

@@ -5,6 +5,7 @@
 //! ```
 
 pub(crate) mod backlog;
+pub(crate) mod discards;
 pub(crate) mod kind;
 pub(crate) mod replicas;
 pub(crate) mod rules;
@@ -29,7 +30,7 @@ const MAX_CONSEQUENCES: usize = 50;
 pub(crate) struct Findings(BTreeMap<Group, Vec<ProblemExample>>);
 
 /// The properties that the objects of one problem share.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Group {
     /// The problem of which this is a consequence. `None` sorts first.
     root: Option<ProblemKind>,
@@ -58,7 +59,19 @@ impl Findings {
         self.0.entry(group).or_default().push(object);
     }
 
-    /// The problems that a user may see, most severe first.
+    /// The findings about one queue.
+    pub(crate) fn of_queue(&self, vhost: &str, name: &str) -> Self {
+        let is_queue = |it: &&ProblemExample| it.vhost.as_deref() == Some(vhost) && it.name == name;
+        let groups = self.0.iter().filter_map(|(group, objects)| {
+            let object = objects.iter().find(is_queue)?.clone();
+            let is_about_queues = group.kind.description().object == ProblemObjectType::Queue;
+            is_about_queues.then(|| (group.clone(), vec![object]))
+        });
+        Self(groups.collect())
+    }
+
+    /// The problems that a user may see, most severe first. The caller must remove the routing keys
+    /// that the user may not read.
     ///
     /// A monitoring user gets all problems, but only the names of queues in virtual hosts that pass
     /// `can_view_vhost`. Other users get only the problems of those queues, and learn whether
@@ -141,9 +154,9 @@ fn describe(
     }
 }
 
-/// Fills `{vhost}` and `{name}` of a command template. Returns `None` if a value is missing, or if
-/// it contains a control character, which could not be displayed and pasted safely.
-fn command(template: &str, object: Option<&ProblemExample>) -> Option<String> {
+/// Fills `{vhost}`, `{name}` and `{key}` of a command template. Returns `None` if a value is missing,
+/// or if it contains a control character, which could not be displayed and pasted safely.
+pub(crate) fn command(template: &str, object: Option<&ProblemExample>) -> Option<String> {
     if template.is_empty() {
         return None;
     }
@@ -155,12 +168,13 @@ fn command(template: &str, object: Option<&ProblemExample>) -> Option<String> {
         };
         let value = match placeholder {
             "vhost}" => object?.vhost.as_deref()?,
+            "key}" => object?.routing_keys.first()?.routing_key.as_str(),
             _ => object?.name.as_str(),
         };
         if value.contains(char::is_control) {
             return None;
         }
-        if prefix.is_empty() && value.starts_with('-') {
+        if prefix.is_empty() && value.starts_with('-') && !words.iter().any(|word| word == "--") {
             words.push("--".to_owned());
         }
         words.push(format!("{prefix}{}", shell_quote(value)));

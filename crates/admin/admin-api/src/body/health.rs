@@ -150,7 +150,7 @@ pub struct Problem {
 pub struct ProblemObject {
     #[serde(rename = "type")]
     pub kind: ProblemObjectType,
-    /// Null unless `name` is that of a queue or shovel.
+    /// Null unless `name` is that of a queue, exchange or shovel.
     pub vhost: Option<String>,
     /// Null for the cluster, for several objects, and for a queue that the user may not see.
     pub name: Option<String>,
@@ -159,11 +159,22 @@ pub struct ProblemObject {
 /// An affected object.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct ProblemExample {
-    /// Null unless the object is a queue, a shovel or a virtual host.
+    /// Null unless the object is a queue, an exchange, a shovel or a virtual host.
     pub vhost: Option<String>,
     pub name: String,
     /// Facts that apply only to this object, as text.
     pub detail: Option<String>,
+    /// For `messages_unroutable`, up to three of the keys. Omits those that the user may not read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub routing_keys: Vec<UnroutableKey>,
+}
+
+/// The routing key of recent messages that still reaches no queue.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct UnroutableKey {
+    pub routing_key: String,
+    /// The closest binding and how the key differs from it, as text.
+    pub near_match: Option<String>,
 }
 
 /// `critical` if clients are affected or data is at risk, otherwise `warning`.
@@ -185,6 +196,7 @@ pub enum ProblemObjectType {
     Queue,
     Connection,
     Shovel,
+    Exchange,
 }
 
 impl fmt::Display for ProblemObjectType {

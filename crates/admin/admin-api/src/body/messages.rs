@@ -242,6 +242,21 @@ pub struct RouteTestResult {
     pub truncated: bool,
     /// Why a publish would be refused, regardless of the publisher's permissions.
     pub refusal: Option<String>,
+    /// Why the write or topic permissions of the requesting user would refuse a publish.
+    pub permission_refusal: Option<String>,
+    /// Up to five bindings of the exchanges at which none matches, the closest first.
+    pub near_matches: Vec<RouteTestNearMatch>,
+    /// Whether there were too many bindings to compare all of them for `near_matches`.
+    pub near_matches_truncated: bool,
+}
+
+/// A binding that the message nearly matches.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct RouteTestNearMatch {
+    pub exchange: String,
+    pub binding: RouteTestBinding,
+    /// How the message differs, as text.
+    pub reason: String,
 }
 
 /// A key with which the message is routed.
@@ -258,6 +273,8 @@ pub struct RouteTestStep {
     pub exchange: String,
     pub exchange_type: String,
     pub selection: RouteTestSelection,
+    /// Whether anything is bound to the exchange.
+    pub has_bindings: bool,
     /// The matching bindings. For `hash` and `random`, all bindings to the chosen destination.
     pub bindings: Vec<RouteTestBinding>,
     /// Set if no binding matches and the message goes to this alternate exchange.
@@ -276,7 +293,7 @@ pub enum RouteTestSelection {
     Delay,
 }
 
-/// A binding that the message follows.
+/// A binding that the message follows or nearly matches.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct RouteTestBinding {
     pub destination: String,

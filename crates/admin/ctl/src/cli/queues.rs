@@ -185,14 +185,19 @@ pub enum QueueCommand {
         /// Exchange name.
         exchange: String,
     },
-    /// Prints the queues that a message would be routed to, without publishing it.
-    TestRoute {
+    /// Prints where a message would be routed, or why it would not be, without publishing it.
+    #[command(alias = "test_route")]
+    #[command(after_help = examples(&["explain_route shop order.paid --header region=eu"]))]
+    ExplainRoute {
         /// Exchange name, or `amq.default`.
         exchange: String,
         /// Routing key.
         #[arg(default_value = "")]
         routing_key: String,
-        /// Headers as JSON, such as `{"format": "pdf", "CC": ["audit"]}`.
+        /// A header with a string value. Can be repeated.
+        #[arg(long, value_name = "NAME=VALUE")]
+        header: Vec<String>,
+        /// Headers of any type as JSON, such as `{"pages": 2, "CC": ["audit"]}`.
         #[arg(long, default_value = "{}")]
         headers: String,
         /// The `message_id` property, for consistent-hash exchanges.

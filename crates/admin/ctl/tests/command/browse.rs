@@ -85,6 +85,20 @@ fn test_route_prints_each_hop() {
 }
 
 #[test]
+fn explain_route_sends_headers_and_prints_near_matches() {
+    let route = r#"{"permission_refusal":"no access",
+        "steps":[{"exchange":"x","has_bindings":true}],
+        "near_matches":[{"reason":"it differs",
+            "binding":{"destination_type":"queue","destination":"q","routing_key":"a"}}]}"#;
+    let args = ["-s", "explain_route", "x", "k", "--header", "a=b=c", "--headers", r#"{"n":1}"#];
+    let (_, out, _, requests) = run_ctl(&args, &[ok::<RouteTestResult>(route)]);
+    let end = "near_match\t'a' to queue 'q': it differs\nrefused\tno access\n";
+    assert!(out.starts_with("x\tno match") && out.ends_with(end), "{out}");
+    assert!(requests[0].contains(r#""a":"b=c""#) && requests[0].contains(r#""n":1"#));
+    assert_eq!(run_ctl(&["explain_route", "x", "--header", "a"], &[]).0, Exit::Usage);
+}
+
+#[test]
 fn import_dry_run_fails_if_the_import_would() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "{}").unwrap();

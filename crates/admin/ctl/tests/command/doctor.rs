@@ -13,7 +13,8 @@ const CRITICAL: &str = r#"{"omitted":2,"problems":[
      "remedy":"Purge.","command":null,"examples":[{"vhost":null,"name":"a","detail":null}]},
     {"kind":"consumer_stuck","severity":"warning","count":2,"summary":"Stuck","cause":"Held.",
      "manual":"docs/b.html","remedy":"Close.","command":"leveretctl list_consumers",
-     "examples":[{"vhost":"/","name":"q\u001b[2J\n","detail":"3 unacknowledged"}]}]}"#;
+     "examples":[{"vhost":"/","name":"q\u001b[2J\n","detail":"3 unacknowledged",
+      "routing_keys":[{"routing_key":"k\n","near_match":"'k'"}]}]}]}"#;
 
 #[test]
 fn critical_problem_fails_and_names_are_escaped() {
@@ -33,6 +34,7 @@ fn critical_problem_fails_and_names_are_escaped() {
         "  Run:    leveretctl list_consumers",
         "  Manual: docs/b.html",
         r"  - q\u{1b}[2J\n in vhost /: 3 unacknowledged",
+        r"    Key 'k\n' nearly matches 'k'",
         "",
         "2 more problems are not shown",
     ];

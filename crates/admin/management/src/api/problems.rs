@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::body::health::{Problem, ProblemList, ProblemObjectType, ProblemSeverity};
-use admin_api::request::{JournalCopies, NodesExt as _};
+use admin_api::request::{Discards, JournalCopies, NodesExt as _};
 use admin_api::stats_query::StatsQuery;
+use admin_api::view::discards::merge;
 use axum::Extension;
+use model::discards::Source;
 use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout};
@@ -15,6 +17,7 @@ use utoipa::ToSchema;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::discards::may_read;
 use super::replicas::resolve_node;
 use super::router::{Route, handler};
 use crate::clock::now_ms;
@@ -22,7 +25,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::problems::replicas::ReplicaOverview;
 use crate::problems::rules::{self, Facts};
-use crate::problems::{Findings, backlog, stop};
+use crate::problems::{Findings, backlog, command, discards, stop};
 use crate::sampler::Rates;
 
 const MAX_PROBLEMS: usize = 100;
@@ -50,14 +53,26 @@ pub(super) fn routes() -> Vec<Route> {
 ///
 /// Users without the `monitoring` tag get only the problems of queues in their virtual hosts, and
 /// `publishers_blocked` during an alarm; policymakers also get those of shovels. The result can be
-/// 30 seconds old, unless `fresh=true`.
-#[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query)),
+/// 30 seconds old, unless `fresh=true`. With `vhost` and `queue`, it covers only that queue.
+#[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query),
+    ("vhost" = Option<String>, Query), ("queue" = Option<String>, Query)),
     responses((status = 200, body = ProblemList)))]
 async fn list(Extension(cache): Extension<AssessmentCache>, cx: RequestContext) -> ApiResult {
     let assessment = cache.get(&cx).await?;
-    let mut problems = visible_problems(&cx, &assessment.findings);
+    let findings = &assessment.findings;
+    let mut problems = match cx.query.get("vhost").zip(cx.query.get("queue")) {
+        Some((vhost, queue)) => {
+            findings.of_queue(vhost, queue).problems(false, |vhost| cx.can_view_vhost(vhost))
+        }
+        None => visible_problems(&cx, findings),
+    };
     let omitted = problems.len().saturating_sub(MAX_PROBLEMS);
     problems.truncate(MAX_PROBLEMS);
+    for problem in &mut problems {
+        if problem.object.kind == ProblemObjectType::Exchange {
+            keep_readable_keys(&cx, problem).await;
+        }
+    }
     let response = ProblemList { collected_at: assessment.collected_at_ms, problems, omitted };
     Ok(ApiResponse::json(&response))
 }
@@ -115,6 +130,25 @@ fn visible_problems(cx: &RequestContext, findings: &Findings) -> Vec<Problem> {
         problems.retain(|problem| problem.object.kind != ProblemObjectType::Shovel);
     }
     problems
+}
+
+/// Removes the routing keys that the user may not read, and suggests a command for the first other.
+/// This cannot be part of an assessment, which users share.
+async fn keep_readable_keys(cx: &RequestContext, problem: &mut Problem) {
+    for example in &mut problem.examples {
+        let keys = std::mem::take(&mut example.routing_keys);
+        let vhost = example.vhost.as_deref().unwrap_or_default();
+        let Ok(access) = cx.user.access(&cx.state, vhost).await else { continue };
+        let name = if example.name == "amq.default" { String::new() } else { example.name.clone() };
+        let source = Source::Exchange(name);
+        for key in keys {
+            if may_read(cx, &access, &source, &key.routing_key).await {
+                example.routing_keys.push(key);
+            }
+        }
+    }
+    problem.command =
+        command("explain_route --vhost={vhost} {name} {key}", problem.examples.first());
 }
 
 /// The result of one round of queries to all nodes.
@@ -211,12 +245,13 @@ async fn collect_facts(node: &dyn AdminApi, rates: &Rates) -> Facts {
     sleep(STARTUP_GRACE).await;
     let started_at_ms = now_ms();
     let query = StatsQuery { connections: false, consumers: true, ..StatsQuery::ALL };
-    let (stats, health, lost_members, copies, shovels) = tokio::join!(
+    let (stats, health, lost_members, copies, shovels, series) = tokio::join!(
         timeout(STATS_TIMEOUT, node.cluster_stats(query)),
         node.member_health(None),
         super::health::lost_members(node),
         node.collect(JournalCopies),
         super::shovels::collect(node),
+        node.collect(Discards { query: discards::query() }),
     );
     let state = node.state();
     // A queue that was declared or deleted meanwhile would seem to lack members.
@@ -243,5 +278,6 @@ async fn collect_facts(node: &dyn AdminApi, rates: &Rates) -> Facts {
         lost_members,
         copies,
         shovels,
+        discards: merge(series.into_iter().flatten().collect()),
     }
 }

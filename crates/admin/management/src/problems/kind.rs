@@ -40,6 +40,9 @@ pub(super) enum ProblemKind {
     QueueMemberDown,
     QueueMemberLagging,
     QueueBelowTarget,
+    DeliveryLimitDiscards,
+    DeadLettersUndeliverable,
+    MessagesUnroutable,
     QueuePaused,
     QueueWithoutConsumers,
     MessageRedeliveredInLoop,
@@ -135,6 +138,9 @@ impl ProblemKind {
             | Self::GroupTableFull
             | Self::GroupKeyMissing => "problems.html#find-out-why-messages-wait",
             Self::MessageRedeliveredInLoop => "problems.html#stop-a-redelivery-loop",
+            Self::DeliveryLimitDiscards
+            | Self::DeadLettersUndeliverable
+            | Self::MessagesUnroutable => "problems.html#stop-unintended-discards",
             Self::DelayedMessagesOverdue => "delayed-messages.html",
             Self::RetainedStoreFull => "problems.html#make-room-for-retained-messages",
             Self::StreamMessagesMissed => "streams.html#limit-its-size-and-age",
@@ -154,7 +160,9 @@ impl ProblemKind {
     }
 
     pub(super) fn description(self) -> KindDescription {
-        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue, Shovel, Vhost};
+        use ProblemObjectType::{
+            Cluster, Connection, Exchange, Journal, Node, Queue, Shovel, Vhost,
+        };
         use ProblemSeverity::{Critical, Warning};
         let (severity, object, title, remedy, command) = match self {
             Self::PublishersBlocked => (
@@ -412,6 +420,31 @@ impl ProblemKind {
                 "Fix the consumer, or close its connection to requeue the messages. If it needs \
                  this long, set a longer consumer-timeout in a policy.",
                 "list_consumers --vhost={vhost}",
+            ),
+            Self::DeliveryLimitDiscards => (
+                Warning,
+                Queue,
+                "Messages are dropped at the delivery limit of",
+                "Give the queue a dead-letter-exchange with a policy, so that failed messages are \
+                 kept. Then find out why the consumer rejects them or disconnects.",
+                "list_queues --vhost={vhost} name policy arguments",
+            ),
+            Self::DeadLettersUndeliverable => (
+                Warning,
+                Queue,
+                "Dead letters cannot be delivered from",
+                "Declare the dead letter exchange and bind another queue that has room, or correct \
+                 dead-letter-exchange and dead-letter-routing-key.",
+                "list_bindings --vhost={vhost}",
+            ),
+            Self::MessagesUnroutable => (
+                Warning,
+                Exchange,
+                "Unroutable messages are dropped by",
+                "Correct the publisher's routing key or headers, or add the missing binding or \
+                 queue. To keep such messages, set an alternate exchange.",
+                // The command has a routing key, so it depends on the user.
+                "",
             ),
             Self::QueuePaused => (
                 Warning,

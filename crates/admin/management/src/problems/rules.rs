@@ -11,6 +11,7 @@ use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, Que
 use admin_api::member_health::{ClusterHealth, MemberHealth};
 use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
+use admin_api::view::discards::SeriesReport;
 use admin_api::view::node::{FillingQueue, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::{QueueState, QueueStats};
 use journal_activation::status::NodeCopies;
@@ -24,7 +25,7 @@ use model::id::QueueId;
 
 use super::backlog::{self, Throughput};
 use super::kind::ProblemKind;
-use super::{Findings, ProblemExample, scheduling};
+use super::{Findings, ProblemExample, discards, scheduling};
 use crate::journals::{JournalInfo, JournalMember};
 
 pub(super) const MINUTE_MS: u64 = 60_000;
@@ -61,6 +62,8 @@ pub(crate) struct Facts {
     pub(crate) lost_members: BTreeSet<QueueId>,
     pub(crate) copies: Vec<NodeCopies>,
     pub(crate) shovels: Vec<ShovelStatus>,
+    /// The merged series that [`discards::query`] selects, newest first.
+    pub(crate) discards: Vec<SeriesReport>,
     /// Only for queues that have a backlog and enough history.
     pub(crate) throughput: BTreeMap<QueueId, [Throughput; 2]>,
 }
@@ -105,6 +108,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Findings {
     check_metadata(facts, &mut findings);
     check_journals(facts, &mut findings);
     check_shovels(facts, &mut findings);
+    discards::check(facts, &mut findings);
     for (queue, target) in &facts.queues {
         if let Some(info) = facts.stats.queues.get(&queue.id) {
             check_queue(facts, queue, *target, info, &mut findings);

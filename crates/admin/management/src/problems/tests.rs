@@ -1,4 +1,4 @@
-use admin_api::body::health::ProblemSeverity;
+use admin_api::body::health::{ProblemSeverity, UnroutableKey};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::node::{
     CertificateFile, FillingQueue, Listener, ListenerCertificates, NodeStats,
@@ -239,6 +239,9 @@ fn commands_quote_hostile_names() {
     assert_eq!(check("-v", "--url").unwrap(), "leveretctl quorum_status --vhost=-v -- --url");
     assert_eq!(check("/", "a\u{1b}[2J"), None);
     assert_eq!(command(template, None), None);
+    let routing_keys = vec![UnroutableKey { routing_key: "-k".into(), near_match: None }];
+    let exchange = ProblemExample { routing_keys, ..queue("/", "-x") };
+    assert_eq!(command("c {name} {key}", Some(&exchange)).unwrap(), "leveretctl c -- -x -k");
 }
 
 #[test]

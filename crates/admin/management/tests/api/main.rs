@@ -13,6 +13,7 @@ mod definitions;
 mod delayed;
 mod description;
 mod discards;
+mod discard_problems;
 mod fake;
 mod groups;
 mod history;

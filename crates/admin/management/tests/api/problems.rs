@@ -272,7 +272,7 @@ async fn delay_queue_may_have_a_backlog_without_consumers() {
     api.node.add_node("leveret@b", leader);
     api.node.add_node("leveret@c", peer_report(C, &[queue]));
     assert_eq!(kinds(&problems(&api).await), ["queue_without_consumers"]);
-    let definition = json!({"message-ttl": 600_000, "dead-letter-exchange": "retry"});
+    let definition = json!({"message-ttl": 600_000, "dead-letter-exchange": ""});
     let policy = json!({"pattern": "^q$", "apply-to": "queues", "definition": definition});
     assert_eq!(api.put("policies/%2F/delay", policy).await.status, 201);
     assert_eq!(problems(&api).await, json!([]));

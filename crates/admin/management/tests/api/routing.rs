@@ -15,12 +15,13 @@ async fn route_test_explains_the_route_without_publishing() {
     let response = api.post("exchanges/%2F/x/route", request).await;
     let expected = json!({
         "queues": ["q"], "random": false, "truncated": false, "refusal": null,
+        "permission_refusal": null, "near_matches": [], "near_matches_truncated": false,
         "routing_keys": [{"key": "k", "source": "routing_key"}, {"key": "a", "source": "BCC"}],
         "steps": [
             {"exchange": "x", "exchange_type": "direct", "selection": "match", "bindings": [],
-             "alternate_exchange": "amq.topic"},
+             "has_bindings": false, "alternate_exchange": "amq.topic"},
             {"exchange": "amq.topic", "exchange_type": "topic", "selection": "match",
-             "alternate_exchange": null, "bindings": [
+             "has_bindings": true, "alternate_exchange": null, "bindings": [
                 {"destination": "q", "destination_type": "queue", "routing_key": "a",
                  "arguments": {}, "properties_key": "a", "matched_key": "a"},
             ]},
@@ -48,4 +49,25 @@ async fn route_test_reports_random_choices_and_refusals() {
         assert_eq!(api.post("exchanges/%2F/x/route", request).await.status, 400);
     }
     assert_eq!(api.post("exchanges/%2F/absent/route", json!({})).await.status, 404);
+}
+
+#[tokio::test]
+async fn route_test_lists_near_matches_and_checks_permissions() {
+    let api = test_api();
+    api.put("queues/%2F/q", json!({})).await;
+    api.post("bindings/%2F/e/amq.topic/q/q", json!({"routing_key": "order.*"})).await;
+    let user = api.create_user("u", "management", false).await;
+    api.put("permissions/%2F/u", json!({"configure": "", "write": "topic", "read": ""})).await;
+    let topic = json!({"exchange": "amq.topic", "write": "^order", "read": ""});
+    api.put("topic-permissions/%2F/u", topic).await;
+    let route = async |exchange: &str, key: &str| {
+        let path = format!("exchanges/%2F/{exchange}/route");
+        user.post(&path, json!({"routing_key": key})).await.json
+    };
+    let result = route("amq.topic", "ordr.paid").await;
+    assert_eq!(result["near_matches"][0]["binding"]["routing_key"], "order.*");
+    assert_eq!(result["near_matches"][0]["reason"], "the key has 'ordr' instead of 'order'");
+    assert!(result["permission_refusal"].is_string(), "{result}");
+    assert!(route("amq.topic", "order.paid").await["permission_refusal"].is_null());
+    assert!(route("amq.direct", "order.paid").await["permission_refusal"].is_string());
 }

@@ -1030,6 +1030,7 @@ export interface Problem {
 export interface ProblemExample {
   detail?: string | null;
   name: string;
+  routing_keys?: Array<UnroutableKey>;
   vhost?: string | null;
 }
 
@@ -1045,7 +1046,7 @@ export interface ProblemObject {
   vhost?: string | null;
 }
 
-export type ProblemObjectType = "cluster" | "node" | "vhost" | "journal" | "queue" | "connection" | "shovel";
+export type ProblemObjectType = "cluster" | "node" | "vhost" | "journal" | "queue" | "connection" | "shovel" | "exchange";
 
 export type ProblemSeverity = "critical" | "warning";
 
@@ -1303,6 +1304,12 @@ export interface RouteTestKey {
   source: string;
 }
 
+export interface RouteTestNearMatch {
+  binding: RouteTestBinding;
+  exchange: string;
+  reason: string;
+}
+
 export interface RouteTestRequest {
   correlation_id?: string | null;
   headers?: Record<string, unknown>;
@@ -1312,6 +1319,9 @@ export interface RouteTestRequest {
 }
 
 export interface RouteTestResult {
+  near_matches: Array<RouteTestNearMatch>;
+  near_matches_truncated: boolean;
+  permission_refusal?: string | null;
   queues: Array<string>;
   random: boolean;
   refusal?: string | null;
@@ -1327,6 +1337,7 @@ export interface RouteTestStep {
   bindings: Array<RouteTestBinding>;
   exchange: string;
   exchange_type: string;
+  has_bindings: boolean;
   selection: RouteTestSelection;
 }
 
@@ -1448,6 +1459,11 @@ export interface UnacknowledgedMessage {
 export interface UnforwardableMessage {
   message: string;
   reason: string;
+}
+
+export interface UnroutableKey {
+  near_match?: string | null;
+  routing_key: string;
 }
 
 export interface User {

@@ -19,6 +19,7 @@ import {
   useScope,
   VhostLink,
 } from "../parts/links";
+import { ObjectProblems } from "../parts/Problems";
 import { Publish } from "../parts/Publish";
 import { RouteForm, RouteResult } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
@@ -115,6 +116,7 @@ export function ExchangePage({ vhost, name }: Scoped) {
         )
       }
     >
+      <ObjectProblems type="exchange" vhost={vhost} name={name} />
       <Loaded from={resource}>
         {(exchange) => (
           <Tabs

@@ -15,7 +15,7 @@ import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from ".
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
-import { QueueProblems } from "../parts/Problems";
+import { ObjectProblems } from "../parts/Problems";
 import { Publish } from "../parts/Publish";
 import { QueueState, QueueStateNotice } from "../parts/QueueState";
 import { DeliverySettings, WaitNotice } from "../parts/scheduling";
@@ -65,7 +65,7 @@ export function QueuePage({ vhost, name }: Scoped) {
       }
     >
       {queue && <QueueStateNotice queue={queue} />}
-      <QueueProblems vhost={vhost} name={name} />
+      <ObjectProblems type="queue" vhost={vhost} name={name} />
       <StartedMoves source={{ vhost, name }} />
       <Loaded from={resource}>
         {(queue) => (

@@ -5,12 +5,12 @@ import { can } from "../api/session";
 import type { Scoped } from "../api/shapes";
 import type { Problem, ProblemExample, ProblemList } from "../api/types";
 import { count, dateTime, plural, visible } from "../lib/format";
-import { href, path } from "../lib/router";
+import { href, path, withQuery } from "../lib/router";
 import { Notice, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Name, Status } from "../ui/text";
 import { toast } from "../ui/toast";
-import { NodeLink, queuePath } from "./links";
+import { exchangePath, NodeLink, queuePath, routeTestPath } from "./links";
 
 const Current = createContext<Resource<ProblemList>>({});
 
@@ -28,15 +28,21 @@ export const useProblems = () =>
     ...problem.consequences,
   ]);
 
-/** The problems that name a queue among their examples. */
-export function QueueProblems({ vhost, name }: Scoped) {
-  const problems = useProblems().flatMap((problem) => {
+/** The problems of one queue or exchange. */
+export function ObjectProblems({ type, vhost, name }: Scoped & { type: "queue" | "exchange" }) {
+  const shared = useProblems().filter((problem) => problem.object.type === type);
+  // The shared list names only a few of the affected objects.
+  const isPartial = type === "queue" && shared.some((it) => it.count > it.examples.length);
+  const own = useResource<ProblemList>(
+    isPartial ? withQuery("problems", { vhost, queue: name }) : undefined,
+  );
+  const named = shared.flatMap((problem) => {
     const examples = problem.examples.filter((it) => it.vhost === vhost && it.name === name);
-    const isAffected = problem.object.type === "queue" && examples.length > 0;
     // The command is for the first example.
     const command = examples[0] === problem.examples[0] ? problem.command : null;
-    return isAffected ? { ...problem, examples, command, count: 1 } : [];
+    return examples.length > 0 ? { ...problem, examples, command, count: 1 } : [];
   });
+  const problems = (isPartial && !own.pending && own.data?.problems) || named;
   return problems.length > 0 ? <ProblemList problems={problems} /> : null;
 }
 
@@ -127,7 +133,7 @@ function ProblemList({ problems }: { problems: Problem[] }) {
   return (
     <div class="card">
       {problems.map((problem) => (
-        <article class="problem" key={problem.kind + problem.summary}>
+        <article class="problem" key={problem.kind + problem.summary + problem.cause}>
           <header>
             <Severity of={problem} />
             <h3>{visible(problem.summary)}</h3>
@@ -145,6 +151,9 @@ const Severity = ({ of }: { of: Problem }) => (
 
 function Explanation({ problem }: { problem: Problem }) {
   const { examples, consequences } = problem;
+  const keys = examples.flatMap(({ vhost, name, routing_keys = [] }) =>
+    routing_keys.map((key) => ({ ...key, exchange: { vhost: vhost ?? "", name } })),
+  );
   return (
     <dl>
       <dt>Cause</dt>
@@ -162,6 +171,20 @@ function Explanation({ problem }: { problem: Problem }) {
             {problem.count > examples.length && (
               <span class="muted">and {count(problem.count - examples.length)} more</span>
             )}
+          </dd>
+        </>
+      )}
+      {keys.length > 0 && (
+        <>
+          <dt>Routing keys</dt>
+          <dd>
+            {keys.map(({ exchange, routing_key, near_match }) => (
+              <div>
+                <Name of={routing_key || "(empty)"} to={routeTestPath(exchange, routing_key)} />{" "}
+                {examples.length > 1 && `on ${visible(exchange.name)} `}
+                {near_match && <span class="muted">nearly matches {visible(near_match)}</span>}
+              </div>
+            ))}
           </dd>
         </>
       )}
@@ -208,6 +231,8 @@ function ExampleLink({
   const { type } = problem.object;
   if (type === "shovel") return <Name of={name} to="shovels" />;
   if (type === "vhost") return <Name of={name} to="limits" />;
+  if (type === "exchange" && vhost != null)
+    return <Name of={name} to={exchangePath({ vhost, name })} />;
   if (vhost != null)
     return <Name of={name} to={queuePath({ vhost, name }) + (QUEUE_TABS[problem.kind] ?? "")} />;
   if (type === "node") return <NodeLink name={name} />;

@@ -1,6 +1,8 @@
+import { useEffect, useRef } from "preact/hooks";
 import { send } from "../api/client";
 import type { Exchange, RouteTestResult } from "../api/types";
 import { plural, visible } from "../lib/format";
+import { route } from "../lib/router";
 import { DataTable } from "../ui/DataTable";
 import { Input, Row } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
@@ -17,6 +19,14 @@ export function RouteForm({
   onResult: (trace?: RouteTestResult) => void;
 }) {
   const property = exchange.arguments["hash-property"];
+  const linkedKey = route.use().params.get("routing_key");
+  const card = useRef<HTMLDivElement>(null);
+  useEffect(() => {
+    const form = card.current?.querySelector("form");
+    if (linkedKey === null || !form) return;
+    (form.elements.namedItem("routing_key") as HTMLInputElement).value = linkedKey;
+    form.requestSubmit();
+  }, [linkedKey]);
   const test = async (values: Values) => {
     onResult(undefined);
     const hashed = values.text("property");
@@ -29,7 +39,7 @@ export function RouteForm({
     );
   };
   return (
-    <div class="card padded">
+    <div class="card padded" ref={card}>
       <Form submit="Test" onSubmit={test}>
         <Row>
           <Input
@@ -46,7 +56,7 @@ export function RouteForm({
 }
 
 export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestResult }) {
-  const { queues, steps, refusal } = trace;
+  const { queues, steps, refusal, permission_refusal, near_matches } = trace;
   const hops = steps.flatMap((step) =>
     (step.bindings.length > 0 ? step.bindings : [undefined]).map((binding) => ({ step, binding })),
   );
@@ -65,6 +75,11 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestR
   return (
     <Section title="Result">
       {refusal && <Notice tone="bad">A publish would be refused: {refusal}.</Notice>}
+      {permission_refusal && (
+        <Notice tone="warn">
+          Your permissions would refuse this publish: {visible(permission_refusal)}.
+        </Notice>
+      )}
       <Notice tone={queues.length > 0 ? "good" : "warn"}>
         <div class="examples">
           <strong>
@@ -99,13 +114,19 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestR
           },
           {
             title: "Binding key",
-            cell: ({ binding }) =>
+            cell: ({ step, binding }) =>
               binding ? (
                 <code>
                   <Name of={binding.routing_key} />
                 </code>
               ) : (
-                <span class="muted">{trace.truncated ? "None listed" : "No binding matches"}</span>
+                <span class="muted">
+                  {!step.has_bindings
+                    ? "No bindings"
+                    : trace.truncated
+                      ? "None listed"
+                      : "No binding matches"}
+                </span>
               ),
           },
           { title: "Arguments", cell: ({ binding }) => <Pairs of={binding?.arguments} /> },
@@ -113,6 +134,41 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestR
         ]}
       />
       {trace.truncated && <small>Some matching bindings are not listed.</small>}
+      {near_matches.length > 0 && (
+        <>
+          <h3>Near matches</h3>
+          <DataTable
+            label="near matches"
+            rows={near_matches}
+            columns={[
+              {
+                title: "Exchange",
+                cell: (row) => <ExchangeLink vhost={vhost} name={row.exchange} />,
+              },
+              {
+                title: "Binding key",
+                cell: ({ binding }) => (
+                  <code>
+                    <Name of={binding.routing_key} />
+                  </code>
+                ),
+              },
+              { title: "Arguments", cell: ({ binding }) => <Pairs of={binding.arguments} /> },
+              {
+                title: "Destination",
+                cell: ({ binding }) => {
+                  const Link = binding.destination_type === "queue" ? QueueLink : ExchangeLink;
+                  return <Link vhost={vhost} name={binding.destination} />;
+                },
+              },
+              { title: "Difference", kind: "prose", cell: (row) => visible(row.reason) },
+            ]}
+          />
+        </>
+      )}
+      {trace.near_matches_truncated && (
+        <small>There are too many bindings to search all of them for near matches.</small>
+      )}
     </Section>
   );
 }

@@ -14,6 +14,10 @@ export const queuePath = ({ vhost, name }: Scoped) => path`queues/${vhost}/${nam
 export const exchangePath = ({ vhost, name }: Scoped) =>
   path`exchanges/${vhost}/${name || DEFAULT_EXCHANGE}`;
 
+/** The routing tester of an exchange, which tests `key` at once. */
+export const routeTestPath = (exchange: Scoped, key: string) =>
+  exchangePath(exchange) + path`?tab=test&routing_key=${key}`;
+
 export const QueueLink = ({ vhost, name }: Scoped) => (
   <Name of={name} to={queuePath({ vhost, name })} />
 );
