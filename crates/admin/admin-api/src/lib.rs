@@ -15,6 +15,7 @@ pub mod members;
 pub mod moves;
 pub mod request;
 pub mod restore;
+pub mod selector;
 pub mod shared_subscriptions;
 pub mod shovels;
 pub mod stats_query;

@@ -28,6 +28,7 @@ mod discards;
 mod erlang;
 mod exchanges;
 mod features;
+mod find;
 mod groups;
 mod health;
 mod journals;

@@ -4,6 +4,8 @@ use amqp_codec::properties::Properties;
 use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher, Source};
 use serde::{Deserialize, Serialize};
 
+use crate::selector::MessageSelector;
+
 /// Selects recent discards. The default selects every series, without messages.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct DiscardQuery {
@@ -11,6 +13,8 @@ pub struct DiscardQuery {
     pub source: Option<Source<String>>,
     /// Empty for all reasons.
     pub reasons: Vec<DiscardReason>,
+    /// Selects among the messages of a series, and does not affect its counts.
+    pub selector: Option<MessageSelector>,
     /// The number of the newest messages to include for each series.
     pub max_messages: usize,
 }
@@ -72,6 +76,9 @@ impl DiscardQuery {
                 publisher: listed.publisher.clone(),
             }
         };
+        let selected = series.messages.iter().rev().filter(|listed| {
+            self.selector.as_ref().is_none_or(|selector| selector.matches(&listed.message))
+        });
         Some(SeriesReport {
             vhost: series.vhost.to_string(),
             source,
@@ -82,7 +89,7 @@ impl DiscardQuery {
             last_at: to_wall_time(series.last_at.0),
             run_count: series.run_count,
             run_started_at: to_wall_time(series.run_started_at.0),
-            messages: series.messages.iter().rev().take(self.max_messages).map(describe).collect(),
+            messages: selected.take(self.max_messages).map(describe).collect(),
         })
     }
 }

@@ -8,13 +8,15 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::body::messages::{MessageProperties, PayloadEncoding};
 use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
+use admin_api::selector::MessageSelector;
 use amqp_codec::properties::{MessageHeaders, Properties};
 use axum::extract::{OriginalUri, Query};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use metadata::access::Right;
+use metadata::access::{self, Right};
 use metadata::objects::queue::QueueKind;
+use metadata::refusal::Refusal;
 use model::cursor::{Cursor, SeqRange};
 use model::id::QueueId;
 use model::message::Message;
@@ -74,6 +76,10 @@ struct BrowseParams {
     /// Selects messages in this state.
     #[param(inline)]
     state: Option<QueuedState>,
+    /// The exact `message_id` property.
+    message_id: Option<String>,
+    /// The exact `correlation_id` property.
+    correlation_id: Option<String>,
     /// Selects messages that have a header with exactly this name.
     header: Option<String>,
     /// Text that the value of `header` must contain. Non-string values are compared as JSON.
@@ -140,7 +146,7 @@ struct QueuedMessage {
 /// The state of a message. A `dead_letter` waits for its target queues to confirm it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-enum QueuedState {
+pub(super) enum QueuedState {
     Ready,
     Unacknowledged,
     Delayed,
@@ -197,17 +203,26 @@ async fn get(uri: OriginalUri, cx: RequestContext) -> ApiResult {
 /// Looks up the queue with the checks of `basic.get`.
 pub(super) async fn find_readable(cx: &RequestContext) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
-    let (user, state) = (&cx.user, &cx.state);
-    let access = user.access(state, vhost).await?;
+    let access = cx.user.access(&cx.state, vhost).await?;
+    Ok(check_readable(cx, &access, name).await?)
+}
+
+/// Like [`find_readable`], for a queue in the virtual host of `access`.
+pub(super) async fn check_readable(
+    cx: &RequestContext,
+    access: &access::Access,
+    name: &str,
+) -> Result<QueueId, Refusal> {
+    let (user, state, vhost) = (&cx.user, &cx.state, &*access.vhost);
     // Only administrators may read the retained messages, because no topic permission is checked.
     if let Some(store) = state.queue(vhost, name).filter(|queue| queue.is_retained_store())
         && user.is_administrator()
     {
-        user.authorize(&access, |access| access.check_queue(Right::Read, name)).await?;
+        user.authorize(access, |access| access.check_queue(Right::Read, name)).await?;
         return Ok(store.id);
     }
     let queue =
-        user.authorize(&access, |access| state.check_use_queue(vhost, name, None, Some(access)));
+        user.authorize(access, |access| state.check_use_queue(vhost, name, None, Some(access)));
     Ok(queue.await?.id)
 }
 
@@ -261,6 +276,11 @@ async fn scan(
     let count = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
     let truncate = params.truncate.unwrap_or(DEFAULT_LISTED_BYTES).min(MAX_LISTED_BYTES);
     let body_bytes = if params.body.is_some() { SEARCHED_BODY_BYTES } else { truncate };
+    let selector = MessageSelector {
+        message_id: params.message_id.clone(),
+        correlation_id: params.correlation_id.clone(),
+        ..MessageSelector::default()
+    };
     let deadline = Instant::now() + MAX_SCAN_TIME;
     let mut result = QueuedMessagePage::default();
     let (mut scanned_bytes, mut result_bytes) = (0, 0);
@@ -275,7 +295,7 @@ async fn scan(
         for entry in &page.messages {
             result.scanned += 1;
             scanned_bytes += entry.untruncated_len();
-            if params.matches(entry) {
+            if selector.matches(&entry.message) && params.matches(entry) {
                 let item = QueuedMessage::new(entry, truncate);
                 result_bytes += item.properties.len() + item.payload.len();
                 result.items.push(item);
@@ -301,6 +321,8 @@ async fn scan(
 impl BrowseParams {
     fn is_search(&self) -> bool {
         self.state.is_some()
+            || self.message_id.is_some()
+            || self.correlation_id.is_some()
             || self.header.is_some()
             || self.routing_key.is_some()
             || self.body.is_some()
@@ -337,7 +359,7 @@ fn visible_headers(message: &Message) -> Option<Vec<u8>> {
 }
 
 /// Returns the state and the dead-letter reason, named as in `x-death`.
-fn describe_state(state: MessageState) -> (QueuedState, Option<&'static str>) {
+pub(super) fn describe_state(state: MessageState) -> (QueuedState, Option<&'static str>) {
     match state {
         MessageState::Ready => (QueuedState::Ready, None),
         MessageState::Unacknowledged => (QueuedState::Unacknowledged, None),

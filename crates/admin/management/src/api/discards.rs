@@ -71,7 +71,7 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         None => None,
     };
     let max_messages = if access.is_some() { count.unwrap_or(DEFAULT_MESSAGES) } else { 0 };
-    let query = DiscardQuery { vhost: vhost.map(str::to_owned), source, reasons, max_messages };
+    let query = DiscardQuery { vhost: vhost.map(str::to_owned), source, reasons, selector: None, max_messages };
     let _memory = cx.memory.reserve(RESPONSE_BYTES).await?;
     let (mut all, unreachable_nodes) = collect(&cx, query).await;
     all.retain(|report| visible.contains(report.vhost.as_str()));

@@ -130,6 +130,7 @@ fn modules() -> Vec<Module> {
         ("deletion", super::deletion::routes),
         ("exchanges", super::exchanges::routes),
         ("features", super::features::routes),
+        ("find", super::find::routes),
         ("groups", super::groups::routes),
         ("health", super::health::routes),
         ("journals", super::journals::routes),

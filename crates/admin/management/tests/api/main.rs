@@ -15,6 +15,7 @@ mod description;
 mod discards;
 mod discard_problems;
 mod fake;
+mod find;
 mod groups;
 mod history;
 mod input_limits;

@@ -2,6 +2,7 @@
 
 use admin_api::browse::{BrowseQuery, BrowsedMessage, MessageState, Page, truncated_len};
 use model::cursor::{Cursor, SeqRange};
+use model::discards::DiscardSeries;
 use model::id::Seq;
 use model::message::Message;
 use model::unacknowledged::{HeldMessage, Holder, UnacknowledgedPage};
@@ -13,6 +14,10 @@ impl FakeNode {
     pub(crate) fn enqueue(&self, queue: &str, message: Message) {
         let id = self.queue_id("/", queue).unwrap();
         self.inner.lock().queues.get_mut(&id).unwrap().push_back((message, false));
+    }
+
+    pub(crate) fn remember_discards(&self, series: DiscardSeries) {
+        self.inner.lock().discards.push(series);
     }
 
     /// Sequence numbers are positions, starting at 1.
