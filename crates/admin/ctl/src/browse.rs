@@ -21,16 +21,22 @@ const HOLDER_ALIASES: &[(&str, &str)] = &[
 ];
 
 pub(crate) fn search_query(search: &MessageSearch) -> Vec<String> {
-    let filters = [
+    encode_query(&[
         ("state", &search.state),
+        ("message_id", &search.message_id),
+        ("correlation_id", &search.correlation_id),
         ("header", &search.header),
         ("header_value", &search.header_value),
         ("routing_key", &search.routing_key),
         ("body", &search.body),
-    ];
-    filters
-        .into_iter()
-        .filter_map(|(name, value)| Some(format!("{name}={}", encode_segment(value.as_ref()?))))
+    ])
+}
+
+/// Formats the parameters that have a value as `NAME=VALUE`.
+pub(crate) fn encode_query(parameters: &[(&str, &Option<String>)]) -> Vec<String> {
+    parameters
+        .iter()
+        .filter_map(|&(name, value)| Some(format!("{name}={}", encode_segment(value.as_ref()?))))
         .collect()
 }
 

@@ -10,6 +10,8 @@ pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 pub enum Exit {
     /// 0: the command succeeded.
     Success,
+    /// 1: a search found nothing.
+    NotFound,
     /// 3: the command finished, but its result lacks messages.
     Incomplete,
     /// 64: invalid command line.
@@ -32,6 +34,7 @@ impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
             Exit::Success => 0,
+            Exit::NotFound => 1,
             Exit::Incomplete => 3,
             Exit::Usage => 64,
             Exit::Data => 65,

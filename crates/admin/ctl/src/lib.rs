@@ -24,6 +24,7 @@ mod definitions;
 mod diagnostics;
 mod discards;
 mod doctor;
+mod find;
 mod journals;
 mod lifecycle;
 mod list;

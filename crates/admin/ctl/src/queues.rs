@@ -64,6 +64,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
                            payload_encoding payload";
             list_pages(cx, path!("queues/{}/{}/messages", vhost, queue), &query, paging, columns)
         }
+        QueueCommand::FindMessage { options } => crate::find::run(cx, options),
         QueueCommand::ListUnacknowledged { queue, paging } => {
             let columns = "id age_ms redelivered holder consumer_tag channel connection user node";
             list_pages(cx, path!("queues/{}/{}/unacknowledged", vhost, queue), &[], paging, columns)

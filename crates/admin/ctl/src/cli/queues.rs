@@ -108,6 +108,18 @@ pub enum QueueCommand {
         #[arg(long, default_value_t = 256)]
         truncate: usize,
     },
+    /// Finds a message in the queues and recent discards of a virtual host.
+    ///
+    /// Also prints what the search did not cover. Ctrl-C stops it and prints the results so far.
+    /// Exits with 1 if nothing is found.
+    #[command(after_help = examples(&[
+        "find_message order-4711",
+        "find_message 42 --header customer",
+    ]))]
+    FindMessage {
+        #[command(flatten)]
+        options: FindOptions,
+    },
     /// Lists the unacknowledged messages of a queue and the clients that hold them.
     ListUnacknowledged {
         /// Queue name.
@@ -253,6 +265,12 @@ pub struct MessageSearch {
     /// Only messages in this state.
     #[arg(long, value_parser = ["ready", "unacknowledged", "delayed", "dead_letter"])]
     pub state: Option<String>,
+    /// Only messages with exactly this `message_id` property.
+    #[arg(long = "message-id")]
+    pub message_id: Option<String>,
+    /// Only messages with exactly this `correlation_id` property.
+    #[arg(long = "correlation-id")]
+    pub correlation_id: Option<String>,
     /// Only messages that have a header with this name.
     #[arg(long)]
     pub header: Option<String>,
@@ -265,6 +283,26 @@ pub struct MessageSearch {
     /// Text that the first 1 MiB of the body must contain.
     #[arg(long)]
     pub body: Option<String>,
+}
+
+/// The values that `find_message` looks for, all of which a message must have.
+#[derive(Debug, Args)]
+pub struct FindOptions {
+    /// A message ID, a correlation ID or the value of a header.
+    #[arg(required_unless_present_any = ["message_id", "correlation_id"])]
+    pub term: Option<String>,
+    /// Compare the term only with the header of this name.
+    #[arg(long, requires = "term")]
+    pub header: Option<String>,
+    /// The `message_id` property.
+    #[arg(long = "message-id")]
+    pub message_id: Option<String>,
+    /// The `correlation_id` property.
+    #[arg(long = "correlation-id")]
+    pub correlation_id: Option<String>,
+    /// Stop once at least this many stored messages have been found.
+    #[arg(long, default_value_t = 100)]
+    pub limit: usize,
 }
 
 /// Options of a move or replay.

@@ -7,6 +7,7 @@ mod connection;
 mod delayed;
 mod discards;
 mod doctor;
+mod find;
 mod fixtures;
 mod help;
 mod lifecycle;
