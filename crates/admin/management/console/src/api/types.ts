@@ -483,6 +483,23 @@ export interface ForgetResult {
   queues: Array<QueueResult>;
 }
 
+export interface FoundMessage {
+  arrived_at?: number;
+  correlation_id?: string;
+  death_queue?: string;
+  death_reason?: string;
+  delivery_count: number;
+  due_at?: number;
+  holder?: MessageHolder;
+  id: string;
+  message_id?: string;
+  reason?: string;
+  routing_key: string;
+  source: string;
+  source_type: string;
+  state: QueuedState;
+}
+
 export type GetMode = "ack_requeue_true" | "ack_requeue_false" | "reject_requeue_true" | "reject_requeue_false";
 
 export interface GlobalParameter {
@@ -1352,6 +1369,21 @@ export interface SavedCopy {
   name: string;
   sequence?: number | null;
   state_file_summary: string;
+}
+
+export interface SearchProgress {
+  messages: number;
+  messages_searched: number;
+  queues: number;
+  queues_done: number;
+}
+
+export interface SearchStep {
+  discards: Array<DiscardGroup>;
+  items: Array<FoundMessage>;
+  next?: string | null;
+  not_covered: Array<string>;
+  progress: SearchProgress;
 }
 
 export interface SequenceChange {

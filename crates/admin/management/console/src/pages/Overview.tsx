@@ -12,6 +12,7 @@ import { Input } from "../ui/fields";
 import { Page, Section, Stats } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Name } from "../ui/text";
+import { FindForm } from "./Find";
 
 export function OverviewPage() {
   const overview = useHistory<Overview>("overview", "lengths", "msg_rates");
@@ -32,6 +33,7 @@ export function OverviewPage() {
       actions={data && can("administrator") && <Rename name={data.cluster_name} />}
     >
       <Problems />
+      <FindForm />
       <Loaded from={overview}>
         {(data) => (
           <>

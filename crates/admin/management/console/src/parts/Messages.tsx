@@ -16,6 +16,8 @@ import { deathsOf, MessageView } from "./MessageView";
 import { StartMove } from "./moves";
 
 const FILTERS = [
+  "message_id",
+  "correlation_id",
   "body",
   "routing_key",
   "header",
@@ -214,6 +216,8 @@ function Search({
         {stream && <Input label="From offset" type="number" min={0} {...field("offset")} />}
         {stream && <Input label="Or from time" type="datetime-local" step={1} {...field("time")} />}
         <Input label="Body contains" type="search" {...field("body")} />
+        <Input label="Message ID" {...field("message_id")} />
+        <Input label="Correlation ID" {...field("correlation_id")} />
         <Input label="Routing key contains" {...field("routing_key")} />
         <Input label="Header name" required={needsHeader} {...field("header")} />
         <Input

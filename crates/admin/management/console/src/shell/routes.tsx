@@ -8,6 +8,7 @@ import { Consumers } from "../pages/Consumers";
 import { Definitions } from "../pages/Definitions";
 import { Discards } from "../pages/Discards";
 import { ExchangePage, Exchanges } from "../pages/Exchanges";
+import { Find } from "../pages/Find";
 import { Journals } from "../pages/Journals";
 import { Limits } from "../pages/Limits";
 import { Moves } from "../pages/Moves";
@@ -52,6 +53,7 @@ export const NAVIGATION: { title?: string; items: Item[] }[] = [
       item("Exchanges", "exchange", "exchanges", Exchanges),
       item("Bindings", "binding", "bindings", Bindings),
       item("Discards", "discard", "discards", Discards),
+      item("Find a message", "search", "find", Find),
       item("Moves", "move", "moves", Moves),
       item("Shovels", "shovel", "shovels", Shovels, ["monitoring", "policymaker"]),
     ],

@@ -6,6 +6,7 @@ const ICONS = {
   binding: "M6.5 9.5l3-3M7 4.5l1-1a3 3 0 014.5 4.5l-1 1M9 11.5l-1 1A3 3 0 013.5 8l1-1",
   move: "M2.5 3v10M6 8h8M11 5l3 3-3 3",
   discard: "M2.5 4.5h11M6 4.5v-2h4v2M4 4.5l.5 9h7l.5-9M6.75 7v4M9.25 7v4",
+  search: "M7 2.5a4.5 4.5 0 100 9 4.5 4.5 0 000-9zM10.3 10.3L14 14",
   shovel: "M11.5 1.5l3 3M13 3L7 9M5 7l4 4-2.5 2.5h-4v-4z",
   connection: "M6 2v3M10 2v3M4 5h8v2.5a4 4 0 01-8 0zM8 11.5V14",
   channel: "M2.5 5h11L11 2.5M13.5 11h-11L5 13.5",

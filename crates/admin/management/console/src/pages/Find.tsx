@@ -1,0 +1,362 @@
+import { useEffect, useRef, useState } from "preact/hooks";
+import { ApiError, request } from "../api/client";
+import type { DiscardGroup, FoundMessage, SearchProgress, SearchStep } from "../api/types";
+import { count, dateTime, plural, visible } from "../lib/format";
+import { href, navigate, path, route, withQuery, type Query } from "../lib/router";
+import { DiscardTable, explainDiscard } from "../parts/discards";
+import { ExchangeLink, exchangePath, QueueLink, queuePath } from "../parts/links";
+import { HOLDERS } from "../parts/Unacknowledged";
+import { Input, Row, Select } from "../ui/fields";
+import { Values } from "../ui/Form";
+import { Empty, Facts, Notice, Page, Section } from "../ui/layout";
+import { Badges, Meter, Name } from "../ui/text";
+
+/** The search pauses after this many matches, because a common header value matches everything. */
+const MAX_MATCHES = 100;
+
+const DEATHS = new Map([
+  ["rejected", "a consumer rejected it"],
+  ["expired", "its TTL expired"],
+  ["maxlen", "the queue exceeded its length limit"],
+  ["delivery_limit", "its deliveries failed more often than the delivery limit allows"],
+]);
+
+const WAITS = new Map([
+  ["no_consumers", "the queue has no consumers. Start one to deliver it"],
+  ["consumers", "no consumer can take more. Add consumers or raise their prefetch count"],
+  ["paused", "the queue is paused. Resume it to deliver the message"],
+  ["rate", "the queue has reached its delivery rate"],
+  ["max_unacked", "the queue has reached its maximum of unacknowledged messages"],
+  ["groups", "its message group is busy with earlier messages or has reached its rate"],
+  ["retries", "so many messages wait for a retry that the queue delivers only those"],
+]);
+
+export function Find() {
+  const { params } = route.use();
+  const [term = "", field = "", header = "", vhost = ""] = ["term", "field", "header", "vhost"].map(
+    (key) => params.get(key) ?? "",
+  );
+  // Submitting the same term again repeats the search.
+  const [run, setRun] = useState(0);
+  const isId = field === "message_id" || field === "correlation_id";
+  const query = isId ? { [field]: term } : { term, header: field === "header" && header };
+  const key = JSON.stringify([term, field, header]);
+  return (
+    <Page
+      title="Find a message"
+      subtitle="Searches queues, streams, delayed exchanges and recent discards. No message is changed."
+    >
+      <FindForm key={key} initial={{ term, field, header }} onSubmit={() => setRun(run + 1)} />
+      {term && <Search key={`${key} ${run} ${vhost}`} vhost={vhost} query={query} />}
+    </Page>
+  );
+}
+
+/** Opens the search page. Without `initial`, it has only the field for the term. */
+export function FindForm({
+  initial,
+  onSubmit,
+}: {
+  initial?: { term: string; field: string; header: string };
+  onSubmit?: () => void;
+}) {
+  const [field, setField] = useState(initial?.field);
+  const submit = (values: Values) => {
+    const text = (name: string) => values.text(name).trim();
+    navigate("find", { term: text("term"), field: text("field"), header: text("header") });
+    onSubmit?.();
+  };
+  return (
+    <form
+      class="search"
+      role="search"
+      onSubmit={(event) => {
+        event.preventDefault();
+        submit(new Values(event.currentTarget));
+      }}
+    >
+      <Row>
+        <Input
+          label="Find a message"
+          name="term"
+          type="search"
+          required
+          placeholder="Message ID, correlation ID or header value"
+          defaultValue={initial?.term}
+        />
+        {initial && (
+          <Select
+            label="Look in"
+            name="field"
+            initial={initial.field}
+            onChange={setField}
+            choices={[
+              ["", "IDs and all headers"],
+              ["message_id", "Message ID"],
+              ["correlation_id", "Correlation ID"],
+              ["header", "One header"],
+            ]}
+          />
+        )}
+        {field === "header" && (
+          <Input label="Header name" name="header" required defaultValue={initial?.header} />
+        )}
+      </Row>
+      <div class="actions">
+        <button class={initial && "primary"}>Find</button>
+      </div>
+    </form>
+  );
+}
+
+/** The results in one virtual host. `next` is undefined before the first step, and null at the end. */
+interface Results {
+  vhost: string;
+  items: FoundMessage[];
+  discards: DiscardGroup[];
+  gaps: string[];
+  progress?: SearchProgress;
+  next?: string | null;
+}
+
+/** Searches `vhost`, or else all virtual hosts. They take turns, so that a backlog hides nothing. */
+function useSearch(vhost: string, query: Query) {
+  const results = useRef<Results[]>();
+  const [, setSteps] = useState(0);
+  const [isRunning, setRunning] = useState(true);
+  const [error, setError] = useState<string>();
+
+  useEffect(() => {
+    if (!isRunning) return;
+    const controller = new AbortController();
+    const { signal } = controller;
+    const get = async <T,>(url: string): Promise<T> => (await request(url, { signal })).json();
+    const advance = async (result: Results) => {
+      const url = withQuery(path`find/${result.vhost}`, { ...query, cursor: result.next ?? "" });
+      try {
+        const step = await get<SearchStep>(url);
+        if (signal.aborted) return 0;
+        result.items.push(...step.items);
+        result.discards.push(...step.discards);
+        result.gaps.push(...step.not_covered);
+        result.progress = step.progress;
+        result.next = step.next ?? null;
+        return step.items.length;
+      } catch (error) {
+        if (!(error instanceof ApiError && (error.status === 404 || error.isForbidden)))
+          throw error;
+        result.gaps.push(`Virtual host '${result.vhost}': you have no permissions in it`);
+        result.next = null;
+        return 0;
+      }
+    };
+    const search = async () => {
+      results.current ??= (
+        vhost ? [{ name: vhost }] : await get<{ name: string }[]>("vhosts?columns=name")
+      ).map(({ name }) => ({ vhost: name, items: [], discards: [], gaps: [] }));
+      const pending = results.current.filter(({ next }) => next !== null);
+      for (let found = 0; pending.length > 0 && found < MAX_MATCHES && !signal.aborted;) {
+        const result = pending.shift()!;
+        found += await advance(result);
+        if (result.next !== null) pending.push(result);
+        setSteps((steps) => steps + 1);
+      }
+    };
+    setError(undefined);
+    void search()
+      .catch((error: Error) => signal.aborted || setError(error.message))
+      .then(() => signal.aborted || setRunning(false));
+    return () => controller.abort();
+  }, [isRunning]);
+
+  return { results: results.current, error, isRunning, setRunning };
+}
+
+function Search({ vhost, query }: { vhost: string; query: Query }) {
+  const { results, error, isRunning, setRunning } = useSearch(vhost, query);
+  const all = results ?? [];
+  const isComplete = !!results && all.every(({ next }) => next === null);
+  const sum = (value: (result: Results) => number | undefined) =>
+    all.reduce((total, result) => total + (value(result) ?? 0), 0);
+  const total = (name: keyof SearchProgress) => sum(({ progress }) => progress?.[name]);
+  const stored = sum(({ items }) => items.length);
+  const discarded = sum(({ discards }) => discards.flatMap(({ messages }) => messages).length);
+  const searched = total("messages_searched");
+  const messages = Math.max(searched, total("messages"));
+  const showsVhost = all.length > 1;
+  return (
+    <>
+      <div class="pager">
+        <span role="status" aria-label="Search progress">
+          <Meter value={isComplete ? 1 : searched} max={isComplete ? 1 : messages}>
+            {isComplete ? "Finished." : isRunning ? "Searching…" : "Stopped."} Searched{" "}
+            {count(total("queues_done"))} of {plural(total("queues"), "queue")} and{" "}
+            {count(searched)} of {plural(messages, "message")}, and found{" "}
+            {count(stored + discarded)}.
+          </Meter>
+        </span>
+        {!isComplete && (
+          <button onClick={() => setRunning(!isRunning)}>
+            {isRunning ? "Cancel" : "Continue"}
+          </button>
+        )}
+      </div>
+      {error && <Notice tone="bad">The search failed. {visible(error)}</Notice>}
+      {isComplete && stored + discarded === 0 && (
+        <Empty title="No message found">
+          It may have been consumed and acknowledged, or never have reached the broker. The value
+          must match exactly. To see where a message would go, open its{" "}
+          <a href={href("exchanges")}>exchange</a> and choose Test routing.
+        </Empty>
+      )}
+      {discarded > 0 && (
+        <Section title="Discarded">
+          {all.flatMap(({ vhost, discards }) =>
+            discards.map((group) => (
+              <Discarded vhost={vhost} group={group} showsVhost={showsVhost} />
+            )),
+          )}
+        </Section>
+      )}
+      {stored > 0 && (
+        <Section title="Still in the broker">
+          {all.flatMap(({ vhost, items }) =>
+            items.map((message) => (
+              <Stored vhost={vhost} message={message} showsVhost={showsVhost} />
+            )),
+          )}
+        </Section>
+      )}
+      <NotCovered results={all} isStopped={!isComplete && !isRunning} />
+    </>
+  );
+}
+
+interface Place {
+  vhost: string;
+  showsVhost: boolean;
+}
+
+function Source({ vhost, type, name }: { vhost: string; type: string; name: string }) {
+  const Link = type === "exchange" ? ExchangeLink : QueueLink;
+  return (
+    <>
+      {type} <Link vhost={vhost} name={name} />
+    </>
+  );
+}
+
+function Discarded({ vhost, showsVhost, group }: Place & { group: DiscardGroup }) {
+  return (
+    <article class="card padded message" aria-label="Discarded message">
+      <header>
+        <h3>
+          Discarded by <Source vhost={vhost} type={group.source_type} name={group.source} />
+        </h3>
+        <Badges of={[showsVhost && `virtual host ${vhost}`]} />
+      </header>
+      <p>{explainDiscard(group.reason)}</p>
+      <DiscardTable vhost={vhost} series={[group]} />
+    </article>
+  );
+}
+
+const explainDeath = (reason = "") => DEATHS.get(reason) ?? `of the reason '${visible(reason)}'`;
+
+/** Returns a heading that the place of the message completes, and an explanation. */
+function explain(message: FoundMessage): [string, string] {
+  const { source_type, state, reason, due_at, holder } = message;
+  if (source_type === "stream")
+    return ["Stored in", `It has offset ${message.id}. Reading a stream does not remove it.`];
+  if (source_type === "exchange")
+    return [
+      "Delayed in",
+      due_at
+        ? `Its delay has not elapsed. It will be routed at ${dateTime(due_at)}.`
+        : "It is due, and waits until its target queues accept it.",
+    ];
+  switch (state) {
+    case "unacknowledged":
+      return [
+        "Unacknowledged in",
+        `${HOLDERS.get(holder?.kind ?? "") ?? "A client"} holds it, and has neither acknowledged nor rejected it.`,
+      ];
+    case "delayed":
+      return ["Waiting for a retry in", "A delivery failed, and the retry delay has not elapsed."];
+    case "dead_letter":
+      return [
+        "Being dead-lettered from",
+        `It is leaving because ${explainDeath(reason)}, and waits until a dead letter queue accepts it. Check the dead letter exchange and its queues.`,
+      ];
+    case "ready": {
+      const wait = WAITS.get(reason ?? "");
+      return ["Waiting in", wait ? `It waits because ${wait}.` : "It is ready for delivery."];
+    }
+  }
+}
+
+function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage }) {
+  const { source_type, source: name, holder, death_queue } = message;
+  const [heading, explanation] = explain(message);
+  const link =
+    source_type === "exchange"
+      ? href(exchangePath({ vhost, name }), { tab: "pending" })
+      : href(queuePath({ vhost, name }), { tab: "messages", cursor: message.id });
+  const optional = (text?: string | null, to?: string) => !!text && <Name of={text} to={to} />;
+  const connection = holder?.connection_name;
+  return (
+    <article class="card padded message" aria-label="Stored message">
+      <header>
+        <h3>
+          {heading} <Source vhost={vhost} type={source_type} name={name} />
+        </h3>
+        <Badges
+          of={[
+            showsVhost && `virtual host ${vhost}`,
+            message.delivery_count > 0 && plural(message.delivery_count, "failure"),
+          ]}
+        />
+        <div class="actions">
+          <a href={link}>{source_type === "exchange" ? "Show pending messages" : "Show message"}</a>
+        </div>
+      </header>
+      {death_queue && (
+        <p>
+          It was dead-lettered from queue <QueueLink vhost={vhost} name={death_queue} /> because{" "}
+          {explainDeath(message.death_reason)}.
+        </p>
+      )}
+      <p>{explanation}</p>
+      <Facts
+        of={{
+          "Message ID": optional(message.message_id),
+          "Correlation ID": optional(message.correlation_id),
+          "Routing key": <Name of={message.routing_key} />,
+          Arrived: !!message.arrived_at && dateTime(message.arrived_at),
+          Consumer: optional(holder?.consumer_tag),
+          Connection: optional(connection, path`connections/${connection ?? ""}`),
+          User: optional(holder?.user),
+        }}
+      />
+    </article>
+  );
+}
+
+function NotCovered({ results, isStopped }: { results: Results[]; isStopped: boolean }) {
+  const vhosts = new Map<string, string[]>();
+  if (isStopped) vhosts.set("The remaining queues and messages: the search was stopped", []);
+  for (const { vhost, gaps } of results)
+    for (const gap of gaps) vhosts.set(gap, [...(vhosts.get(gap) ?? []), vhost]);
+  if (vhosts.size === 0) return null;
+  return (
+    <Section title="Not covered">
+      <ul class="card gaps" aria-label="Not covered">
+        {[...vhosts].map(([gap, names]) => (
+          <li>
+            <Name of={gap} /> {results.length > 1 && names.length === 1 && <Badges of={names} />}
+          </li>
+        ))}
+      </ul>
+    </Section>
+  );
+}
