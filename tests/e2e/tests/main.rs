@@ -71,4 +71,5 @@ mod shovels;
 mod single_node;
 mod statistics;
 mod streams;
+mod tail;
 mod tls;

@@ -12,6 +12,7 @@ pub mod journals;
 pub mod members;
 pub mod messages;
 pub mod statistics;
+pub mod tail;
 
 use std::fmt;
 

@@ -13,6 +13,7 @@ use model::id::{NodeId, QueueId, Seq};
 use model::mqtt::TopicCursor;
 use model::refusal::Refusal;
 use model::scheduling::{GroupId, GroupSelection};
+use model::tap::{TapBatch, TapSpec};
 use model::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -114,6 +115,8 @@ requests! {
     Moves -> Vec<MoveStatus>, QUERY;
     /// Reads one of the node's moves, after cancelling it if requested.
     Move { id: u64, cancel: bool } -> Option<MoveStatus>, QUERY;
+    /// Empties and renews a tap, or creates it.
+    PollTap { spec: TapSpec } -> TapBatch, QUERY;
     /// Lists the shovels that the node runs. One that is changing nodes may be on none or on two.
     Shovels -> Vec<ShovelStatus>, QUERY;
     /// Begins to restart a shovel, and returns whether the node runs it.

@@ -53,6 +53,7 @@ mod routing;
 mod scheduling;
 mod shovels;
 mod statistics;
+mod tail;
 mod unacknowledged;
 pub mod user_scheduler;
 mod users;

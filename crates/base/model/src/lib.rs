@@ -24,6 +24,7 @@ pub mod scheduling;
 pub mod sequencing;
 pub mod settings;
 pub mod stream;
+pub mod tap;
 pub mod time;
 pub mod unacknowledged;
 pub mod varint;

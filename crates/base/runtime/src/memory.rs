@@ -32,6 +32,8 @@ const BASE_BYTES: u64 = 128 << 20;
 pub const ROCKSDB_BUFFER_BYTES: usize = 1 << 20;
 /// The size of the record of recent discards.
 pub const RECENT_DISCARDS_BYTES: u64 = 4 << 20;
+/// The buffers of all taps, through which viewers watch messages.
+pub const TAPS_BYTES: u64 = 8 << 20;
 
 /// Returns `buffer` in a wrapper that keeps `memory` until it is dropped.
 pub fn attach<B: AsRef<[u8]>, M>(buffer: B, memory: M) -> impl AsRef<[u8]> {
@@ -153,6 +155,8 @@ table! {
         rocksdb: objects = 3 * ROCKSDB_BUFFER_BYTES as u64,
         /// The record of recent discards.
         recent_discards: objects = RECENT_DISCARDS_BYTES,
+        /// Copies of messages that wait for their viewers.
+        taps: objects = TAPS_BYTES,
         /// Deduplication keys.
         deduplication: publishing = limit / 4,
         /// Bodies of queued transient messages. The excess is spilled to the journal.

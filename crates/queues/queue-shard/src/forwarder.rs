@@ -619,6 +619,10 @@ impl Forwarder {
             fanout.unsettled -= 1;
         }
         if let Some(routed) = routed {
+            if let Some(exchanges) = &routed.exchanges {
+                let (vhost, message) = (&source.spec.vhost, routed.content.message());
+                cx.totals.taps.observe(vhost, exchanges, &routed.targets, message, || None);
+            }
             let window = cx.memory.budget.dead_letters.capacity().div_ceil(LANE_SHARE);
             for &target in &routed.targets {
                 let Err(index) = fanout.targets.binary_search(&target) else { continue };

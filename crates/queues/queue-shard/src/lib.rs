@@ -46,6 +46,7 @@ pub mod shards;
 mod sparse_map;
 pub mod spec;
 pub mod storage;
+pub mod taps;
 pub mod totals;
 pub mod traffic;
 pub mod unacknowledged;

@@ -64,15 +64,14 @@ impl Router {
         vhost: &str,
         exchange: &str,
         dead_letter: &DeadLetter,
+        set: &mut RouteSet,
     ) -> (Vec<(QueueId, Name)>, usize) {
         let state = self.state.load();
         let Some(routes) = state.routes().vhost(vhost) else { return (Vec::new(), 0) };
         let Some(exchange) = routes.exchange(exchange) else { return (Vec::new(), 0) };
         let properties = Properties::parse(dead_letter.message.properties()).unwrap_or_default();
         let keys: Vec<&str> = dead_letter.routing_keys.iter().map(String::as_str).collect();
-        let mut set = RouteSet::new();
-        let routed =
-            routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
+        let routed = routes.route_keys(exchange, &keys, &MessageContent::new(&properties), set);
         let queues = set.targets().iter().filter_map(|target| state.queue_by_id(target.id));
         (queues.map(|queue| (queue.id, Arc::clone(&queue.name))).collect(), routed.steps)
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::discards::Discards;
+use crate::taps::Taps;
 use crate::traffic::Traffic;
 
 macro_rules! counters {
@@ -26,6 +27,7 @@ macro_rules! counters {
         pub struct Totals {
             $($name: AtomicU64,)*
             pub discards: Arc<Discards>,
+            pub taps: Arc<Taps>,
             pub traffic: Traffic,
         }
 

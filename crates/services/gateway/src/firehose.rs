@@ -85,6 +85,7 @@ impl Gateway {
             return;
         }
         let content = MessageContent::new(&properties);
+        self.routing.set_watched(self.cx.totals.taps.is_watched(&session.vhost));
         let targets = &self.routing.route(session, exchange, &[key], &content).1.to_vec();
         let copy = Message::from_parts(TRACE_EXCHANGE, key, &properties.encode(), message.body());
         // Consumers cause traces too, and cannot be blocked.
@@ -93,6 +94,7 @@ impl Gateway {
         {
             return;
         }
+        self.offer_to_taps(&copy, targets);
         let options = DeliveryOptions { persistent: false, priority: None, ttl: None };
         self.outbox.stage_enqueues(&session.state, copy, &options, targets, ConfirmTarget::None);
     }

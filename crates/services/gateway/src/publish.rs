@@ -93,6 +93,7 @@ impl Gateway {
             queue.check_client_access()?;
             target = Some(Target { id: queue.id, durable: queue.durable });
         }
+        self.check_taps();
         self.select_exchange("");
         self.meters.count_received(&publish);
         let mut mode = ConfirmMode::of(&publish);
@@ -173,6 +174,7 @@ impl Gateway {
         if self.cx.config.interceptors.are_enabled() && !is_in_process {
             publish.message = self.intercept(&publish.message)?;
         }
+        self.check_taps();
         // Fast path: the route is cached and no property affects routing or authorization.
         if self.routing.is_cached(&publish.message) {
             let properties = parse_properties(&publish.message)?;
@@ -185,6 +187,7 @@ impl Gateway {
                     .is_none_or(|it| !it.retain && it.alternative_keys.is_empty());
             if plain {
                 let options = delivery_options(&properties, expiration(&properties)?);
+                self.routing.use_cached_exchanges();
                 let targets = self.routing.swap_cached(Vec::new());
                 let result = self.dispatch_routed(publish, &options, &targets, mode);
                 self.routing.swap_cached(targets);
@@ -410,6 +413,7 @@ impl Gateway {
             targets = &[];
         }
         self.meters.count_routed(&publish, targets);
+        self.offer_to_taps(&publish.message, targets);
         self.trace_publish(&publish, targets);
         if targets.is_empty() && !publish.mandatory {
             self.discard(&publish.message, DiscardReason::Unroutable, 1);
@@ -478,12 +482,33 @@ impl Gateway {
         let (discards, source) = (&self.cx.totals.discards, Source::Exchange(message.exchange()));
         let sample = discards.record(&session.vhost, source, reason, count as u64);
         if !sample.is_empty() {
-            let publisher = Publisher {
-                user: session.access.user.name.to_string(),
-                user_backend: self.record.user_backend(),
-                connection: self.record.name.clone(),
-            };
-            discards.list(sample, message, Some(publisher));
+            discards.list(sample, message, Some(self.publisher(session)));
+        }
+    }
+
+    fn publisher(&self, session: &VhostSession) -> Publisher {
+        Publisher {
+            user: session.access.user.name.to_string(),
+            user_backend: self.record.user_backend(),
+            connection: self.record.name.clone(),
+        }
+    }
+
+    /// Makes routing record the exchanges of the next message if its virtual host has a tap.
+    #[inline]
+    fn check_taps(&mut self) {
+        let (taps, session) = (&self.cx.totals.taps, self.phase.as_open());
+        self.routing.set_watched(session.is_some_and(|it| taps.is_watched(&it.vhost)));
+    }
+
+    #[inline]
+    pub(super) fn offer_to_taps(&self, message: &Message, targets: &[Target]) {
+        if let Some(exchanges) = self.routing.watched_exchanges()
+            && let Some(session) = self.phase.as_open()
+        {
+            let queues: Vec<_> = targets.iter().map(|target| target.id).collect();
+            let publisher = || Some(self.publisher(session));
+            self.cx.totals.taps.observe(&session.vhost, exchanges, &queues, message, publisher);
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metadata::objects::Name;
 use metadata::routes::RouteResult;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::{RouteSet, Target};
@@ -23,6 +24,7 @@ pub(crate) struct Routing {
     /// The [`Message::route`] of the last cacheable result; empty if there is none.
     cached_route: Vec<u8>,
     cached_targets: Vec<Target>,
+    cached_exchanges: Option<Vec<Name>>,
     /// Routing work since the end of the last batch.
     steps: usize,
     /// The end of the pause that the account of the virtual host has demanded.
@@ -30,6 +32,29 @@ pub(crate) struct Routing {
 }
 
 impl Routing {
+    /// Call before each message, with whether its virtual host has a [tap](queue_shard::taps).
+    #[inline]
+    pub(crate) fn set_watched(&mut self, is_watched: bool) {
+        if is_watched != self.found.exchanges.is_some() {
+            self.clear_cache();
+        }
+        self.found.exchanges = is_watched.then(Vec::new);
+    }
+
+    /// The exchanges that have routed the current message; `None` unless it is watched.
+    #[inline]
+    pub(crate) fn watched_exchanges(&self) -> Option<&[Name]> {
+        self.found.exchanges.as_deref()
+    }
+
+    /// Call if the current message takes the cached route.
+    #[inline]
+    pub(crate) fn use_cached_exchanges(&mut self) {
+        if let Some(exchanges) = &mut self.found.exchanges {
+            exchanges.extend(self.cached_exchanges.iter().flatten().cloned());
+        }
+    }
+
     /// Finds the queues for `keys`, and charges the work to the batch and to the virtual host.
     pub(crate) fn route(
         &mut self,
@@ -52,6 +77,7 @@ impl Routing {
     pub(crate) fn cache(&mut self, message: &Message, targets: &[Target]) {
         message.route().clone_into(&mut self.cached_route);
         targets.clone_into(&mut self.cached_targets);
+        self.cached_exchanges.clone_from(&self.found.exchanges);
     }
 
     /// Call when the metadata snapshot, the permissions or the metered exchange change.

@@ -154,6 +154,7 @@ fn modules() -> Vec<Module> {
         ("replicas", super::replicas::routes),
         ("routing", super::routing::routes),
         ("shovels", super::shovels::routes),
+        ("tail", super::tail::routes),
         ("unacknowledged", super::unacknowledged::routes),
         ("users", super::users::routes),
         ("vhosts", super::vhosts::routes),

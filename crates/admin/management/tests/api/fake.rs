@@ -64,6 +64,7 @@ mod groups;
 mod requests;
 mod shovels;
 mod stream;
+mod taps;
 
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
 pub(crate) const LOCAL_ID: NodeId = NodeId(100);
@@ -95,6 +96,8 @@ struct Inner {
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
     shovels: Vec<ShovelStatus>,
+    tap_batch: model::tap::TapBatch,
+    polled_taps: Vec<model::tap::TapSpec>,
     connections: Vec<ConnectionInfo>,
     peers: Vec<(String, NodeReport)>,
     unreachable: BTreeMap<NodeId, String>,

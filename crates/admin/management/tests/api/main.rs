@@ -39,6 +39,7 @@ mod sockets;
 mod strategies;
 mod streams;
 mod support;
+mod tail;
 mod topology;
 mod typescript;
 mod users;

@@ -2,6 +2,8 @@
 
 use model::id::QueueId;
 
+use crate::objects::Name;
+
 /// A queue that a message is routed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Target {
@@ -14,6 +16,8 @@ pub struct Target {
 #[derive(Debug, Clone, Default)]
 pub struct RouteSet {
     targets: Vec<Target>,
+    /// If set, routing appends the exchanges that it visits. [`Self::clear`] keeps them.
+    pub exchanges: Option<Vec<Name>>,
 }
 
 impl RouteSet {

@@ -48,6 +48,9 @@ pub(super) fn walk(
     let mut exchange = first;
     visited.insert(&*first.name);
     while sink.charge(EXCHANGE_STEPS) {
+        if let Some(exchanges) = &mut sink.out.exchanges {
+            exchanges.push(Arc::clone(&exchange.name));
+        }
         let (queues_before, exchanges_before) =
             (sink.out.targets().len(), sink.pending_exchanges.len());
         depends_only_on_keys &=

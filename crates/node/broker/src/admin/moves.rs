@@ -42,6 +42,14 @@ impl MoveHost for Node {
     }
 
     fn post(&self, queue: QueueId, commands: Vec<Command>) {
+        let (state, taps) = (self.router.state(), &self.totals.taps);
+        if let Some(target) = state.queue_by_id(queue).filter(|it| taps.is_watched(&it.vhost)) {
+            for command in &commands {
+                if let Command::Publish(enqueue) = command {
+                    taps.observe(&target.vhost, &[], &[queue], enqueue.content.message(), || None);
+                }
+            }
+        }
         self.shards.post(queue, Batch { connection: None, bytes: 0, commands });
     }
 

@@ -303,6 +303,7 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
             AdminRequest::Move(it) => {
                 it.reply(Ok(node.mover.status(ConnectionId(it.id), it.cancel)))
             }
+            AdminRequest::PollTap(it) => it.reply(node.totals.taps.poll(&it.spec)),
             AdminRequest::Shovels(it) => it.reply(Ok(node.shovels.list())),
             AdminRequest::RestartShovel(it) => {
                 it.reply(Ok(node.shovels.restart(&it.vhost, &it.name)))

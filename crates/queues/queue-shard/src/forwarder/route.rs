@@ -3,7 +3,9 @@
 use std::sync::{Arc, Weak};
 
 use metadata::effective::QueueSettings;
+use metadata::objects::Name;
 use metadata::routes::VhostRoutes;
+use metadata::routes::targets::RouteSet;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 
@@ -39,6 +41,8 @@ pub(super) struct RoutedLetter {
     pub(super) content: Content,
     pub(super) options: DeliveryOptions,
     pub(super) targets: Vec<QueueId>,
+    /// The exchanges that have routed it, if its virtual host has a [tap](crate::taps).
+    pub(super) exchanges: Option<Vec<Name>>,
     /// The reason to count if `targets` is empty.
     pub(super) discard_reason: DiscardReason,
 }
@@ -52,16 +56,19 @@ impl RoutedLetter {
         message: &Message,
     ) -> Self {
         let PendingLetter { seq, cause } = letter;
+        let mut set = RouteSet::new();
+        set.exchanges = cx.totals.taps.is_watched(&spec.vhost).then(Vec::new);
         let reason = match cause {
             Cause::DeadLetter(reason) => reason,
-            Cause::Due => return Self::for_due_message(cx, spec, exchange, seq, message),
+            Cause::Due => return Self::for_due_message(cx, spec, exchange, seq, message, set),
         };
         let routing_key =
             spec.dead_letter.as_ref().and_then(|target| target.routing_key.as_deref());
         let time = runtime::clock::to_wall_time(cx.now.0) / 1000;
         let death = DeathInfo { queue: &spec.name, reason, time, routing_key };
         let dead = dead_letter::build_dead_letter(message, exchange, death);
-        let (matched, routing_steps) = cx.router.dead_letter_targets(&spec.vhost, exchange, &dead);
+        let (matched, routing_steps) =
+            cx.router.dead_letter_targets(&spec.vhost, exchange, &dead, &mut set);
         let acyclic =
             matched.iter().filter(|(_, name)| !dead_letter::is_cycle(&dead.message, name));
         let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
@@ -76,6 +83,7 @@ impl RoutedLetter {
         Self {
             seq,
             routing_steps,
+            exchanges: set.exchanges,
             options: Router::delivery_options(&dead.message),
             content: Content::for_targets(dead.message, targets.len()),
             discard_reason: if visited > 0 {
@@ -120,12 +128,15 @@ impl RoutedLetter {
         exchange: &str,
         seq: Seq,
         message: &Message,
+        mut set: RouteSet,
     ) -> Self {
         let due = dead_letter::build_due_message(message);
-        let (matched, routing_steps) = cx.router.dead_letter_targets(&spec.vhost, exchange, &due);
+        let (matched, routing_steps) =
+            cx.router.dead_letter_targets(&spec.vhost, exchange, &due, &mut set);
         Self {
             seq,
             routing_steps,
+            exchanges: set.exchanges,
             options: Router::delivery_options(&due.message),
             content: Content::for_targets(due.message, matched.len()),
             discard_reason: DiscardReason::DelayedUnroutable,

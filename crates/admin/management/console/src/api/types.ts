@@ -1455,6 +1455,38 @@ export interface StopCheck {
   safe: boolean;
 }
 
+export interface TailBatch {
+  messages: Array<TailedMessage>;
+  skipped: number;
+  started_nodes: Array<string>;
+  unreachable_nodes: Array<string>;
+}
+
+export interface TailRequest {
+  body?: string | null;
+  exchange?: string | null;
+  header?: string | null;
+  header_value?: string | null;
+  id: string;
+  queue?: string | null;
+  routing_key?: string | null;
+}
+
+export interface TailedMessage {
+  connection?: string | null;
+  exchange: string;
+  headers_omitted: boolean;
+  payload: string;
+  payload_bytes: number;
+  payload_encoding: PayloadEncoding;
+  properties: MessageProperties;
+  queue_count: number;
+  queues: Array<string>;
+  routing_key: string;
+  time: number;
+  user?: string | null;
+}
+
 export interface TargetNode {
   node: string;
 }

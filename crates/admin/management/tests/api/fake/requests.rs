@@ -121,6 +121,10 @@ impl FakeNode {
                 it.reply(Ok(inner.lost_members.iter().copied().collect()))
             }
             AdminRequest::Moves(it) => it.reply(Ok(inner.moves.clone())),
+            AdminRequest::PollTap(it) => {
+                inner.polled_taps.push(it.spec.clone());
+                it.reply(Ok(inner.tap_batch.clone()))
+            }
             AdminRequest::Shovels(it) => it.reply(Ok(inner.shovels.clone())),
             AdminRequest::RestartShovel(it) => {
                 inner.shovels.retain(|status| status.vhost != it.vhost || status.name != it.name);
