@@ -12,6 +12,7 @@ mod policies;
 mod queues;
 mod quorum;
 mod status;
+mod tail;
 mod users;
 mod vhosts;
 
@@ -33,6 +34,7 @@ pub use self::policies::{PolicyCommand, PolicyDefinition};
 pub use self::queues::{FindOptions, MessageSearch, MoveOptions, Paging, QueueCommand};
 pub use self::quorum::{GrowOptions, QuorumCommand, ReconcileCommand};
 pub use self::status::StatusCommand;
+pub use self::tail::TailOptions;
 pub use self::users::UserCommand;
 pub use self::vhosts::{VhostCommand, VhostMetadata};
 

@@ -41,5 +41,6 @@ mod rabbitmq_status;
 mod reconcile;
 mod shovels;
 mod status;
+mod tail;
 mod users;
 mod vhosts;

@@ -127,6 +127,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
                 cx.client.post(path!("exchanges/{}/{}/route", vhost, exchange), &request)?;
             cx.print_body(&route, browse::print_route)
         }
+        QueueCommand::Tail(options) => crate::tail::run(cx, options),
         QueueCommand::MoveMessages { source, destination, options } => {
             moves::run(cx, source, Some(destination), options)
         }

@@ -222,6 +222,14 @@ pub enum QueueCommand {
         #[arg(long)]
         timestamp: Option<u64>,
     },
+    /// Prints the messages of an exchange or a queue as they pass, without consuming them.
+    ///
+    /// Times are in UTC. With `--formatter json`, each line is one message with all its fields.
+    #[command(after_help = examples(&[
+        "tail --exchange events --routing-key 'order.#'",
+        "tail --queue orders --body 4711 --count 1",
+    ]))]
+    Tail(super::TailOptions),
     /// Moves ready messages to another queue and prints the progress.
     #[command(after_help = examples(&["move_messages orders orders-retry --limit 100"]))]
     MoveMessages {

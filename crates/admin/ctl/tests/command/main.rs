@@ -18,6 +18,7 @@ mod moves;
 mod nodes;
 mod shovels;
 mod streams;
+mod tail;
 mod users;
 
 use std::io::{Seek as _, Write as _};
