@@ -59,6 +59,7 @@ test("every page shows hostile text literally and is accessible", async ({
     [`${queue}?tab=unacknowledged`, "Held for"],
     [`${queue}?tab=members`, "Target size"],
     [`${queue}?tab=get`, "Afterwards"],
+    [`${queue}?tab=live`, "Not watching"],
     ["channels", "Prefetch"],
     ["nodes", "Quorum queue replicas"],
     ["nodes/leveret%40a", "Data directory"],

@@ -20,6 +20,7 @@ import {
   VhostLink,
 } from "../parts/links";
 import { ObjectProblems } from "../parts/Problems";
+import { Live } from "../parts/Live";
 import { Publish } from "../parts/Publish";
 import { RouteForm, RouteResult } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
@@ -150,6 +151,11 @@ export function ExchangePage({ vhost, name }: Scoped) {
                 content: <PendingMessages exchange={exchange} />,
               },
               { id: "test", label: "Test routing", content: <Tester exchange={exchange} /> },
+              !isDefault && {
+                id: "live",
+                label: "Live",
+                content: <Live vhost={exchange.vhost} source={{ exchange: exchange.name }} />,
+              },
               !isDefault && { id: "bindings", label: "Bindings", content: bindings("source") },
               !isDefault && {
                 id: "sources",

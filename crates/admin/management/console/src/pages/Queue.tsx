@@ -12,6 +12,7 @@ import { DiscardStatus, SourceDiscards } from "../parts/discards";
 import { GetMessages } from "../parts/GetMessages";
 import { Groups } from "../parts/Groups";
 import { ExchangeLink, isRetainedStore, NodeLink, queuePath, VhostLink } from "../parts/links";
+import { Live } from "../parts/Live";
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
@@ -93,6 +94,11 @@ function clientTabs(queue: Queue): (Tab | false)[] {
   if (isRetainedStore(queue)) return [can("administrator") && messages];
   return [
     !queue.exclusive && messages,
+    !queue.exclusive && {
+      id: "live",
+      label: "Live",
+      content: <Live vhost={queue.vhost} source={{ queue: queue.name }} />,
+    },
     !!queue.message_groups && { id: "groups", label: "Groups", content: <Groups queue={queue} /> },
     isStream && {
       id: "offsets",
