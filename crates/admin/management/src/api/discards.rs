@@ -71,7 +71,13 @@ async fn list(uri: OriginalUri, cx: RequestContext) -> ApiResult {
         None => None,
     };
     let max_messages = if access.is_some() { count.unwrap_or(DEFAULT_MESSAGES) } else { 0 };
-    let query = DiscardQuery { vhost: vhost.map(str::to_owned), source, reasons, selector: None, max_messages };
+    let query = DiscardQuery {
+        vhost: vhost.map(str::to_owned),
+        source,
+        reasons,
+        selector: None,
+        max_messages,
+    };
     let _memory = cx.memory.reserve(RESPONSE_BYTES).await?;
     let (mut all, unreachable_nodes) = collect(&cx, query).await;
     all.retain(|report| visible.contains(report.vhost.as_str()));
@@ -118,6 +124,14 @@ pub(super) async fn may_read(
     source: &Source<String>,
     routing_key: &str,
 ) -> bool {
+    // An internal queue holds the messages of all topics, and no client may consume from it.
+    let is_internal =
+        |queue| cx.state.queue(&access.vhost, queue).is_some_and(|it| it.is_internal());
+    if matches!(source, Source::Queue(queue) if is_internal(queue))
+        && access.has_topic_permissions()
+    {
+        return false;
+    }
     let check = |access: &access::Access| match source {
         Source::Queue(queue) => access.check_queue(Right::Read, queue),
         Source::Exchange(exchange) => {

@@ -44,6 +44,22 @@ export const REASONS = new Map<string, [title: string, explanation: string]>(
       "Queue unavailable",
       "The queue did not respond, so it may not have stored the message; check its nodes, and that the publisher retries after a nack.",
     ],
+    access_refused: [
+      "No permission",
+      "The user may not publish the message, or the MQTT client may not read its topic; check the permissions and topic permissions.",
+    ],
+    unsubscribed: [
+      "Subscription ended",
+      "The MQTT client had no matching subscription when the message reached it; check when it unsubscribes.",
+    ],
+    invalid_topic: [
+      "Invalid MQTT topic",
+      "The routing key is empty or has a character that an MQTT topic cannot have; publish with another key.",
+    ],
+    packet_too_large: [
+      "Too large for the client",
+      "The message exceeds the Maximum Packet Size of the MQTT client; raise that, or publish less.",
+    ],
     no_majority: [
       "No majority",
       "The publisher's node was cut off from the majority and nacked the message; check the links between the nodes.",
