@@ -121,9 +121,9 @@ export class Cluster {
     rmSync(this.directory, { recursive: true, force: true });
   }
 
-  /** Calls the API of the first node as `guest`. */
-  async api(method: string, path: string, body?: object) {
-    const response = await fetch(`${this.nodes[0].url}api/${path}`, {
+  /** Calls the API of `node` as `guest`. */
+  async api(method: string, path: string, body?: object, node = this.nodes[0]) {
+    const response = await fetch(`${node.url}api/${path}`, {
       method,
       headers: {
         authorization: `Basic ${btoa("guest:guest")}`,

@@ -21,6 +21,8 @@ test("every page shows hostile text literally and is accessible", async ({
     arguments: { ...QUORUM.arguments, "x-quorum-target-group-size": 5 },
   });
   await amqp.bindQueue(HOSTILE, HOSTILE, HOSTILE, { [HOSTILE]: HOSTILE });
+  // This key is unroutable, and nearly matches the binding.
+  amqp.publish(HOSTILE, `${HOSTILE}x`, Buffer.from(HOSTILE), { messageId: HOSTILE });
   amqp.publish(HOSTILE, HOSTILE, Buffer.from(HOSTILE), {
     messageId: HOSTILE,
     headers: {
@@ -46,6 +48,7 @@ test("every page shows hostile text literally and is accessible", async ({
       "bindings",
       "connections",
       "consumers",
+      "discards",
       "vhosts",
       "users",
       "policies",
@@ -60,13 +63,15 @@ test("every page shows hostile text literally and is accessible", async ({
     [`${queue}?tab=members`, "Target size"],
     [`${queue}?tab=get`, "Afterwards"],
     [`${queue}?tab=live`, "Not watching"],
+    [`${exchange}?tab=test&routing_key=${name}x`, `instead of '${HOSTILE}'`],
     ["channels", "Prefetch"],
     ["nodes", "Quorum queue replicas"],
     ["nodes/leveret%40a", "Data directory"],
     ["nodes/leveret%40a?tab=links", "Receiving"],
     ["nodes/leveret%40a?tab=memory", "Category"],
     ["journals", "Healthy"],
-    ["discards", "All reasons"],
+    ["find", "Look in"],
+    [`find?field=message_id&term=${name}`, "and found 2."],
     ["limits", "Limits"],
     ["warnings", "latest warnings"],
     ["shovels", "No shovels"],
