@@ -173,6 +173,9 @@ pub struct DiscardSeries {
     pub vhost: Arc<str>,
     pub source: Source<Arc<str>>,
     pub reason: DiscardReason,
+    /// Whether the source is a temporary or internal queue. Read permission would not let a user
+    /// consume from an exclusive or internal one.
+    pub is_private: bool,
     /// The exact number of discards since `first_at`.
     pub count: u64,
     pub first_at: Timestamp,
@@ -199,6 +202,7 @@ impl DiscardSeries {
             vhost,
             source,
             reason,
+            is_private: false,
             count: 0,
             first_at: now,
             last_at: now,

@@ -698,6 +698,10 @@ fn diff_states(before: &State, after: &State) -> Outcome {
     let exchanges = before.vhosts().flat_map(|vhost| before.exchanges(&vhost.name));
     let deleted = exchanges.filter(|old| after.exchange(&old.vhost, &old.name).is_none());
     outcome.exchanges_deleted.extend(deleted.map(Arc::clone));
+    let created = after
+        .vhosts()
+        .filter(|new| before.vhost(&new.name).is_none_or(|old| old.incarnation != new.incarnation));
+    outcome.vhosts_created.extend(created.map(|vhost| Name::clone(&vhost.name)));
     outcome.journals_changed.extend(after.journals().map(|journal| Name::clone(&journal.name)));
     outcome
 }

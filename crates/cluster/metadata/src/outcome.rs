@@ -38,7 +38,7 @@ pub struct Outcome {
     pub queues_changed: Vec<QueueId>,
     /// Named journals that were created, changed or deleted.
     pub journals_changed: Vec<Name>,
-    pub vhost_created: Option<Name>,
+    pub vhosts_created: Vec<Name>,
     pub exchanges_deleted: Vec<Arc<Exchange>>,
     pub bindings_created: Vec<Arc<Binding>>,
     pub bindings_deleted: Vec<Arc<Binding>>,

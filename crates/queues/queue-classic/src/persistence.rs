@@ -371,13 +371,19 @@ impl ClassicQueue {
                 ops.push(Op::UpdateMeta { keyspace, seq, meta });
             }
         }
-        let delayed = self.persistence.delayed_seqs();
-        let is_due = |(first, last): &mut (Seq, Seq)| {
-            delayed.as_ref().is_none_or(|seqs| *last < *seqs.start() || *seqs.end() < *first)
-        };
-        for (first, last) in self.persistence.releases.extract_if(.., is_due) {
-            ops.push(Op::Release { keyspace, first, last });
+        let (delayed, mut kept) = (self.persistence.delayed_seqs(), Vec::new());
+        for (first, last) in self.persistence.releases.drain(..) {
+            let overlap = delayed.as_ref().map(|it| (first.max(*it.start()), last.min(*it.end())));
+            let Some((from, to)) = overlap.filter(|(from, to)| from <= to) else {
+                ops.push(Op::Release { keyspace, first, last });
+                continue;
+            };
+            kept.push((from, to));
+            let others = [(first, Seq(from.0 - 1)), (to.next(), last)].into_iter();
+            let others = others.filter(|(first, last)| first <= last);
+            ops.extend(others.map(|(first, last)| Op::Release { keyspace, first, last }));
         }
+        self.persistence.releases.append(&mut kept);
         has_puts
     }
 

@@ -12,7 +12,7 @@ use runtime::account::VhostAccount;
 use tokio::sync::{Notify, oneshot};
 
 use crate::command::Enqueue;
-use crate::discards::{DiscardReason, Source};
+use crate::discards::{DiscardReason, Origin};
 use crate::event_sink::EventSink;
 use crate::totals::Totals;
 
@@ -43,13 +43,9 @@ impl ConnectionHandle {
     /// Records a publish whose queue has been deleted since it was routed. The queue's name is no
     /// longer known, so the exchange is the source.
     pub fn record_missed_queue(&self, message: &Message) {
-        let (discards, source) = (&self.totals.discards, Source::Exchange(message.exchange()));
         let vhost = self.in_flight.vhost.get().map_or("", |account| &account.name);
-        discards.list(
-            discards.record(vhost, source, DiscardReason::QueueDeleted, 1),
-            message,
-            None,
-        );
+        let origin = Origin::exchange(vhost, message.exchange());
+        self.totals.discards.record_one(origin, DiscardReason::QueueDeleted, Some(message));
     }
 
     /// Counts `buffer` as in flight until the result and all its clones have been dropped.

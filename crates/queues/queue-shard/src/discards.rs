@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use metadata::objects::Name;
+use metadata::objects::queue::Queue;
 use model::balance::Exit;
 use model::cancel::CancelReason;
 use model::discards::{DeadLetterSource, DiscardCounters, DiscardSeries, Publisher};
@@ -18,7 +19,7 @@ use model::flow::{FlowAction, FlowReason};
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
 use runtime::memory::Reservation;
@@ -29,6 +30,7 @@ pub use self::recent::Sample;
 use crate::command::{Batch, Command, QueueOp};
 use crate::context::ShardContext;
 use crate::inbox::Inbox;
+use crate::settings::TypeSettings;
 use crate::spec::QueueSpec;
 
 /// In this time, a shard logs one line per queue and reason, and [`MAX_LOG_LINES`] in all.
@@ -39,6 +41,37 @@ const MAX_LOG_LINES: usize = 100;
 const MAX_EXCHANGES: usize = 16_384;
 /// The bytes that a queue reads from disk at once, only to list discarded messages.
 const MAX_READ_BYTES: u64 = 2 << 20;
+
+/// Where a message is discarded.
+#[derive(Debug, Clone, Copy, Hash)]
+pub struct Origin<'a> {
+    pub vhost: &'a str,
+    pub source: Source<&'a str>,
+    /// See [`DiscardSeries::is_private`].
+    pub is_private: bool,
+}
+
+impl<'a> Origin<'a> {
+    pub fn exchange(vhost: &'a str, name: &'a str) -> Self {
+        Self { vhost, source: Source::Exchange(name), is_private: false }
+    }
+}
+
+impl<'a> From<&'a QueueSpec> for Origin<'a> {
+    fn from(queue: &'a QueueSpec) -> Self {
+        let is_internal =
+            matches!(queue.settings, TypeSettings::Delay(_) | TypeSettings::Retained(_));
+        let is_private = is_internal || !queue.durable;
+        Self { vhost: &queue.vhost, source: Source::Queue(&queue.name), is_private }
+    }
+}
+
+impl<'a> From<&'a Queue> for Origin<'a> {
+    fn from(queue: &'a Queue) -> Self {
+        let is_private = queue.is_internal() || !queue.durable;
+        Self { vhost: &queue.vhost, source: Source::Queue(&queue.name), is_private }
+    }
+}
 
 /// The copies of an exchange's messages that their queues have not stored.
 #[derive(Debug, Clone, Copy, Default)]
@@ -64,13 +97,7 @@ pub struct Discards {
 impl Discards {
     /// Counts `count` discards. Pass their messages to [`Self::list`] with the result, as far as they
     /// are at hand.
-    pub fn record(
-        &self,
-        vhost: &str,
-        source: Source<&str>,
-        reason: DiscardReason,
-        count: u64,
-    ) -> Sample {
+    pub fn record(&self, origin: Origin<'_>, reason: DiscardReason, count: u64) -> Sample {
         if count == 0 {
             return Sample::default();
         }
@@ -78,8 +105,16 @@ impl Discards {
         if reason == DiscardReason::Unreadable {
             self.unreadable_added.notify_one();
         }
-        let now = runtime::clock::now();
-        self.recent.lock().count(now, vhost, source, reason, count)
+        let (now, key) = (runtime::clock::now(), recent::key_of(origin, reason));
+        self.recent.lock().count(now, key, origin, reason, count)
+    }
+
+    /// Counts one discard, and lists its message if that is at hand.
+    pub fn record_one(&self, origin: Origin<'_>, reason: DiscardReason, message: Option<&Message>) {
+        let sample = self.record(origin, reason, 1);
+        if let Some(message) = message {
+            self.list(sample, message, None);
+        }
     }
 
     /// Adds a message to the recent discards, unless `sample` is empty.
@@ -89,24 +124,18 @@ impl Discards {
         }
     }
 
-    /// Records a message that was routed to `queue`, but is not stored there. `None` if it has not
-    /// been kept.
-    pub fn record_copy(
-        &self,
-        vhost: &Name,
-        queue: &str,
-        reason: DiscardReason,
-        message: Option<&Message>,
-    ) {
+    /// Like [`Self::record_one`], for a message that was routed to `queue` but is not stored there.
+    pub fn record_copy(&self, queue: Origin<'_>, reason: DiscardReason, message: Option<&Message>) {
         use DiscardReason::{Duplicate, PublishRefused, QueueUnavailable, Shortage};
-        let sample = self.record(vhost, Source::Queue(queue), reason, 1);
-        let Some(message) = message else { return };
-        self.list(sample, message, None);
-        if !matches!(reason, Duplicate | PublishRefused | QueueUnavailable | Shortage) {
-            return;
-        }
+        self.record_one(queue, reason, message);
+        let is_rejected =
+            matches!(reason, Duplicate | PublishRefused | QueueUnavailable | Shortage);
+        let Some(message) = message.filter(|_| is_rejected) else { return };
         let mut vhosts = self.rejected_copies.lock();
-        let exchanges = vhosts.entry(Name::clone(vhost)).or_default();
+        let exchanges = match vhosts.get_mut(queue.vhost) {
+            Some(exchanges) => exchanges,
+            None => vhosts.entry(queue.vhost.into()).or_default(),
+        };
         if !exchanges.contains_key(message.exchange()) && exchanges.len() < MAX_EXCHANGES {
             exchanges.insert(message.exchange().into(), RejectedCopies::default());
         }
@@ -118,9 +147,17 @@ impl Discards {
     }
 
     /// Returns the results of `describe` for the series of recent discards, in no particular order.
-    /// Further discards wait meanwhile.
-    pub fn recent<T>(&self, describe: impl FnMut(&DiscardSeries) -> Option<T>) -> Vec<T> {
-        self.recent.lock().iter().filter_map(describe).collect()
+    pub fn recent<T>(&self, mut describe: impl FnMut(&DiscardSeries) -> Option<T>) -> Vec<T> {
+        let (mut found, mut next) = (Vec::new(), Some(0));
+        while let Some(first) = next {
+            // Shards wait for this lock, so it is held for one series at a time.
+            let recent = self.recent.lock();
+            let Some((key, series)) = recent.next_from(first) else { break };
+            found.extend(describe(series));
+            next = key.checked_add(1);
+            MutexGuard::unlock_fair(recent);
+        }
+        found
     }
 
     /// Lists the exchanges that have had refusals or duplicates, each with its virtual host.
@@ -249,7 +286,7 @@ impl ShardContext {
                 "discarded messages; further ones are logged at most once a minute"
             );
         }
-        self.discards.record(&queue.vhost, Source::Queue(&queue.name), reason, count)
+        self.discards.record(queue.into(), reason, count)
     }
 
     /// Like [`Self::discard`] for one message, which is listed if it is at hand.
@@ -269,7 +306,7 @@ impl ShardContext {
     pub fn discard_refused(&self, queue: &QueueSpec, message: Option<&Message>) {
         if !queue.settings.queue().is_some_and(Settings::dead_letters_refusals) {
             let reason = DiscardReason::PublishRefused;
-            self.discards.record_copy(&queue.vhost, &queue.name, reason, message);
+            self.discards.record_copy(queue.into(), reason, message);
         }
     }
 

@@ -42,7 +42,7 @@ use self::route::{RoutedLetter, RoutingVersion, needs_pacing};
 use crate::body_cache::BodyCache;
 use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
-use crate::discards::{DiscardReason, Source};
+use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
 use crate::memory::PoolKind;
 use crate::settings::TypeSettings;
@@ -725,11 +725,7 @@ impl Forwarder {
         reason: DiscardReason,
         message: Option<&Message>,
     ) {
-        let sample =
-            cx.discards.record(&source.spec.vhost, Source::Queue(&source.spec.name), reason, 1);
-        if let Some(message) = message {
-            cx.discards.list(sample, message, None);
-        }
+        cx.discards.record_one(source.spec.into(), reason, message);
         if self.warn_dropped_at <= cx.now {
             self.warn_dropped_at = cx.now + WARN_INTERVAL;
             let (queue, vhost, reason) = (&source.spec.name, &source.spec.vhost, reason.label());

@@ -21,7 +21,7 @@ use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::command::ConfirmTarget;
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
-use queue_shard::discards::{DiscardReason, Source};
+use queue_shard::discards::{DiscardReason, Origin};
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use runtime::clock;
 use tokio::sync::oneshot;
@@ -471,7 +471,7 @@ impl Gateway {
         let refusing = targets.iter().filter(|target| !accepting.contains(target));
         for queue in refusing.filter_map(|it| self.phase.as_open()?.state.queue_by_id(it.id)) {
             let (discards, message) = (&self.cx.totals.discards, Some(&publish.message));
-            discards.record_copy(&queue.vhost, &queue.name, DiscardReason::Shortage, message);
+            discards.record_copy((&**queue).into(), DiscardReason::Shortage, message);
         }
         self.nack(publish, cause);
     }
@@ -479,8 +479,9 @@ impl Gateway {
     /// Records that the exchange of `message` has not passed on `count` copies.
     fn discard(&self, message: &Message, reason: DiscardReason, count: usize) {
         let Some(session) = self.phase.as_open() else { return };
-        let (discards, source) = (&self.cx.totals.discards, Source::Exchange(message.exchange()));
-        let sample = discards.record(&session.vhost, source, reason, count as u64);
+        let (discards, origin) =
+            (&self.cx.totals.discards, Origin::exchange(&session.vhost, message.exchange()));
+        let sample = discards.record(origin, reason, count as u64);
         if !sample.is_empty() {
             discards.list(sample, message, Some(self.publisher(session)));
         }
@@ -664,7 +665,8 @@ impl Gateway {
         // Remote checks can take minutes in total, during which no events are read.
         self.record.check_open()?;
         self.wait_for_lease().await;
-        let remote_access = self.authorize_remotely(&publish.message).await?;
+        let result = self.authorize_remotely(&publish.message).await;
+        let remote_access = result.inspect_err(|it| self.on_refused(&publish.message, it, mode))?;
         self.handle_publish(publish, remote_access.as_ref(), mode)
     }
 }

@@ -23,7 +23,7 @@ use model::message::Message;
 use parking_lot::Mutex;
 use peer::responder::Responder;
 use queue_shard::connection_handle::ConnectionHandle;
-use queue_shard::discards::{DiscardReason, Discards, Source};
+use queue_shard::discards::{DiscardReason, Discards, Origin};
 use queue_shard::router::Router;
 
 pub(crate) const PSEUDO_QUEUE_NAME: &str = "amq.rabbitmq.reply-to";
@@ -149,9 +149,8 @@ impl ChannelHandler for ReplyToRegistry {
                 let (state, incarnation) =
                     (self.router.state(), parse_vhost_incarnation(message.routing_key()));
                 let vhost = state.vhosts().find(|vhost| Some(vhost.incarnation) == incarnation);
-                let (vhost, reason) = (vhost.map_or("", |it| &it.name), DiscardReason::DirectReply);
-                let sample = self.discards.record(vhost, Source::Exchange(""), reason, 1);
-                self.discards.list(sample, &message, None);
+                let origin = Origin::exchange(vhost.map_or("", |it| &it.name), "");
+                self.discards.record_one(origin, DiscardReason::DirectReply, Some(&message));
             }
             Err(error) => {
                 let name = self.cluster.peers.lock().get(&from).map(|peer| peer.name.clone());

@@ -25,6 +25,7 @@ pub struct SeriesReport {
     pub vhost: String,
     pub source: Source<String>,
     pub reason: DiscardReason,
+    pub is_private: bool,
     pub count: u64,
     /// How many of them the node lists, whether or not `messages` includes them.
     pub listed: u64,
@@ -83,6 +84,7 @@ impl DiscardQuery {
             vhost: series.vhost.to_string(),
             source,
             reason: series.reason,
+            is_private: series.is_private,
             count: series.count,
             listed: series.messages.len() as u64,
             first_at: to_wall_time(series.first_at.0),
@@ -107,6 +109,7 @@ pub fn merge(mut all: Vec<SeriesReport>) -> Vec<SeriesReport> {
         } else if kept.last_at < other.run_started_at.saturating_sub(DiscardSeries::RUN_GAP.0) {
             (kept.run_count, kept.run_started_at) = (0, u64::MAX);
         }
+        kept.is_private |= other.is_private;
         kept.count += other.count;
         kept.listed += other.listed;
         kept.run_count += other.run_count;

@@ -124,14 +124,6 @@ pub(super) async fn may_read(
     source: &Source<String>,
     routing_key: &str,
 ) -> bool {
-    // An internal queue holds the messages of all topics, and no client may consume from it.
-    let is_internal =
-        |queue| cx.state.queue(&access.vhost, queue).is_some_and(|it| it.is_internal());
-    if matches!(source, Source::Queue(queue) if is_internal(queue))
-        && access.has_topic_permissions()
-    {
-        return false;
-    }
     let check = |access: &access::Access| match source {
         Source::Queue(queue) => access.check_queue(Right::Read, queue),
         Source::Exchange(exchange) => {
@@ -153,6 +145,9 @@ pub(super) async fn describe(
     access: &access::Access,
     mut series: SeriesReport,
 ) -> DiscardGroup {
+    if series.is_private && !cx.user.is_administrator() {
+        return describe_counts(series);
+    }
     let mut messages = Vec::new();
     for message in std::mem::take(&mut series.messages) {
         if may_read(cx, access, &series.source, &message.routing_key).await {

@@ -36,7 +36,7 @@ impl State {
             return Ok(());
         }
         out.created = true;
-        out.vhost_created = Some(Arc::clone(&vhost.name));
+        out.vhosts_created.push(Arc::clone(&vhost.name));
         self.insert_vhost(Arc::clone(&vhost));
         for exchange in boot::predeclared_exchanges(&vhost.name) {
             let exchange = Arc::new(exchange);

@@ -135,7 +135,10 @@ pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
         };
         all.insert(key, counters);
     }
-    for (key, copies) in node.totals.discards.rejected_copies() {
+    // A shovelled message keeps the name of an exchange on another broker.
+    let (state, mut rejected) = (node.router.state(), node.totals.discards.rejected_copies());
+    rejected.retain(|((vhost, name), _)| name.is_empty() || state.exchange(vhost, name).is_some());
+    for (key, copies) in rejected {
         let counters = all.entry(key).or_default();
         (counters.refused, counters.duplicate) = (copies.refused, copies.duplicate);
     }

@@ -19,7 +19,7 @@ use journal::atomic_file;
 use journal_pair::import::copy_queues;
 use journal_pair::loss_log;
 use metadata::command::{Command, JournalChange};
-use queue_shard::discards::{DiscardReason, Source};
+use queue_shard::discards::{DiscardReason, Origin, Source};
 use raft::api::CommittedEntry;
 use raft::offline::{OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
@@ -161,8 +161,9 @@ pub(super) async fn run(
             // The loss log task reports the error and retries.
             for (queue, count) in skipped {
                 let (vhost, queue) = state.queue_label(queue);
-                let source = Source::Queue(&*queue);
-                opened.totals.discards.record(&vhost, source, DiscardReason::Unreadable, count);
+                let origin =
+                    Origin { vhost: &vhost, source: Source::Queue(&queue), is_private: false };
+                opened.totals.discards.record(origin, DiscardReason::Unreadable, count);
             }
         }
     }

@@ -107,7 +107,7 @@ impl MetadataObserver for MetadataFanout {
             self.exchange_counts.remove(&exchange.vhost, &exchange.name);
             self.totals.discards.forget_exchange(&exchange.vhost, &exchange.name);
         }
-        if let Some(vhost) = &outcome.vhost_created {
+        for vhost in &outcome.vhosts_created {
             self.totals.discards.forget_vhost(vhost);
         }
     }

@@ -44,7 +44,7 @@ impl Replica {
                 }
                 (Output::Duplicate(message), _) => {
                     let reason = DiscardReason::Duplicate;
-                    cx.discards.record_copy(&spec.vhost, &spec.name, reason, Some(message));
+                    cx.discards.record_copy(spec.into(), reason, Some(message));
                 }
                 _ => {}
             }
@@ -61,6 +61,8 @@ impl Replica {
             (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
         _ = unread.messages().all(|(seq, size)| reads.add(&body_index, seq, size, MAX_READ_BYTES));
         drop(body_index);
+        // Otherwise one read after another could postpone this for ever.
+        self.release_records();
         self.discard_reader = unread.in_progress();
         self.read_in_background(cx, reads.finish().0, move |bodies| {
             unread.complete(bodies.into_iter().filter_map(|(seq, body)| Some((seq, body.ok()?))));

@@ -25,7 +25,7 @@ use model::time::Timestamp;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::command::{Settlement, send_reply};
 use queue_shard::context::ShardContext;
-use queue_shard::discards::{DiscardReason, Source};
+use queue_shard::discards::DiscardReason;
 use queue_shard::read_retry::ReadAction;
 use queue_shard::rpc::command::{QueueCommand, SeqRange};
 use queue_shard::rpc::response::{QueueEvent, Reply};
@@ -425,8 +425,7 @@ impl Replica {
                 queue = %spec.name, vhost = %spec.vhost, count,
                 "discarding stored messages that are unreadable on every replica"
             );
-            let source = Source::Queue(&*spec.name);
-            cx.discards.record(&spec.vhost, source, DiscardReason::Unreadable, count as u64);
+            cx.discards.record(spec.into(), DiscardReason::Unreadable, count as u64);
         }
         let deliveries: Vec<_> =
             ranges.iter().filter_map(|range| Some((range.holder?, range.first))).collect();

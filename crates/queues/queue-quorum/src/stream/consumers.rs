@@ -10,7 +10,7 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::Subscription;
 use queue_shard::command::{QueueOp, Settlement};
 use queue_shard::context::ShardContext;
-use queue_shard::discards::{DiscardReason, Source};
+use queue_shard::discards::DiscardReason;
 use queue_shard::rpc::client::Waiter;
 use queue_shard::rpc::command::{ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::proxy::QueueProxy;
@@ -68,12 +68,7 @@ impl Consumer {
     }
 
     fn on_missed(&mut self, cx: &ShardContext, spec: &QueueSpec, count: u64) {
-        cx.discards.record(
-            &spec.vhost,
-            Source::Queue(&spec.name),
-            DiscardReason::StreamRetention,
-            count,
-        );
+        cx.discards.record(spec.into(), DiscardReason::StreamRetention, count);
         self.missed += count;
         if self.next_log_at <= cx.now {
             self.next_log_at = cx.now + LOG_INTERVAL;

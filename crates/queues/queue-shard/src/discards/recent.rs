@@ -8,17 +8,21 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
 use amqp_codec::properties::Properties;
-use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher, Source};
+use model::discards::{DiscardReason, DiscardSeries, DiscardedMessage, Publisher};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
 use runtime::memory::RECENT_DISCARDS_BYTES;
 
+use super::Origin;
 use crate::cc_bcc;
 
-/// The messages that a series keeps, and that it lists of one burst.
+/// With the longest names, they take three quarters of [`RECENT_DISCARDS_BYTES`].
+const MAX_SERIES: usize = 4096;
+/// The messages that a series keeps.
 const MAX_LISTED: u64 = 1000;
-/// After a burst, a series lists one message in this time.
-const SAMPLE_INTERVAL: Millis = Millis(50);
+/// The number of messages of a burst that are listed, and the time for each further one.
+const SERIES_RATE: (u64, Millis) = (MAX_LISTED, Millis(50));
+const NODE_RATE: (u64, Millis) = (20_000, Millis(1));
 /// Of larger properties, only the IDs are kept.
 const MAX_PROPERTIES_BYTES: usize = 1024;
 /// Estimates of the memory that does not depend on the length of a name or message.
@@ -44,17 +48,30 @@ impl Sample {
     }
 }
 
-#[derive(Debug)]
-struct Series {
-    public: DiscardSeries,
-    /// The time up to which samples have been spent, at one per [`SAMPLE_INTERVAL`].
-    sampled_until: Timestamp,
+/// A token bucket: the time up to which its tokens have been spent.
+#[derive(Debug, Default)]
+struct Bucket(u64);
+
+impl Bucket {
+    /// Takes up to `wanted` tokens, and returns their number.
+    fn take(&mut self, now: Timestamp, (burst, interval): (u64, Millis), wanted: u64) -> u64 {
+        let spent = self.0.max(now.0.saturating_sub(burst * interval.0));
+        let taken = wanted.min(now.0.saturating_sub(spent) / interval.0);
+        self.0 = spent + taken * interval.0;
+        taken
+    }
+}
+
+/// Identifies a series, so that counting does not allocate.
+pub(super) fn key_of(origin: Origin<'_>, reason: DiscardReason) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((origin, reason))
 }
 
 #[derive(Debug, Default)]
 pub(super) struct RecentDiscards {
-    /// By the hash of virtual host, source and reason, so that counting does not allocate.
-    series: BTreeMap<u64, Series>,
+    /// By [`key_of`].
+    series: BTreeMap<u64, (DiscardSeries, Bucket)>,
+    bucket: Bucket,
     bytes: u64,
 }
 
@@ -63,35 +80,32 @@ impl RecentDiscards {
     pub(super) fn count(
         &mut self,
         now: Timestamp,
-        vhost: &str,
-        source: Source<&str>,
+        key: u64,
+        origin: Origin<'_>,
         reason: DiscardReason,
         count: u64,
     ) -> Sample {
         self.make_room();
-        let key = BuildHasherDefault::<DefaultHasher>::new().hash_one((vhost, source, reason));
-        let Series { public: series, sampled_until } =
-            self.series.entry(key).or_insert_with(|| {
-                let public = DiscardSeries::new(vhost.into(), source.map(Arc::from), reason, now);
-                self.bytes += series_bytes(&public);
-                Series { public, sampled_until: Timestamp(0) }
-            });
+        let (series, bucket) = self.series.entry(key).or_insert_with(|| {
+            let Origin { vhost, source, is_private } = origin;
+            let series = DiscardSeries::new(vhost.into(), source.map(Arc::from), reason, now);
+            self.bytes += series_bytes(&series);
+            (DiscardSeries { is_private, ..series }, Bucket::default())
+        });
         if series.last_at + DiscardSeries::RUN_GAP <= now {
             (series.run_started_at, series.run_count) = (now, 0);
         }
         series.last_at = now;
         series.count += count;
         series.run_count += count;
-        let spent = sampled_until.0.max(now.0.saturating_sub(MAX_LISTED * SAMPLE_INTERVAL.0));
-        let remaining = count.min(now.0.saturating_sub(spent) / SAMPLE_INTERVAL.0);
-        *sampled_until = Timestamp(spent + remaining * SAMPLE_INTERVAL.0);
-        Sample { key, remaining }
+        let wanted = bucket.take(now, SERIES_RATE, count);
+        Sample { key, remaining: self.bucket.take(now, NODE_RATE, wanted) }
     }
 
     /// Adds a message to the series of `sample`, unless that has been evicted.
     pub(super) fn list(&mut self, sample: Sample, message: &Message, publisher: Option<Publisher>) {
         self.make_room();
-        let Some(Series { public: series, .. }) = self.series.get_mut(&sample.key) else { return };
+        let Some((series, _)) = self.series.get_mut(&sample.key) else { return };
         let listed = DiscardedMessage {
             at: series.last_at,
             body_bytes: message.body().len() as u64,
@@ -105,35 +119,45 @@ impl RecentDiscards {
         series.messages.push_back(listed);
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &DiscardSeries> {
-        self.series.values().map(|series| &series.public)
+    /// The series with the lowest key from `first` on.
+    pub(super) fn next_from(&self, first: u64) -> Option<(u64, &DiscardSeries)> {
+        self.series.range(first..).next().map(|(key, (series, _))| (*key, series))
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &DiscardSeries> {
+        self.series.values().map(|(series, _)| series)
     }
 
     /// Keeps the series for which `keep` returns `true`. It may remove some of their messages.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut DiscardSeries) -> bool) {
-        self.series.retain(|_, series| keep(&mut series.public));
+        self.series.retain(|_, (series, _)| keep(series));
         self.bytes = self.iter().map(series_bytes).sum();
     }
 
-    /// If the record is full, evicts its oldest quarter.
+    /// Evicts so that a quiet series outlasts both a flood and the churn of temporary queues.
     fn make_room(&mut self) {
+        if self.series.len() > MAX_SERIES {
+            let rank = |series: &DiscardSeries| (!series.is_private, series.last_at);
+            let mut ranks: Vec<_> = self.iter().map(rank).collect();
+            let cutoff = *ranks.select_nth_unstable(MAX_SERIES / 4).1;
+            self.retain(|series| rank(series) > cutoff);
+        }
         if self.bytes < RECENT_DISCARDS_BYTES {
             return;
         }
-        let messages = self.iter().flat_map(|series| &series.messages).map(|listed| listed.at);
-        let mut times: Vec<_> = messages.chain(self.iter().map(|series| series.last_at)).collect();
-        let quarter = times.len() / 4;
-        let cutoff = *times.select_nth_unstable(quarter).1;
-        self.retain(|series| {
-            series.messages.retain(|listed| listed.at > cutoff);
-            series.messages.shrink_to_fit();
-            series.last_at > cutoff
-        });
+        while self.bytes > RECENT_DISCARDS_BYTES / 8 * 7 {
+            let longest = self.iter().map(|series| series.messages.len()).max().unwrap_or(0);
+            self.retain(|series| {
+                series.messages.drain(..series.messages.len().saturating_sub(longest * 3 / 4));
+                series.messages.shrink_to_fit();
+                true
+            });
+        }
     }
 }
 
 fn series_bytes(series: &DiscardSeries) -> u64 {
-    let names = series.vhost.len() + series.source.name().len();
+    let names = (series.vhost.len() + series.source.name().len()).min(2 * 255);
     SERIES_BYTES + names as u64 + series.messages.iter().map(message_bytes).sum::<u64>()
 }
 
@@ -165,8 +189,10 @@ mod tests {
     const START: u64 = 1_000_000_000;
 
     fn discard(recent: &mut RecentDiscards, after_ms: u64, queue: &str, message: &Message) {
-        let (now, source) = (Timestamp(START + after_ms), Source::Queue(queue));
-        let sample = recent.count(now, "/", source, DiscardReason::Expired, 1);
+        let is_private = queue.starts_with("amq.gen-");
+        let origin = Origin { vhost: "/", source: super::super::Source::Queue(queue), is_private };
+        let (now, reason) = (Timestamp(START + after_ms), DiscardReason::Expired);
+        let sample = recent.count(now, key_of(origin, reason), origin, reason, 1);
         if !sample.is_empty() {
             recent.list(sample, message, None);
         }
@@ -187,20 +213,24 @@ mod tests {
         (0..100_000).for_each(|number| discard(&mut recent, number * 10, "flood", &message()));
         let flood = series(&recent, "flood").unwrap();
         assert_eq!((flood.count, flood.messages.len() as u64), (100_000, MAX_LISTED));
-        assert_eq!(flood.messages[999].at.0 - flood.messages[998].at.0, SAMPLE_INTERVAL.0);
+        assert_eq!(flood.messages[999].at.0 - flood.messages[998].at.0, SERIES_RATE.1.0);
         let quiet = &series(&recent, "quiet").unwrap().messages[0];
         assert_eq!((quiet.body_bytes, quiet.message.body()), (6, &b""[..]));
     }
 
     #[test]
-    fn many_sources_evict_the_oldest() {
+    fn quiet_series_outlasts_busy_queues_and_temporary_ones() {
         let mut recent = RecentDiscards::default();
+        discard(&mut recent, 0, "quiet", &message());
         for number in 0..30_000 {
-            discard(&mut recent, number, &number.to_string(), &message());
+            discard(&mut recent, 2 * number, &format!("busy {}", number % 30), &message());
+            discard(&mut recent, 2 * number, &format!("amq.gen-{number}"), &message());
             assert!(recent.bytes < RECENT_DISCARDS_BYTES + 4096);
         }
         assert_eq!(recent.bytes, recent.iter().map(series_bytes).sum::<u64>());
-        assert!(series(&recent, "0").is_none() && series(&recent, "25000").is_some());
+        assert_eq!(series(&recent, "quiet").unwrap().messages.len(), 1);
+        assert!(series(&recent, "busy 0").unwrap().messages.len() < 1000);
+        assert!(series(&recent, "amq.gen-0").is_none());
     }
 
     #[test]

@@ -55,7 +55,7 @@ use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
 use crate::credit::BaseCredit;
-use crate::discards::DiscardReason;
+use crate::discards::{DiscardReason, Origin};
 use crate::outboxes::Outboxes;
 use crate::rpc::client::failover::Failover;
 use crate::rpc::client::retry::{LostReply, retry_policy};
@@ -184,6 +184,7 @@ impl QueueClient {
                 vhost: Arc::clone(&spec.vhost),
                 name: Arc::clone(&spec.name),
                 is_temporary: !spec.durable,
+                is_private: Origin::from(spec).is_private,
             },
             local_boot,
             leader: KnownLeader::None,

@@ -3,10 +3,11 @@
 use amqp_codec::properties::Properties;
 use client_api::request::Error;
 use metadata::access::{Access, Right};
-use model::discards::{DiscardReason, Source};
+use model::discards::DiscardReason;
 use model::id::QueueId;
 use model::message::Message;
 use model::refusal::code;
+use queue_shard::discards::Origin;
 use queue_shard::router::MessageContent;
 
 use crate::{Gateway, VhostSession};
@@ -26,6 +27,7 @@ impl Gateway {
             let copies = Self::extra_routing_keys(&properties).unwrap_or_default();
             let keys: Vec<&str> = copies.iter().map(String::as_str).chain([key]).collect();
             let content = MessageContent::new(&properties);
+            self.routing.set_watched(false);
             let (_, targets) = self.routing.route(session, exchange, &keys, &content);
             if targets.iter().all(|target| target.id != queue) {
                 return Ok(Err(DiscardReason::Unsubscribed));
@@ -50,9 +52,8 @@ impl Gateway {
         reason: DiscardReason,
     ) {
         let Some(VhostSession { state, vhost, .. }) = self.phase.as_open() else { return };
-        let queue = queue.and_then(|id| state.queue_by_id(id)).map(|queue| &*queue.name);
-        let source = queue.map_or(Source::Exchange(message.exchange()), Source::Queue);
-        let discards = &self.cx.totals.discards;
-        discards.list(discards.record(vhost, source, reason, 1), message, None);
+        let queue = queue.and_then(|id| state.queue_by_id(id));
+        let origin = queue.map_or(Origin::exchange(vhost, message.exchange()), |it| (&**it).into());
+        self.cx.totals.discards.record_one(origin, reason, Some(message));
     }
 }

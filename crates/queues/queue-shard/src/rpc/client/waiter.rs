@@ -8,7 +8,7 @@ use model::flow::FlowReason;
 use crate::command::ConfirmTarget;
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
-use crate::discards::DiscardReason;
+use crate::discards::{DiscardReason, Origin, Source};
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
 
@@ -28,6 +28,8 @@ pub(super) struct Destination {
     pub(super) name: Name,
     /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
     pub(super) is_temporary: bool,
+    /// See [`Origin::is_private`].
+    pub(super) is_private: bool,
 }
 
 /// A publish that has not been confirmed or nacked yet.
@@ -62,8 +64,9 @@ impl PendingPublish {
 
     fn record(&self, queue: &Destination, command: &QueueCommand, reason: DiscardReason) {
         if let Some(connection) = &self.connection {
-            let discards = &connection.totals.discards;
-            discards.record_copy(&queue.vhost, &queue.name, reason, command.message());
+            let Destination { vhost, name, is_private, .. } = queue;
+            let origin = Origin { vhost, source: Source::Queue(name), is_private: *is_private };
+            connection.totals.discards.record_copy(origin, reason, command.message());
         }
     }
 
