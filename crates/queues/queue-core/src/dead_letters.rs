@@ -79,13 +79,18 @@ impl PendingDeadLetters {
         }
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(
+        last_seq: Option<Seq>,
+        reader: &mut Reader<'_>,
+    ) -> Result<Self, DecodeError> {
         let mut dead_letters = Self::default();
         for reason in DeadLetterReason::ALL {
             let count = reader.take()?;
             run_length::decode(reader, 0, count, |(message, _)| {
-                if dead_letters.reason(message.seq).is_some() {
-                    return Err(DecodeError::Value("duplicate dead letter"));
+                if Some(message.seq) > last_seq || dead_letters.reason(message.seq).is_some() {
+                    return Err(DecodeError::Value(
+                        "a dead letter is repeated, or was never enqueued",
+                    ));
                 }
                 dead_letters.push(message, reason);
                 Ok(())

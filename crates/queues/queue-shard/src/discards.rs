@@ -273,9 +273,14 @@ impl UnreadDiscards {
 impl ShardContext {
     /// Records and logs `count` messages that a queue has discarded.
     pub fn discard(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) -> Sample {
-        if count == 0 {
-            return Sample::default();
+        if count > 0 {
+            self.log_discards(queue, reason, count);
         }
+        self.discards.record(queue.into(), reason, count)
+    }
+
+    /// Logs discards, unless the log has recently named their queue and reason.
+    pub fn log_discards(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) {
         let log = &mut self.discard_log;
         if log.ends_at <= self.now {
             *log = DiscardLog { logged: BTreeSet::new(), ends_at: self.now + LOG_INTERVAL };
@@ -286,7 +291,6 @@ impl ShardContext {
                 "discarded messages; further ones are logged at most once a minute"
             );
         }
-        self.discards.record(queue.into(), reason, count)
     }
 
     /// Like [`Self::discard`] for one message, which is listed if it is at hand.
@@ -303,9 +307,10 @@ impl ShardContext {
     }
 
     /// Records a refused client publish, unless the queue dead-letters it.
-    pub fn discard_refused(&self, queue: &QueueSpec, message: Option<&Message>) {
+    pub fn discard_refused(&mut self, queue: &QueueSpec, message: Option<&Message>) {
         if !queue.settings.queue().is_some_and(Settings::dead_letters_refusals) {
             let reason = DiscardReason::PublishRefused;
+            self.log_discards(queue, reason, 1);
             self.discards.record_copy(queue.into(), reason, message);
         }
     }

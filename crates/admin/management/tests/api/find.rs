@@ -126,7 +126,7 @@ async fn unavailable_queues_and_nodes_are_not_covered() {
     api.node.declare_quorum_queue("lost", &[NodeId(200)]);
     let step = find(&api, "term=m").await;
     assert_eq!(step["not_covered"][0], "1 of the queues (lost): down or without a majority");
-    assert_eq!(step["not_covered"][1], "The discards of node down: no response");
+    assert_eq!(step["not_covered"][1], "The discards of node leveret@down: no response");
 }
 
 #[tokio::test(start_paused = true)]

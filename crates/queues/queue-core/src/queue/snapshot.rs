@@ -107,7 +107,7 @@ impl Queue {
         let consumers =
             Consumers::decode(Self::single_active_policy(&settings), unsettled_count, reader)?;
         let unsettled_gets = Unsettled::decode(unsettled_count, reader)?;
-        let dead_letters = PendingDeadLetters::decode(reader)?;
+        let dead_letters = PendingDeadLetters::decode(last_seq, reader)?;
         let acquired = Unsettled::decode(unsettled_count, reader)?;
         let (limits, groups, balance): (_, _, Option<Balance>) = if reader.is_empty() {
             (Limits::default(), None, None)
@@ -153,8 +153,8 @@ impl Queue {
             queue.ready.find(seq).is_some()
                 || not_ready.binary_search_by_key(&seq, |message| message.seq).is_ok()
         };
-        if queue.dead_letters().any(|(seq, _)| Some(seq) > last_seq || is_live(seq)) {
-            return Err(DecodeError::Value("a dead letter is also live, or was never enqueued"));
+        if queue.dead_letters().any(|(seq, _)| is_live(seq)) {
+            return Err(DecodeError::Value("a dead letter is also live"));
         }
         Ok(queue)
     }

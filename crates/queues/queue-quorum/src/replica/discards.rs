@@ -44,6 +44,7 @@ impl Replica {
                 }
                 (Output::Duplicate(message), _) => {
                     let reason = DiscardReason::Duplicate;
+                    cx.log_discards(spec, reason, 1);
                     cx.discards.record_copy(spec.into(), reason, Some(message));
                 }
                 _ => {}
