@@ -130,6 +130,8 @@ async fn messages_need_read_and_topic_permissions_but_counts_do_not() {
     api.delete("exchanges/%2F/gone").await;
     api.node.add_discards(expired("own", &[(9, "a")]));
     api.node.add_discards(expired("foreign", &[(8, "b")]));
+    let purged = series(Source::Queue("own"), DiscardReason::Purged, &[(2, "exclusive")]);
+    api.node.add_discards(DiscardSeries { is_private: true, ..purged });
     api.node.add_discards(unroutable("amq.direct", &[(7, "c")]));
     api.node.add_discards(unroutable("amq.topic", &[(5, "public"), (6, "secret")]));
     api.node.add_discards(unroutable("gone", &[(3, "public"), (4, "secret")]));
@@ -140,6 +142,7 @@ async fn messages_need_read_and_topic_permissions_but_counts_do_not() {
         ["amq.direct", 1, []],
         ["amq.topic", 2, ["public"]],
         ["gone", 2, ["public"]],
+        ["own", 1, []],
     ]);
     assert_eq!(summary(&user, "discards/%2F").await, expected);
     api.delete("permissions/%2F/app").await;

@@ -3,7 +3,7 @@ import { ApiError, request } from "../api/client";
 import type { DiscardGroup, FoundMessage, SearchProgress, SearchStep } from "../api/types";
 import { count, dateTime, plural, visible } from "../lib/format";
 import { href, navigate, path, route, withQuery, type Query } from "../lib/router";
-import { DiscardTable, explainDiscard } from "../parts/discards";
+import { DiscardTable } from "../parts/discards";
 import { ExchangeLink, exchangePath, QueueLink, queuePath } from "../parts/links";
 import { HOLDERS } from "../parts/Unacknowledged";
 import { Input, Row, Select } from "../ui/fields";
@@ -255,7 +255,6 @@ function Discarded({ vhost, showsVhost, group }: Place & { group: DiscardGroup }
         </h3>
         <Badges of={[showsVhost && `virtual host ${vhost}`]} />
       </header>
-      <p>{explainDiscard(group.reason)}</p>
       <DiscardTable vhost={vhost} series={[group]} />
     </article>
   );

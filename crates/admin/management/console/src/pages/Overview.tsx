@@ -32,8 +32,8 @@ export function OverviewPage() {
       }
       actions={data && can("administrator") && <Rename name={data.cluster_name} />}
     >
-      <Problems />
       <FindForm />
+      <Problems />
       <Loaded from={overview}>
         {(data) => (
           <>

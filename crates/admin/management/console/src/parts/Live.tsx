@@ -227,7 +227,7 @@ function Expanded({ vhost, row }: { vhost: string; row: Numbered }) {
       {row.headers_omitted && <Notice tone="warn">The headers are too large to show.</Notice>}
       {row.connection && (
         <p>
-          Published by <Name of={row.user} /> on <Name of={row.connection} />.
+          Published by {visible(row.user ?? "")} on {visible(row.connection)}.
         </p>
       )}
       <MessageView vhost={vhost} title={`Message ${row.number}`} message={message} />

@@ -7,7 +7,7 @@ import { href, path, useParam, withQuery } from "../lib/router";
 import { DataTable, Disclosure, numeric } from "../ui/DataTable";
 import { Notice, Section } from "../ui/layout";
 import { Name, Status } from "../ui/text";
-import { DEFAULT_EXCHANGE, ExchangeLink, QueueLink, useScope } from "./links";
+import { DEFAULT_EXCHANGE, ExchangeLink, QueueLink, routeTestPath, useScope } from "./links";
 
 /** The title and explanation of each `reason` of a discard. */
 export const REASONS = new Map<string, [title: string, explanation: string]>(
@@ -250,6 +250,10 @@ function Publisher({ of: { user, connection, app_id } }: { of: Discard }) {
 export function DiscardedMessages({ of: series }: { of: DiscardGroup }) {
   const { messages } = series;
   const total = `${plural(series.count, "discard")} since ${dateTime(series.first_at)}`;
+  const routeOf = ({ exchange, routing_key }: Discard) =>
+    /unroutable|returned/.test(series.reason)
+      ? routeTestPath({ vhost: series.vhost, name: exchange }, routing_key)
+      : undefined;
   if (messages.length === 0)
     return (
       <small>
@@ -266,7 +270,7 @@ export function DiscardedMessages({ of: series }: { of: DiscardGroup }) {
         rows={messages}
         columns={[
           { title: "Time", cell: (row) => dateTime(row.time) },
-          { title: "Routing key", cell: (row) => <Name of={row.routing_key} /> },
+          { title: "Routing key", cell: (row) => <Name of={row.routing_key} to={routeOf(row)} /> },
           { title: "Message ID", cell: (row) => <Name of={row.message_id} /> },
           { title: "Correlation ID", cell: (row) => <Name of={row.correlation_id} /> },
           numeric("Size", (row) => bytes(row.payload_bytes)),
