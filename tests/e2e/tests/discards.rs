@@ -154,7 +154,11 @@ fn a_new_virtual_host_has_no_discards_of_its_predecessor(cluster: &Cluster) {
     client.publish(1, "amq.direct", "typo", &with_id("old"), "body").unwrap();
     client.collect_confirms(1, 3).unwrap();
     await_discards(&api, "shop", &json!({ "unroutable": [1, ["old"]] }));
+    let metric = || cluster.metric([0], "leveret_messages_discarded_total");
+    let deleted = || metric().remove("queue_deleted").unwrap_or(0);
+    let before = deleted();
     assert_eq!(api.delete("vhosts/shop").status, 204);
+    until_equal("the queues are removed", &(before + 2), deleted);
     create();
     assert_eq!(discards(&api, "shop"), json!({}));
 }

@@ -66,7 +66,7 @@ fn print_table(cx: &mut CommandContext<'_>, discards: RecentDiscards) -> Result<
     }
 }
 
-fn format_time(at_ms: u64) -> Option<String> {
+pub(crate) fn format_time(at_ms: u64) -> Option<String> {
     let time = DateTime::from_timestamp_millis(i64::try_from(at_ms).ok()?)?;
     Some(time.to_rfc3339_opts(SecondsFormat::Secs, true))
 }

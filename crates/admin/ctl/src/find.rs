@@ -1,5 +1,6 @@
 //! `find_message`: repeats the steps of a search, and prints their results.
 
+use std::collections::BTreeMap;
 use std::io::{self, IsTerminal as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,19 +13,24 @@ use signal_hook::consts::SIGINT;
 use crate::browse::encode_query;
 use crate::cli::{FindOptions, Formatter};
 use crate::client::{elements, path};
+use crate::discards::format_time;
 use crate::exit::{CommandError, Exit, Result};
 use crate::list::select_columns;
 use crate::output::escape_controls;
 use crate::run::CommandContext;
 
-const COLUMNS: &str =
-    "source_type source state reason id routing_key message_id death_reason death_queue holder";
+const COLUMNS: &str = "source_type source state reason id routing_key message_id death_reason \
+                       death_queue holder discarded_at";
+/// The number of skipped queues that are named for each reason, unless the output is JSON.
+const MAX_NAMED: usize = 10;
 
 /// The results of one step, or of all steps so far.
 #[derive(Default, Serialize, Deserialize)]
 struct Results {
     items: Vec<Value>,
     discards: Vec<Value>,
+    #[serde(default)]
+    skipped_queues: BTreeMap<String, Vec<String>>,
     not_covered: Vec<String>,
     progress: Value,
     next: Option<String>,
@@ -35,6 +41,8 @@ impl Results {
         let [done, queues, searched, messages] =
             ["queues_done", "queues", "messages_searched", "messages"]
                 .map(|name| self.progress[name].as_u64().unwrap_or_default());
+        let skipped: usize = self.skipped_queues.values().map(Vec::len).sum();
+        let (done, messages) = (done.saturating_sub(skipped as u64), messages.max(searched));
         format!("Searched {done} of {queues} queues and {searched} of {messages} messages")
     }
 }
@@ -50,7 +58,8 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
         return outcome;
     }
     if all.next.is_some() {
-        all.not_covered.push("The remaining queues and messages: the search was stopped".into());
+        let cause = if all.items.len() < options.limit { "was stopped" } else { "reached --limit" };
+        all.not_covered.push(format!("The remaining queues and messages: the search {cause}"));
     }
     print(cx, &all)?;
     // The signal may have interrupted a request.
@@ -59,7 +68,14 @@ pub(crate) fn run(cx: &mut CommandContext<'_>, options: &FindOptions) -> Result<
     }
     if all.items.is_empty() && all.discards.is_empty() {
         let reason = format!("no matching message was found in vhost '{}'", cx.arguments.vhost);
-        return Err(CommandError::new(Exit::NotFound, reason));
+        return Err(if all.next.is_none() && all.skipped_queues.is_empty() {
+            CommandError::new(Exit::NotFound, reason)
+        } else {
+            CommandError::new(
+                Exit::Incomplete,
+                format!("{reason}, but not all queues were searched"),
+            )
+        });
     }
     Ok(())
 }
@@ -87,6 +103,9 @@ fn search(
         let step = step?;
         all.items.extend(step.items);
         all.discards.extend(step.discards);
+        for (reason, queues) in step.skipped_queues {
+            all.skipped_queues.entry(reason).or_default().extend(queues);
+        }
         all.not_covered.extend(step.not_covered);
         (all.progress, all.next) = (step.progress, step.next);
         let found = all.items.len();
@@ -105,17 +124,25 @@ fn print(cx: &mut CommandContext<'_>, all: &Results) -> Result<()> {
     }
     let mut rows = all.items.clone();
     for group in &all.discards {
-        let place = json!({
-            "source_type": group["source_type"], "source": group["source"],
-            "state": "discarded", "reason": group["reason"],
-        });
-        rows.extend(elements(&group["messages"]).iter().map(|it| with_fields(it, &place)));
+        rows.extend(elements(&group["messages"]).iter().map(|message| {
+            let place = json!({
+                "source_type": group["source_type"], "source": group["source"],
+                "state": "discarded", "reason": group["reason"],
+                "discarded_at": message["time"].as_u64().and_then(format_time),
+            });
+            with_fields(message, place)
+        }));
     }
     let columns = COLUMNS.split(' ').map(str::to_owned).collect();
     cx.print(&select_columns(&rows, columns, &[("holder", "holder.connection_name")]))?;
     cx.print_result(&format!("{}. Not covered:", all.describe_progress()))?;
-    for gap in &all.not_covered {
-        cx.print_result(&format!("- {}", escape_controls(gap)))?;
+    let skipped = all.skipped_queues.iter().map(|(reason, names)| {
+        let listed = names[..names.len().min(MAX_NAMED)].join(", ");
+        let more = if names.len() > MAX_NAMED { ", ..." } else { "" };
+        format!("{} of the queues ({listed}{more}): {reason}", names.len())
+    });
+    for gap in skipped.chain(all.not_covered.iter().cloned()) {
+        cx.print_result(&format!("- {}", escape_controls(&gap)))?;
     }
     Ok(())
 }

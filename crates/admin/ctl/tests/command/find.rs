@@ -19,8 +19,8 @@ fn follows_the_cursor_and_prints_all_steps() {
     let args = ["--no-table-headers", "find_message", "a&b", "--header", "h"];
     let (exit, out, _, requests) = run_ctl(&args, &[(200, FIRST), (200, LAST)]);
     assert_eq!(exit, Exit::Success);
-    let expected = "queue\tb\tunacknowledged\t\t7\tk\tm\t\t\tc\n\
-                    queue\ta\tdiscarded\texpired\t\tk\tm\t\t\t\n\
+    let expected = "queue\tb\tunacknowledged\t\t7\tk\tm\t\t\tc\t\n\
+                    queue\ta\tdiscarded\texpired\t\tk\tm\t\t\t\t\n\
                     Searched 2 of 2 queues and 9 of 9 messages. Not covered:\n\
                     - first\\u{1b}\n- last\n";
     assert_eq!(out, expected);
@@ -35,6 +35,22 @@ fn fails_if_nothing_is_found() {
     let (exit, out, ..) = run_ctl(&args, &[(200, step)]);
     assert_eq!(exit, Exit::NotFound);
     assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["not_covered"][0], "x");
+}
+
+#[test]
+fn skipped_queues_are_summed_and_make_the_search_incomplete() {
+    let step = |next: &str, queue: &str| {
+        format!(
+            r#"{{"items":[],"discards":[],"not_covered":[],"skipped_queues":{{"down":["{queue}"]}},
+                "progress":{{"queues":3,"queues_done":3}},"next":{next}}}"#
+        )
+        .leak()
+    };
+    let (first, last) = (step(r#""9-5""#, "a"), step("null", "b"));
+    let (exit, out, ..) = run_ctl(&["find_message", "m"], &[(200, first), (200, last)]);
+    assert_eq!(exit, Exit::Incomplete);
+    assert!(out.contains("Searched 1 of 3 queues"), "{out}");
+    assert!(out.ends_with("- 2 of the queues (a, b): down\n"), "{out}");
 }
 
 #[test]

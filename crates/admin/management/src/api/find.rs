@@ -52,11 +52,12 @@ const CONCURRENT_READS: usize = 4;
 const PAGE_MESSAGES: usize = 1000;
 /// Keeps the cursor short enough for a URL.
 const MAX_OPEN_QUEUES: usize = 64;
-/// The number of queues, or of series of discards, that are named as not covered for one reason.
+/// The number of series of discards that are named as not covered.
 const MAX_NAMED: usize = 10;
 const UNLISTED: &str = "counted, but not listed";
-const NEVER_COVERED: [&str; 2] = [
+const NEVER_COVERED: [&str; 3] = [
     "Discards that you may not read, or that a node has forgotten, as it does when it restarts",
+    "Transient messages that a restart has dropped, and those that a stream's retention has removed",
     "Messages that were acknowledged, or delivered without acknowledgement: they leave no trace",
 ];
 
@@ -79,7 +80,9 @@ struct SearchStep {
     items: Vec<FoundMessage>,
     /// At most 100 matching messages that were discarded. Only the first step has any.
     discards: Vec<DiscardGroup>,
-    /// What was not searched, and why.
+    /// The names of the queues that could not be searched, by reason.
+    skipped_queues: BTreeMap<String, Vec<String>>,
+    /// What else was not searched, and why.
     not_covered: Vec<String>,
     progress: SearchProgress,
     /// The `cursor` of the next step, or null at the end.
@@ -90,7 +93,7 @@ struct SearchStep {
 #[derive(Debug, Serialize, ToSchema)]
 struct SearchProgress {
     queues: usize,
-    /// The queues that have been searched, are empty or are not covered.
+    /// The queues that have been searched, are empty or have been skipped.
     queues_done: usize,
     messages: u64,
     messages_searched: u64,
@@ -239,7 +242,7 @@ async fn search_queues(
     position.open.retain(|(id, _)| queues.contains_key(id));
 
     let (mut items, mut held) = (Vec::new(), Vec::new());
-    let mut skipped: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    let mut skipped: BTreeMap<String, Vec<String>> = BTreeMap::new();
     let deadline = Instant::now() + MAX_TIME;
     for _ in 0..MAX_ROUNDS {
         let (mut round, mut reads) = (Vec::new(), Vec::new());
@@ -253,7 +256,7 @@ async fn search_queues(
             let Some((id, range)) = next else { break };
             let queue = queues[&id];
             if let Some(reason) = find_obstacle(cx, access, queue, infos.get(&id)).await {
-                skipped.entry(reason).or_default().push(&queue.name);
+                skipped.entry(reason).or_default().push(queue.name.to_string());
                 continue;
             }
             round.push(queue);
@@ -267,7 +270,7 @@ async fn search_queues(
         let pages = join_all(reads).await;
         for (queue, page) in round.into_iter().zip(pages) {
             let Page { messages, mut next } = page.unwrap_or_else(|error| {
-                skipped.entry(error.to_string()).or_default().push(&queue.name);
+                skipped.entry(error.to_string()).or_default().push(queue.name.to_string());
                 Page::default()
             });
             let last_listed = messages.last().map_or(0, |entry| entry.seq.0);
@@ -307,15 +310,11 @@ async fn search_queues(
 
     position.next_queue = unread.front().map_or(u64::MAX, |id| id.0);
     let remaining = unread.len() + position.open.len();
-    let not_covered = skipped.iter().map(|(reason, names)| {
-        let listed = names[..names.len().min(MAX_NAMED)].join(", ");
-        let more = if names.len() > MAX_NAMED { ", ..." } else { "" };
-        format!("{} of the queues ({listed}{more}): {reason}", names.len())
-    });
     SearchStep {
         items,
         discards: Vec::new(),
-        not_covered: not_covered.collect(),
+        skipped_queues: skipped,
+        not_covered: Vec::new(),
         progress: SearchProgress {
             queues: queues.len(),
             queues_done: queues.len().saturating_sub(remaining),

@@ -96,7 +96,7 @@ async fn backlog_does_not_hide_other_queues_and_each_step_checks_permissions() {
     api.put("permissions/%2F/guest", permissions).await;
     let revoked = resume(&api, "term=m", &first).await;
     assert_eq!(revoked["items"], json!([]));
-    assert_eq!(revoked["not_covered"], json!(["1 of the queues (long): no read permission"]));
+    assert_eq!(revoked["skipped_queues"], json!({"no read permission": ["long"]}));
 
     // The cursor names a queue of another virtual host.
     api.put("vhosts/other", json!({})).await;
@@ -125,8 +125,8 @@ async fn unavailable_queues_and_nodes_are_not_covered() {
     api.node.register_node(NodeId(200), "leveret@down");
     api.node.declare_quorum_queue("lost", &[NodeId(200)]);
     let step = find(&api, "term=m").await;
-    assert_eq!(step["not_covered"][0], "1 of the queues (lost): down or without a majority");
-    assert_eq!(step["not_covered"][1], "The discards of node leveret@down: no response");
+    assert_eq!(step["skipped_queues"], json!({"down or without a majority": ["lost"]}));
+    assert_eq!(step["not_covered"][0], "The discards of node leveret@down: no response");
 }
 
 #[tokio::test(start_paused = true)]
@@ -149,7 +149,7 @@ async fn delayed_messages_need_read_permission_on_their_exchange_and_topic() {
     assert_eq!(find(&api, "term=m").await["items"], json!([]));
     api.put("permissions/%2F/guest", json!({"configure": "", "write": "", "read": "^amq"})).await;
     let step = find(&api, "term=m").await;
-    assert_eq!(step["not_covered"][0], "1 of the queues (amq.delayed.later): no read permission");
+    assert_eq!(step["skipped_queues"], json!({"no read permission": ["amq.delayed.later"]}));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1384,6 +1384,7 @@ export interface SearchStep {
   next?: string | null;
   not_covered: Array<string>;
   progress: SearchProgress;
+  skipped_queues: Record<string, Array<string>>;
 }
 
 export interface SequenceChange {

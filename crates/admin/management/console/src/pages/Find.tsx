@@ -13,6 +13,8 @@ import { Badges, Meter, Name } from "../ui/text";
 
 /** The search pauses after this many matches, because a common header value matches everything. */
 const MAX_MATCHES = 100;
+/** The number of skipped queues that are named for each reason. */
+const MAX_NAMED = 50;
 
 const DEATHS = new Map([
   ["rejected", "a consumer rejected it"],
@@ -114,6 +116,8 @@ interface Results {
   vhost: string;
   items: FoundMessage[];
   discards: DiscardGroup[];
+  /** The queues that could not be searched, by reason. */
+  skipped: Map<string, string[]>;
   gaps: string[];
   progress?: SearchProgress;
   next?: string | null;
@@ -138,6 +142,8 @@ function useSearch(vhost: string, query: Query) {
         if (signal.aborted) return 0;
         result.items.push(...step.items);
         result.discards.push(...step.discards);
+        for (const [reason, names] of Object.entries(step.skipped_queues))
+          result.skipped.set(reason, (result.skipped.get(reason) ?? []).concat(names));
         result.gaps.push(...step.not_covered);
         result.progress = step.progress;
         result.next = step.next ?? null;
@@ -153,7 +159,7 @@ function useSearch(vhost: string, query: Query) {
     const search = async () => {
       results.current ??= (
         vhost ? [{ name: vhost }] : await get<{ name: string }[]>("vhosts?columns=name")
-      ).map(({ name }) => ({ vhost: name, items: [], discards: [], gaps: [] }));
+      ).map(({ name }) => ({ vhost: name, items: [], discards: [], skipped: new Map(), gaps: [] }));
       const pending = results.current.filter(({ next }) => next !== null);
       for (let found = 0; pending.length > 0 && found < MAX_MATCHES && !signal.aborted;) {
         const result = pending.shift()!;
@@ -181,6 +187,7 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
   const total = (name: keyof SearchProgress) => sum(({ progress }) => progress?.[name]);
   const stored = sum(({ items }) => items.length);
   const discarded = sum(({ discards }) => discards.flatMap(({ messages }) => messages).length);
+  const skipped = sum(({ skipped }) => [...skipped.values()].flat().length);
   const searched = total("messages_searched");
   const messages = Math.max(searched, total("messages"));
   const showsVhost = all.length > 1;
@@ -190,9 +197,9 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
         <span role="status" aria-label="Search progress">
           <Meter value={isComplete ? 1 : searched} max={isComplete ? 1 : messages}>
             {isComplete ? "Finished." : isRunning ? "Searching…" : "Stopped."} Searched{" "}
-            {count(total("queues_done"))} of {plural(total("queues"), "queue")} and{" "}
-            {count(searched)} of {plural(messages, "message")}, and found{" "}
-            {count(stored + discarded)}.
+            {count(Math.max(0, total("queues_done") - skipped))} of{" "}
+            {plural(total("queues"), "queue")} and {count(searched)} of{" "}
+            {plural(messages, "message")}, and found {count(stored + discarded)}.
           </Meter>
         </span>
         {!isComplete && (
@@ -204,6 +211,11 @@ function Search({ vhost, query }: { vhost: string; query: Query }) {
       {error && <Notice tone="bad">The search failed. {visible(error)}</Notice>}
       {isComplete && stored + discarded === 0 && (
         <Empty title="No message found">
+          {skipped > 0 && (
+            <strong>
+              It may be in the {plural(skipped, "queue")} that could not be searched.{" "}
+            </strong>
+          )}
           It may have been consumed and acknowledged, or never have reached the broker. The value
           must match exactly. To see where a message would go, open its{" "}
           <a href={href("exchanges")}>exchange</a> and choose Test routing.
@@ -344,8 +356,12 @@ function Stored({ vhost, showsVhost, message }: Place & { message: FoundMessage 
 function NotCovered({ results, isStopped }: { results: Results[]; isStopped: boolean }) {
   const vhosts = new Map<string, string[]>();
   if (isStopped) vhosts.set("The remaining queues and messages: the search was stopped", []);
-  for (const { vhost, gaps } of results)
-    for (const gap of gaps) vhosts.set(gap, [...(vhosts.get(gap) ?? []), vhost]);
+  const describe = ([reason, names]: [string, string[]]) =>
+    `${plural(names.length, "queue")} (${names.slice(0, MAX_NAMED).join(", ")}` +
+    `${names.length > MAX_NAMED ? ", …" : ""}): ${reason}`;
+  for (const { vhost, skipped, gaps } of results)
+    for (const gap of [...skipped].map(describe).concat(gaps))
+      vhosts.set(gap, [...(vhosts.get(gap) ?? []), vhost]);
   if (vhosts.size === 0) return null;
   return (
     <Section title="Not covered">

@@ -14,7 +14,7 @@ export const REASONS = new Map<string, [title: string, explanation: string]>(
   Object.entries({
     rejected: [
       "Rejected by a consumer",
-      "A consumer rejected the message without requeueing it, and the queue has no dead letter exchange; check the consumer's log.",
+      "A consumer rejected the message without requeueing it, and the queue has no dead letter exchange; check the consumer's log. An MQTT session also rejects a message that is too large for its client.",
     ],
     expired: [
       "Expired",
@@ -26,11 +26,11 @@ export const REASONS = new Map<string, [title: string, explanation: string]>(
     ],
     delivery_limit: [
       "Over the delivery limit",
-      "The message was requeued too often, and the queue has no dead letter exchange; find out why the consumer fails, and add one.",
+      "The message was requeued too often, and the queue has no dead letter exchange; find out why the consumer fails, and set a dead letter exchange.",
     ],
     unroutable: [
       "Unroutable",
-      "The message matched no binding and was dropped; compare its routing key with the bindings of the exchange.",
+      "The message matched no binding and was dropped; click its routing key to see the bindings that nearly match.",
     ],
     returned: [
       "Returned to the publisher",
