@@ -18,8 +18,8 @@ impl ClassicQueue {
         cx: &mut ShardContext,
         incoming: Option<IncomingMessage<'_>>,
     ) {
-        if let Some(removals) = self.state_machine.take_removals() {
-            self.report_removals(cx, &removals, incoming);
+        if self.state_machine.has_listed_removals() {
+            self.report_removals(cx, incoming);
         }
         if cx.effects.is_empty() {
             if let Some(incoming) = incoming {

@@ -6,7 +6,6 @@ use journal::handle::ReadCallback;
 use model::id::Seq;
 use model::message::Message;
 use model::time::Timestamp;
-use queue_core::effect::Removals;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::context::ShardContext;
@@ -42,19 +41,23 @@ impl Statistics {
 
 impl ClassicQueue {
     /// Records discards. Call before their bodies are released.
-    #[cold]
     pub(crate) fn report_removals(
         &mut self,
         cx: &mut ShardContext,
-        removals: &Removals,
         incoming: Option<IncomingMessage<'_>>,
     ) {
+        let Some(removals) = self.state_machine.take_removals() else { return };
         let find = |seq| match incoming {
             Some(incoming) if incoming.seq == seq => Some(incoming.message),
             _ => self.bodies.get(seq).map(|body| &body.message),
         };
-        let unread = cx.report_removals(&self.spec, self.state_machine.settings(), removals, find);
-        let Some(unread) = unread else { return };
+        let reported =
+            cx.report_removals(&self.spec, self.state_machine.settings(), &removals, find);
+        if let Some(exit) = reported.flooded {
+            // The rest of a flood is recorded at once, at the end of the batch.
+            self.state_machine.stop_listing(exit);
+        }
+        let Some(unread) = reported.unread else { return };
         let seqs: Vec<Seq> = unread.messages().map(|(seq, _)| seq).collect();
         if !self.persistence.delay_release(&seqs, unread.in_progress()) {
             return;
@@ -70,6 +73,7 @@ impl ClassicQueue {
 
     /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
+        self.report_removals(cx, None);
         cx.discard(
             &self.spec,
             DiscardReason::Unreadable,

@@ -76,6 +76,8 @@ pub struct Removals {
     pub counts: ExitCounts,
     /// The first [`Self::MAX_LISTED`] of the discarded ones, with their `MessageMeta::size`.
     pub discarded: Vec<(Seq, u64, Exit)>,
+    /// `discarded` omits the messages with this exit.
+    pub(crate) unlisted: Option<Exit>,
 }
 
 impl Removals {

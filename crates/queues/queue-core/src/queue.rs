@@ -487,6 +487,17 @@ impl Queue {
         self.removals.take()
     }
 
+    /// Whether [`Self::take_removals`] would list a message.
+    #[inline]
+    pub fn has_listed_removals(&self) -> bool {
+        self.removals.as_ref().is_some_and(|removals| !removals.discarded.is_empty())
+    }
+
+    /// Only counts the messages with this exit, until the next [`Self::take_removals`].
+    pub fn stop_listing(&mut self, exit: Exit) {
+        self.removals.get_or_insert_default().unlisted = Some(exit);
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -568,6 +579,9 @@ impl Queue {
         self.balance.add_left(exit, count);
         let removals = self.removals.get_or_insert_default();
         removals.counts[exit as usize] += count;
+        if removals.unlisted == Some(exit) {
+            return;
+        }
         let room = Removals::MAX_LISTED - removals.discarded.len();
         removals
             .discarded

@@ -98,6 +98,17 @@ impl Discards {
     /// Counts `count` discards. Pass their messages to [`Self::list`] with the result, as far as they
     /// are at hand.
     pub fn record(&self, origin: Origin<'_>, reason: DiscardReason, count: u64) -> Sample {
+        self.record_some(origin, reason, count, count)
+    }
+
+    /// Like [`Self::record`], if only `available` of the messages can be listed.
+    pub fn record_some(
+        &self,
+        origin: Origin<'_>,
+        reason: DiscardReason,
+        count: u64,
+        available: u64,
+    ) -> Sample {
         if count == 0 {
             return Sample::default();
         }
@@ -106,7 +117,7 @@ impl Discards {
             self.unreadable_added.notify_one();
         }
         let (now, key) = (runtime::clock::now(), recent::key_of(origin, reason));
-        self.recent.lock().count(now, key, origin, reason, count)
+        self.recent.lock().count(now, key, origin, reason, count, available)
     }
 
     /// Counts one discard, and lists its message if that is at hand.
@@ -270,6 +281,15 @@ impl UnreadDiscards {
     }
 }
 
+/// The result of [`ShardContext::report_removals`].
+#[derive(Debug, Default)]
+pub struct ReportedRemovals {
+    /// The messages to list that are not in memory, unless there is no memory to read them.
+    pub unread: Option<UnreadDiscards>,
+    /// An exit that has more messages than its sample.
+    pub flooded: Option<Exit>,
+}
+
 impl ShardContext {
     /// Records and logs `count` messages that a queue has discarded.
     pub fn discard(&mut self, queue: &QueueSpec, reason: DiscardReason, count: u64) -> Sample {
@@ -316,14 +336,14 @@ impl ShardContext {
     }
 
     /// Records the messages that a state machine with `settings` has removed. `find` returns a body
-    /// that is in memory. Returns the other messages that should be listed, if memory is available.
+    /// that is in memory.
     pub fn report_removals<'a>(
         &mut self,
         queue: &QueueSpec,
         settings: &Settings,
         removals: &Removals,
         find: impl Fn(Seq) -> Option<&'a Message>,
-    ) -> Option<UnreadDiscards> {
+    ) -> ReportedRemovals {
         use DeadLetterSource as Kind;
         let kinds = match (settings.semantics, settings.at_least_once) {
             (Semantics::Classic, _) => [Kind::ClassicDisabled, Kind::ClassicAtMostOnce],
@@ -337,13 +357,18 @@ impl ShardContext {
             }
         }
         let mut samples = Exit::ALL.map(|exit| {
-            let (reason, count) = (exit.discard_reason(), removals.counts[exit as usize]);
-            reason.map(|reason| self.discard(queue, reason, count))
+            let count = removals.counts[exit as usize];
+            let reason = exit.discard_reason().filter(|_| count > 0)?;
+            let listed = removals.discarded.iter().filter(|(.., other)| *other == exit).count();
+            self.log_discards(queue, reason, count);
+            Some(self.discards.record_some(queue.into(), reason, count, listed as u64))
         });
-        let (mut messages, mut bytes) = (BTreeMap::new(), 0);
+        let (mut messages, mut bytes, mut flooded) = (BTreeMap::new(), 0, None);
         for &(seq, size, exit) in &removals.discarded {
-            let sample = samples[exit as usize].as_mut().and_then(Sample::split_off);
-            let Some(sample) = sample else { continue };
+            let Some(sample) = samples[exit as usize].as_mut().and_then(Sample::split_off) else {
+                flooded = Some(exit);
+                continue;
+            };
             if let Some(message) = find(seq) {
                 self.discards.list(sample, message, None);
             } else if bytes + size <= MAX_READ_BYTES {
@@ -351,16 +376,15 @@ impl ShardContext {
                 bytes += size;
             }
         }
-        if messages.is_empty() {
-            return None;
-        }
-        Some(UnreadDiscards {
-            _memory: self.memory.budget.account(&queue.vhost).reads.try_reserve(bytes)?,
+        let reserve = || self.memory.budget.account(&queue.vhost).reads.try_reserve(bytes);
+        let unread = (!messages.is_empty()).then(reserve).flatten().map(|memory| UnreadDiscards {
+            _memory: memory,
             messages,
             discards: Arc::clone(&self.discards),
             queue: (queue.id, Arc::clone(&self.inbox)),
             in_progress: Arc::default(),
-        })
+        });
+        ReportedRemovals { unread, flooded }
     }
 }
 

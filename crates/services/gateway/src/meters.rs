@@ -5,7 +5,9 @@ use std::collections::btree_map::Entry;
 use std::sync::atomic::Ordering;
 
 use client_api::request::{ChannelId, Publish};
+use metadata::objects::Name;
 use metadata::routes::targets::Target;
+use queue_shard::discards::{DiscardReason, Origin};
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
 
@@ -19,6 +21,8 @@ pub(crate) struct Meters {
     pub(crate) counters: Counters,
     pub(crate) traffic: TrafficMeter,
     pub(crate) exchange: ExchangeMeter,
+    /// Discards beyond their sample, which are recorded together.
+    pub(crate) flood: Option<Flood>,
     sizes: SizeMeter,
     /// Channels that have published, with the number of their messages dropped as unroutable. Each is
     /// counted in [`GatewayContext::publishers`].
@@ -27,7 +31,22 @@ pub(crate) struct Meters {
     last_publisher: Option<ChannelId>,
 }
 
+/// Consecutive discards of one exchange for one reason.
+#[derive(Debug)]
+pub(crate) struct Flood {
+    pub(crate) vhost: Name,
+    pub(crate) exchange: Box<str>,
+    pub(crate) reason: DiscardReason,
+    pub(crate) count: u64,
+}
+
 impl Meters {
+    pub(crate) fn end_flood(&mut self, cx: &GatewayContext) {
+        if let Some(Flood { vhost, exchange, reason, count }) = self.flood.take() {
+            cx.totals.discards.record_some(Origin::exchange(&vhost, &exchange), reason, count, 0);
+        }
+    }
+
     #[inline]
     pub(crate) fn count_publisher(&mut self, cx: &GatewayContext, channel: ChannelId) {
         if self.last_publisher.replace(channel) != Some(channel)
@@ -88,5 +107,6 @@ impl Meters {
         self.traffic.flush(&cx.totals.traffic);
         cx.sizes.add(&mut self.sizes);
         self.exchange.flush();
+        self.end_flood(cx);
     }
 }

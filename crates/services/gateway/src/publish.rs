@@ -27,6 +27,7 @@ use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use crate::meters::Flood;
 use crate::{Gateway, Kind, VhostSession, reply_to};
 
 /// How the outcome of a publish is reported.
@@ -201,7 +202,7 @@ impl Gateway {
 
     /// Records a publish without permission. Its exchange must exist, or any user could displace the
     /// recent discards with invented names.
-    fn on_refused(&self, message: &Message, error: &Error, mode: &ConfirmMode) {
+    fn on_refused(&mut self, message: &Message, error: &Error, mode: &ConfirmMode) {
         if error.code == code::ACCESS_REFUSED
             && !matches!(mode, ConfirmMode::DryRun(_))
             && self
@@ -477,12 +478,23 @@ impl Gateway {
     }
 
     /// Records that the exchange of `message` has not passed on `count` copies.
-    fn discard(&self, message: &Message, reason: DiscardReason, count: usize) {
+    fn discard(&mut self, message: &Message, reason: DiscardReason, count: usize) {
+        let (exchange, count) = (message.exchange(), count as u64);
+        match &mut self.meters.flood {
+            _ if count == 0 => return,
+            Some(flood) if flood.reason == reason && *flood.exchange == *exchange => {
+                return flood.count += count;
+            }
+            _ => self.meters.end_flood(&self.cx),
+        }
         let Some(session) = self.phase.as_open() else { return };
         let (discards, origin) =
-            (&self.cx.totals.discards, Origin::exchange(&session.vhost, message.exchange()));
-        let sample = discards.record(origin, reason, count as u64);
-        if !sample.is_empty() {
+            (&self.cx.totals.discards, Origin::exchange(&session.vhost, exchange));
+        let sample = discards.record_some(origin, reason, count, 1);
+        if sample.is_empty() {
+            let (vhost, exchange) = (Arc::clone(&session.vhost), exchange.into());
+            self.meters.flood = Some(Flood { vhost, exchange, reason, count: 0 });
+        } else {
             discards.list(sample, message, Some(self.publisher(session)));
         }
     }

@@ -33,7 +33,7 @@ impl Replica {
         for output in outputs {
             match (output, self.machine.queue()) {
                 (Output::Removed(removals), Some(queue)) => {
-                    unread = cx.report_removals(spec, queue.settings(), removals, find);
+                    unread = cx.report_removals(spec, queue.settings(), removals, find).unread;
                 }
                 (Output::Discarded { reason, seq: Some(seq), .. }, _) => {
                     let message = self.bodies.get(*seq).map(|body| &body.message);

@@ -76,7 +76,7 @@ pub(super) struct RecentDiscards {
 }
 
 impl RecentDiscards {
-    /// Counts discards, and returns how many of them may be listed.
+    /// Counts discards, and returns how many of the `available` messages may be listed.
     pub(super) fn count(
         &mut self,
         now: Timestamp,
@@ -84,6 +84,7 @@ impl RecentDiscards {
         origin: Origin<'_>,
         reason: DiscardReason,
         count: u64,
+        available: u64,
     ) -> Sample {
         self.make_room();
         let (series, bucket) = self.series.entry(key).or_insert_with(|| {
@@ -98,7 +99,7 @@ impl RecentDiscards {
         series.last_at = now;
         series.count += count;
         series.run_count += count;
-        let wanted = bucket.take(now, SERIES_RATE, count);
+        let wanted = bucket.take(now, SERIES_RATE, available);
         Sample { key, remaining: self.bucket.take(now, NODE_RATE, wanted) }
     }
 
@@ -192,7 +193,7 @@ mod tests {
         let is_private = queue.starts_with("amq.gen-");
         let origin = Origin { vhost: "/", source: super::super::Source::Queue(queue), is_private };
         let (now, reason) = (Timestamp(START + after_ms), DiscardReason::Expired);
-        let sample = recent.count(now, key_of(origin, reason), origin, reason, 1);
+        let sample = recent.count(now, key_of(origin, reason), origin, reason, 1, 1);
         if !sample.is_empty() {
             recent.list(sample, message, None);
         }
