@@ -77,7 +77,7 @@ pub(crate) fn check_equations(response: &Value) {
 
 /// What becomes of all messages of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     /// Acknowledged or rejected, depending on the message alone, so that a redelivery shares it.
     Settled,
     Expired,
@@ -89,7 +89,7 @@ enum Fate {
 
 struct Queue {
     name: String,
-    fate: Fate,
+    outcome: Outcome,
     /// The messages that consumers have tried to settle.
     acknowledged: RefCell<BTreeSet<u64>>,
     rejected: RefCell<BTreeSet<u64>>,
@@ -110,7 +110,7 @@ impl Publishes {
     }
 }
 
-/// An exchange that routes [`KEY`] to one queue for each type and fate.
+/// An exchange that routes [`KEY`] to one queue for each type and outcome.
 #[derive(Default)]
 struct Workload {
     queues: Vec<Queue>,
@@ -124,10 +124,11 @@ pub(crate) async fn run(operator: &Operator) {
     let workload = Workload::declare(operator).await;
     operator.wait_until_healthy().await;
     let (always, is_publishing) = (&Cell::new(true), &Cell::new(true));
-    let with_fate = |fate: Fate| workload.queues.iter().filter(move |queue| queue.fate == fate);
-    let consumers = with_fate(Fate::Settled)
+    let with_outcome =
+        |outcome: Outcome| workload.queues.iter().filter(move |queue| queue.outcome == outcome);
+    let consumers = with_outcome(Outcome::Settled)
         .map(|queue| repeat(operator, always, async |node| queue.consume(node).await));
-    let purgers = with_fate(Fate::Purged)
+    let purgers = with_outcome(Outcome::Purged)
         .map(|queue| repeat(operator, always, async |node| queue.purge(node).await));
     let clients = join4(
         repeat(operator, is_publishing, async |node| workload.publish(node).await),
@@ -168,25 +169,25 @@ impl Workload {
     async fn declare(operator: &Operator) -> Self {
         let exchange = json!({"type": "direct", "durable": true});
         operator.apply("PUT", &format!("exchanges/%2F/{EXCHANGE}"), exchange).await;
-        let mut declarations = vec![(QueueKind::Stream, Fate::Kept, json!({}))];
+        let mut declarations = vec![(QueueKind::Stream, Outcome::Kept, json!({}))];
         for kind in [QueueKind::Classic, QueueKind::Quorum] {
             let dead_letter = json!({"x-message-ttl": 300, "x-dead-letter-exchange": "amq.fanout"});
             declarations.extend([
-                (kind, Fate::Settled, json!({})),
-                (kind, Fate::Expired, json!({"x-message-ttl": pick(&[0, 300])})),
-                (kind, Fate::DeadLettered, dead_letter),
-                (kind, Fate::Displaced, json!({"x-max-length": MAX_LENGTH})),
-                (kind, Fate::Purged, json!({})),
+                (kind, Outcome::Settled, json!({})),
+                (kind, Outcome::Expired, json!({"x-message-ttl": pick(&[0, 300])})),
+                (kind, Outcome::DeadLettered, dead_letter),
+                (kind, Outcome::Displaced, json!({"x-max-length": MAX_LENGTH})),
+                (kind, Outcome::Purged, json!({})),
             ]);
         }
         let mut queues = Vec::new();
-        for (kind, fate, arguments) in declarations {
-            let name = format!("{kind:?}.{fate:?}");
+        for (kind, outcome, arguments) in declarations {
+            let name = format!("{kind:?}.{outcome:?}");
             operator.declare_queue(&name, kind, arguments).await;
             let path = format!("bindings/%2F/e/{EXCHANGE}/q/{name}");
             operator.apply("POST", &path, json!({"routing_key": KEY})).await;
             let (acknowledged, rejected) = Default::default();
-            queues.push(Queue { name, fate, acknowledged, rejected });
+            queues.push(Queue { name, outcome, acknowledged, rejected });
         }
         Self { queues, ..Self::default() }
     }
@@ -241,9 +242,9 @@ impl Workload {
                 queue.name,
                 status["message_balance"]
             );
-            let present = match queue.fate {
-                Fate::Kept => balance.entered,
-                Fate::Displaced => MAX_LENGTH,
+            let present = match queue.outcome {
+                Outcome::Kept => balance.entered,
+                Outcome::Displaced => MAX_LENGTH,
                 _ => 0,
             };
             ensure!(balance.adds_up_to(present), "{} is not drained", queue.name);
@@ -254,16 +255,16 @@ impl Workload {
 
 impl Queue {
     fn expected_exits(&self, entered: u64) -> BTreeMap<Exit, u64> {
-        match self.fate {
-            Fate::Settled => BTreeMap::from([
+        match self.outcome {
+            Outcome::Settled => BTreeMap::from([
                 (Exit::Acknowledged, self.acknowledged.borrow().len() as u64),
                 (Exit::Rejected, self.rejected.borrow().len() as u64),
             ]),
-            Fate::Expired => BTreeMap::from([(Exit::Expired, entered)]),
-            Fate::DeadLettered => BTreeMap::from([(Exit::DeadLetteredExpired, entered)]),
-            Fate::Displaced => BTreeMap::from([(Exit::MaxLen, entered - MAX_LENGTH)]),
-            Fate::Purged => BTreeMap::from([(Exit::Purged, entered)]),
-            Fate::Kept => BTreeMap::new(),
+            Outcome::Expired => BTreeMap::from([(Exit::Expired, entered)]),
+            Outcome::DeadLettered => BTreeMap::from([(Exit::DeadLetteredExpired, entered)]),
+            Outcome::Displaced => BTreeMap::from([(Exit::MaxLen, entered - MAX_LENGTH)]),
+            Outcome::Purged => BTreeMap::from([(Exit::Purged, entered)]),
+            Outcome::Kept => BTreeMap::new(),
         }
     }
 
