@@ -174,13 +174,11 @@ function Tester({ exchange }: { exchange: Exchange }) {
   const [trace, setTrace] = useState<RouteTestResult>();
   return (
     <>
-      <div class="columns">
-        <Section title="Message">
-          <RouteForm exchange={exchange} onResult={setTrace} />
-        </Section>
-        {exchange.name !== "" && <Routing exchange={exchange} trace={trace} outgoingOnly />}
-      </div>
+      <Section title="Message">
+        <RouteForm exchange={exchange} onResult={setTrace} />
+      </Section>
       {trace && <RouteResult vhost={exchange.vhost} trace={trace} />}
+      {exchange.name !== "" && <Routing exchange={exchange} trace={trace} outgoingOnly />}
     </>
   );
 }

@@ -72,12 +72,8 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: RouteTestR
       </>
     );
   };
-  // A long diagram of bindings can push the result off the screen.
-  const start = useRef<HTMLSpanElement>(null);
-  useEffect(() => start.current?.parentElement?.scrollIntoView({ block: "nearest" }), [trace]);
   return (
     <Section title="Result">
-      <span ref={start} hidden />
       {refusal && <Notice tone="bad">A publish would be refused: {refusal}.</Notice>}
       {permission_refusal && (
         <Notice tone="warn">

@@ -270,7 +270,12 @@ export function DiscardedMessages({ of: series }: { of: DiscardGroup }) {
         rows={messages}
         columns={[
           { title: "Time", cell: (row) => dateTime(row.time) },
-          { title: "Routing key", cell: (row) => <Name of={row.routing_key} to={routeOf(row)} /> },
+          {
+            title: "Routing key",
+            cell: (row) => (
+              <Name of={row.routing_key || (routeOf(row) && "(empty)")} to={routeOf(row)} />
+            ),
+          },
           { title: "Message ID", cell: (row) => <Name of={row.message_id} /> },
           { title: "Correlation ID", cell: (row) => <Name of={row.correlation_id} /> },
           numeric("Size", (row) => bytes(row.payload_bytes)),
