@@ -180,12 +180,13 @@ impl Channels {
         }
     }
 
-    pub(crate) fn open(&mut self, number: ChannelId) {
+    pub(crate) fn open(&mut self, number: ChannelId, prefetch: u16) {
         let index = usize::from(number);
         if self.slots.len() <= index {
             self.slots.resize_with(index + 1, ChannelSlot::default);
         }
-        self.slots[index] = ChannelSlot::Running(Box::default());
+        self.slots[index] =
+            ChannelSlot::Running(Box::new(Channel { prefetch, ..Channel::default() }));
         self.in_use += 1;
     }
 

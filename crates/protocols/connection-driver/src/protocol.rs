@@ -203,6 +203,8 @@ pub struct Limits {
     pub message_size: u64,
     /// Maximum number of consumers per channel. Default: unlimited.
     pub consumers: Option<usize>,
+    /// Prefetch count of a consumer whose client sets none. Default 0, which means unlimited.
+    pub default_prefetch: u16,
     /// Time allowed for the protocol's handshake. Default 10,000.
     pub handshake_timeout_ms: u64,
 }
@@ -214,6 +216,7 @@ impl Default for Limits {
             frame_size: 131_072,
             message_size: 16 << 20,
             consumers: None,
+            default_prefetch: 0,
             handshake_timeout_ms: 10_000,
         }
     }

@@ -97,7 +97,7 @@ impl Session {
             }
             (PendingRequest::Closing, Reply::Done) => self.send_close_ok(),
             (PendingRequest::ChannelOpen { channel: number }, Reply::Done) => {
-                self.channels.open(number);
+                self.channels.open(number, self.core.limits.default_prefetch);
                 let ok = channel::AMQPMethod::OpenOk(channel::OpenOk {});
                 self.core.outbox.write_method(number, &AMQPClass::Channel(ok));
             }

@@ -396,6 +396,29 @@ fn prefetch_size_is_not_implemented() {
 }
 
 #[test]
+fn default_prefetch_applies_until_the_channel_sets_one() {
+    let config = SessionConfig {
+        limits: Limits { default_prefetch: 7, ..Limits::default() },
+        ..SessionConfig::default()
+    };
+    let mut harness = Harness::open_with(config, &FieldTable::default());
+    harness.send_methods(
+        1,
+        [
+            consume("q", "a", false),
+            consume("q", "b", true),
+            qos(0, false),
+            consume("q", "c", false),
+        ],
+    );
+    let flows = harness.requests.iter().filter_map(|request| match request {
+        Request::Consume(consume) => Some(consume.flow),
+        _ => None,
+    });
+    assert_eq!(flows.collect::<Vec<_>>(), [7, 0, 0].map(Flow::Prefetch));
+}
+
+#[test]
 fn prefetch_applies_only_to_new_consumers() {
     let mut harness = Harness::open();
     harness.send_methods(

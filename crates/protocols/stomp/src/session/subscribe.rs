@@ -195,7 +195,8 @@ impl Session {
             return Err(Failure::invalid_header("ack", mode));
         }
         let no_ack = mode == "auto";
-        let prefetch = frame.value("prefetch-count")?.filter(|_| !no_ack).unwrap_or(0);
+        let prefetch = frame.value("prefetch-count")?.unwrap_or(self.core.limits.default_prefetch);
+        let prefetch = if no_ack { 0 } else { prefetch };
         let arguments = destination::arguments(frame, &CONSUMER_ARGUMENTS)?;
         let options = Options {
             is_cumulative: mode == "client",
