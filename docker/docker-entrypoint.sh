@@ -73,16 +73,6 @@ select_config() {
   fi
 }
 
-check_rabbitmq_environment_file() {
-  file=${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}
-  [ -f "$file" ] || return 0
-  # These select the data or the users.
-  if grep -qE '^[^#]*(MNESIA_(BASE|DIR)|(QUORUM|STREAM)_DIR|CONFIG_FILES?|_ARGS|DEFAULT_(USER|PASS))=' "$file"; then
-    fail "$file is not read, and its settings are not safe to ignore; set them as RABBITMQ_* variables of the container, and remove the file"
-  fi
-  log "warning: $file is not read; move its settings to rabbitmq.conf"
-}
-
 warn_about_rabbitmq_files() {
   for directory in /var/lib/rabbitmq/mnesia/*@*; do
     [ -d "$directory" ] && [ "$(ls -A "$directory")" != leveret ] || continue
@@ -132,7 +122,6 @@ marker=$LEVERET_DATA_DIR/.image-defaults
 select_config
 
 if $starts_node; then
-  check_rabbitmq_environment_file
   prepare_data_dir
   warn_about_rabbitmq_files
   warn_about_guest "$@"

@@ -192,10 +192,10 @@ def volume_named_in_a_file(work):
     check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
 
 
-def environment_file_with_a_data_directory_is_refused(work):
+def volume_named_in_the_environment_file(work):
     file = write(work / "env.conf", "MNESIA_BASE=/data\n")
-    node = create(mounts={"/etc/rabbitmq/rabbitmq-env.conf": file})
-    assert docker("wait", node.id) == "78" and "not safe to ignore" in node.log()
+    node = check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq-env.conf": file})
+    assert "data_dir=/data/leveret" in node.log()
 
 
 def remote_guest_is_allowed_with_a_warning(_work):
@@ -373,7 +373,7 @@ for test in (
     volume_named_by_a_variable,
     volume_below_the_directory_named_by_a_variable,
     volume_named_in_a_file,
-    environment_file_with_a_data_directory_is_refused,
+    volume_named_in_the_environment_file,
     remote_guest_is_allowed_with_a_warning,
     data_created_elsewhere_is_used_and_guest_stays_local,
     entry_script_prepares_a_detached_node,

@@ -144,6 +144,7 @@ fn session_limits(config: &Config, limits: &Limits) -> protocol::Limits {
         frame_size: limits.frame_size,
         message_size: limits.message_size,
         consumers: limits.consumers_per_channel.and_then(|limit| limit.try_into().ok()),
+        default_prefetch: config.default_consumer_prefetch,
         handshake_timeout_ms: config.handshake_timeout.as_millis().try_into().unwrap_or(u64::MAX),
     }
 }

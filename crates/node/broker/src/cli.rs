@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use config::error::ConfigError;
-use config::rabbitmq::{self, Translation};
+use config::rabbitmq::{self, Host, Outcome, Translation};
 use config::{Config, EffectiveConfig, convert, files, sources};
 
 use crate::definitions::DefinitionFiles;
@@ -114,7 +114,7 @@ pub enum ConfigCommand {
 /// Configuration sources. Environment variables override the file, and `--set` overrides both.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConfigSources {
-    /// A TOML file, a rabbitmq.conf, or a directory with leveret.toml, rabbitmq.conf or conf.d.
+    /// A TOML file, a rabbitmq.conf, or a directory with leveret.toml or RabbitMQ's files.
     #[arg(long, value_name = "PATH", env = "LEVERET_CONFIG")]
     pub config: Option<PathBuf>,
     /// Set one key; may be repeated. Lists are separated by commas.
@@ -128,30 +128,56 @@ impl ConfigSources {
     /// # Errors
     /// Returns all errors found, including a failure to read the file.
     pub fn load(&self) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
-        let host = current_host();
-        let Translation { mut entries, mut notices, mut errors } =
-            files::read(self.config.as_deref(), &host);
-        let translated = rabbitmq::translate_environment(&host);
+        let (config, effective, errors) = self.inspect();
+        if errors.is_empty() { Ok((config, effective)) } else { Err(errors) }
+    }
+
+    /// Like [`Self::load`], but on failure prints every obstacle, including the warnings and the
+    /// problems of the files that the configuration names, and returns the exit status.
+    pub fn load_or_report(&self) -> Result<(Config, EffectiveConfig), ExitCode> {
+        let (config, effective, errors) = self.inspect();
+        if errors.is_empty() {
+            return Ok((config, effective));
+        }
+        for notice in &effective.notices {
+            if matches!(notice.outcome, Outcome::Unsupported(_) | Outcome::Warning(_)) {
+                print_error(format!("warning: {notice}"));
+            }
+        }
+        let status = report_config_errors(&errors);
+        check_files(&config).iter().for_each(print_error);
+        Err(status)
+    }
+
+    fn inspect(&self) -> (Config, EffectiveConfig, Vec<ConfigError>) {
+        let (host, mut translation) = read_files(self.config.as_deref());
+        translation.append(rabbitmq::translate_environment(&host));
+        let Translation { mut entries, notices, mut errors } = translation;
         entries.splice(..0, rabbitmq::default_data_dir(&host));
-        entries.extend(translated.entries);
-        errors.extend(translated.errors);
-        notices.extend(translated.notices);
         entries.extend(sources::parse_environment(host.variables.into_iter()));
         let (parsed, parse_errors) = sources::parse_command_line(&self.set);
         entries.extend(parsed);
         errors.extend(parse_errors);
         files::read_values(&mut entries, &mut errors);
-        let (config, mut effective) = Config::from_entries(entries, errors)?;
+        let (config, mut effective) = Config::from_valid_entries(entries, &mut errors);
         effective.notices.extend(notices);
-        Ok((config, effective))
+        (config, effective, errors)
     }
+}
+
+/// Returns the host, with the variables of `rabbitmq-env.conf`, and the settings of all files.
+fn read_files(config: Option<&Path>) -> (Host, Translation) {
+    let mut host = current_host();
+    let mut translation = files::read_environment(config, &mut host);
+    translation.append(files::read(config, &host));
+    (host, translation)
 }
 
 /// Runs `leveret config check`: prints the effective values, unless one is invalid, and all errors.
 pub fn check_config(sources: &ConfigSources) -> ExitCode {
-    let (config, effective) = match sources.load() {
+    let (config, effective) = match sources.load_or_report() {
         Ok(loaded) => loaded,
-        Err(errors) => return report_config_errors(&errors),
+        Err(status) => return status,
     };
     for notice in &effective.notices {
         print_error(notice);
@@ -181,7 +207,7 @@ fn check_files(config: &Config) -> Vec<String> {
 
 /// Runs `leveret config convert`: prints the settings of `path` as TOML, and any errors.
 pub fn convert_config(path: &Path) -> ExitCode {
-    let (toml, errors) = convert::to_toml(files::read(Some(path), &current_host()));
+    let (toml, errors) = convert::to_toml(read_files(Some(path)).1);
     print_line(toml.trim_end());
     if errors.is_empty() { ExitCode::SUCCESS } else { report_config_errors(&errors) }
 }
@@ -236,7 +262,7 @@ fn fail(status: u8, message: &str) -> ExitCode {
 }
 
 /// Prints `errors` to standard error and returns [`EXIT_CONFIG`].
-pub fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
+fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
     errors.iter().for_each(print_error);
     ExitCode::from(EXIT_CONFIG)
 }

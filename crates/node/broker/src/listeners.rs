@@ -129,7 +129,7 @@ pub(crate) async fn open_admin_listeners(
     if !http.is_empty() || control.is_some() {
         let stop = Box::pin(wait_for_stop(stopped.clone()));
         let config = node.config.management.clone();
-        let key = SessionKey::new(&node.config.cluster.secret);
+        let key = SessionKey::new(node.config.cluster.session_secret());
         let sockets = node.sockets.clone();
         let serve = server::serve(Arc::clone(&backend), config, key, http, control, sockets, stop);
         tasks.push(runtime::task::spawn(async move {

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use broker::cli::{
     Cli, Command, ConfigCommand, ConfigSources, check_config, convert_config, recover_metadata,
-    reincarnate, report_config_errors,
+    reincarnate,
 };
 use broker::reload::Reloader;
 use clap::{CommandFactory as _, Parser};
@@ -50,7 +50,7 @@ fn write_man_pages(directory: &Path) -> ExitCode {
 }
 
 fn run(sources: &ConfigSources) -> ExitCode {
-    match sources.load() {
+    match sources.load_or_report() {
         Ok((config, effective)) => {
             broker::logging::init(&config.log);
             effective.notices.iter().for_each(Notice::log);
@@ -60,6 +60,6 @@ fn run(sources: &ConfigSources) -> ExitCode {
             // destroy RocksDB's static objects under them, which can abort the process.
             signal_hook::low_level::exit(i32::from(code != ExitCode::SUCCESS))
         }
-        Err(errors) => report_config_errors(&errors),
+        Err(status) => status,
     }
 }

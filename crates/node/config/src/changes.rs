@@ -41,7 +41,9 @@ impl EffectiveConfig {
             // The origin can change even if the value does not.
             effective.settings.insert(name.to_owned(), loaded.setting(name).clone());
         }
-        Ok(Update { config: effective.build()?, effective, report })
+        let mut errors = Vec::new();
+        let config = effective.build(&mut errors);
+        if errors.is_empty() { Ok(Update { config, effective, report }) } else { Err(errors) }
     }
 
     /// Overrides one reloadable key.

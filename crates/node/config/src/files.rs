@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::{ConfigError, Origin};
 use super::keys;
-use super::rabbitmq::{self, EnabledPlugins, Host, Translation};
+use super::rabbitmq::{self, EnabledPlugins, Host, Outcome, Translation};
 use super::sources::{self, ConfigEntry};
 use super::value::RawValue;
 
@@ -15,8 +15,10 @@ use super::value::RawValue;
 struct Files {
     rabbitmq: Vec<PathBuf>,
     toml: Option<PathBuf>,
-    /// Files in Erlang syntax that RabbitMQ would read if they exist.
-    erlang: Vec<PathBuf>,
+    /// `rabbitmq.config` or `advanced.config`. RabbitMQ reads only one of them.
+    erlang: Option<PathBuf>,
+    /// The directories in which these files were looked for.
+    directories: Vec<PathBuf>,
     /// RabbitMQ's list of enabled plugins, which need not exist.
     plugins: Option<PathBuf>,
 }
@@ -24,9 +26,11 @@ struct Files {
 impl Files {
     fn find(config: Option<&Path>, host: &Host) -> Result<Self, ConfigError> {
         let variable = |name: &str| host.variable(name).map(PathBuf::from);
-        // RabbitMQ adds the extension if it is missing.
-        let mut main = variable("RABBITMQ_CONFIG_FILE")
-            .map(|path| if path.is_file() { path } else { path.with_added_extension("conf") });
+        // RabbitMQ adds the extension if it is missing, and prefers the older format.
+        let mut main = variable("RABBITMQ_CONFIG_FILE").map(|path| {
+            let mut names = [path.clone(), path.with_added_extension("config")].into_iter();
+            names.find(|path| path.is_file()).unwrap_or_else(|| path.with_added_extension("conf"))
+        });
         let mut extra = variable("RABBITMQ_CONFIG_FILES")
             .map(|path| if path.ends_with("*.conf") { path.with_file_name("") } else { path });
         let mut plugins = variable("RABBITMQ_ENABLED_PLUGINS_FILE");
@@ -35,7 +39,8 @@ impl Files {
             Some(directory) if directory.is_dir() => {
                 let existing = |name| Some(directory.join(name)).filter(|path| path.exists());
                 files.toml = existing("leveret.toml");
-                files.add_erlang_files(directory);
+                files.directories.push(directory.to_owned());
+                main = main.or_else(|| existing("rabbitmq.config"));
                 main = main.or_else(|| existing("rabbitmq.conf"));
                 extra = extra.or_else(|| existing("conf.d"));
                 plugins = plugins.or_else(|| existing("enabled_plugins"));
@@ -45,13 +50,20 @@ impl Files {
             None => {}
         }
         if let Some(main) = main {
-            files.add_erlang_files(&main.with_file_name(""));
+            files.directories.push(main.with_file_name(""));
+            files.directories.dedup();
             extra = extra.or(Some(main.with_file_name("conf.d")).filter(|path| path.exists()));
             plugins = plugins.or(Some(main.with_file_name("enabled_plugins")));
-            files.rabbitmq.push(main);
+            if main.extension().is_some_and(|extension| extension == "config") {
+                files.erlang = Some(main);
+            } else {
+                files.rabbitmq.push(main);
+            }
         }
         files.plugins = plugins;
-        files.erlang.extend(variable("RABBITMQ_ADVANCED_CONFIG_FILE"));
+        let beside = files.directories.iter().map(|directory| directory.join("advanced.config"));
+        let mut advanced = variable("RABBITMQ_ADVANCED_CONFIG_FILE").into_iter().chain(beside);
+        files.erlang = files.erlang.take().or_else(|| advanced.find(|path| path.exists()));
         if let Some(extra) = extra {
             files
                 .rabbitmq
@@ -60,10 +72,20 @@ impl Files {
         Ok(files)
     }
 
-    fn add_erlang_files(&mut self, directory: &Path) {
-        self.erlang.extend(["advanced.config", "rabbitmq.config"].map(|name| directory.join(name)));
-        self.erlang.sort();
-        self.erlang.dedup();
+    /// Warns about the files that exist, but that another one takes the place of.
+    fn report_skipped(&self, translation: &mut Translation) {
+        for directory in &self.directories {
+            for name in ["rabbitmq.conf", "rabbitmq.config", "advanced.config"] {
+                let path = directory.join(name);
+                if path.exists() && !self.rabbitmq.iter().chain(&self.erlang).any(|it| *it == path)
+                {
+                    let problem = "is not read, because another file takes its place, as in \
+                                   RabbitMQ; merge the files";
+                    let origin = Origin::File { path: path.into(), line: 1 };
+                    translation.add_notice(name, &origin, Outcome::Warning(problem));
+                }
+            }
+        }
     }
 }
 
@@ -85,13 +107,13 @@ pub fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Whether `path` is in RabbitMQ's format. A `.conf` file other than `rabbitmq.conf` may hold TOML.
+/// Whether `path` is in RabbitMQ's format. Any file but `rabbitmq.conf` may hold TOML instead.
 fn is_rabbitmq_format(path: &Path) -> bool {
     let is_toml = |text: String| {
         let (entries, errors) = sources::parse_file(PathBuf::new(), &text);
         errors.is_empty() && entries.iter().all(|entry| keys::is_known(&entry.name))
     };
-    path.extension().is_some_and(|extension| extension == "conf")
+    path.extension().is_some_and(|extension| extension == "conf" || extension == "config")
         && (path.ends_with("rabbitmq.conf") || !fs::read_to_string(path).is_ok_and(is_toml))
 }
 
@@ -99,10 +121,35 @@ fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
     ConfigError::new(Origin::CommandLine, format!("cannot read {}: {error}", path.display()))
 }
 
+/// Completes the variables of `host` from the `rabbitmq-env.conf` that belongs to `config`, and from
+/// the cookie file. Call it before [`read`], because the variables can name other files.
+pub fn read_environment(config: Option<&Path>, host: &mut Host) -> Translation {
+    const NAME: &str = "rabbitmq-env.conf";
+    let beside = config.filter(|path| path.is_dir() || is_rabbitmq_format(path));
+    let beside = beside.map(|it| if it.is_dir() { it.join(NAME) } else { it.with_file_name(NAME) });
+    let file = host.variable("RABBITMQ_CONF_ENV_FILE").map(PathBuf::from).or(beside);
+    let mut result = Translation::default();
+    host.add_bitnami_variables();
+    if let Some(path) = file.filter(|path| path.is_file()) {
+        match fs::read_to_string(&path) {
+            Ok(text) => result = host.add_environment_file(&path, &text),
+            Err(error) => result.errors.push(unreadable(&path, &error)),
+        }
+    }
+    let homes = host.variable("HOME").into_iter().chain(["/var/lib/rabbitmq"]);
+    let cookies = homes.map(|home| Path::new(home).join(".erlang.cookie"));
+    let named = host.variable("RABBITMQ_ERL_COOKIE_FILE").map(PathBuf::from);
+    let cookie = named.into_iter().chain(cookies).find_map(|path| fs::read_to_string(path).ok());
+    host.add_cookie(cookie.as_deref());
+    result
+}
+
 /// Reads the file or directory `config`, and the files that RabbitMQ's variables name.
 pub fn read(config: Option<&Path>, host: &Host) -> Translation {
     let mut errors = Vec::new();
     let files = Files::find(config, host).map_err(|error| errors.push(error)).unwrap_or_default();
+    let mut result = Translation::default();
+    files.report_skipped(&mut result);
     let mut read = |path: PathBuf| match fs::read_to_string(&path) {
         Ok(text) => Some((path, text)),
         Err(error) => {
@@ -111,8 +158,7 @@ pub fn read(config: Option<&Path>, host: &Host) -> Translation {
         }
     };
     let texts: Vec<_> = files.rabbitmq.into_iter().filter_map(&mut read).collect();
-    let existing = files.erlang.into_iter().filter(|path| path.exists());
-    let erlang_texts: Vec<_> = existing.filter_map(&mut read).collect();
+    let erlang_text = files.erlang.and_then(&mut read);
     let variable = "RABBITMQ_ENABLED_PLUGINS";
     let plugins = match host.variable(variable) {
         Some(names) => Some(EnabledPlugins::parse(names, Origin::Environment(variable.to_owned()))),
@@ -123,7 +169,7 @@ pub fn read(config: Option<&Path>, host: &Host) -> Translation {
         }
     };
     let host = Host { plugins, ..host.clone() };
-    let mut result = rabbitmq::translate_files(&texts, &erlang_texts, &host);
+    result.append(rabbitmq::translate_files(&texts, erlang_text.as_slice(), &host));
     if let Some((path, text)) = files.toml.and_then(read) {
         let (entries, errors) = sources::parse_file(path, &text);
         result.entries.extend(entries);
@@ -213,22 +259,42 @@ mod tests {
     }
 
     #[test]
-    fn advanced_config_is_refused_unless_its_settings_are_simple() {
-        assert!(load(&[("advanced.config", "% nothing\n[].")], "").1.is_empty());
-        let (entries, _) = load(&[("advanced.config", "[{rabbit, [{heartbeat, 5}]}].")], "");
-        assert_eq!(entries, ["heartbeat Text(\"5\")"]);
-        let (_, errors) = load(&[("advanced.config", "[{rabbit, [{auth_backends, [x]}]}].")], "");
-        assert!(errors[0].contains("rabbit auth_backends is not supported"), "{errors:?}");
+    fn files_in_erlang_syntax_have_the_precedence_of_rabbitmq() {
+        let files = [
+            ("rabbitmq.conf", "heartbeat = 1\nframe_max = 1"),
+            ("conf.d/a.conf", "heartbeat = 2\ndefault_vhost = a"),
+            ("advanced.config", "[{rabbit, [{heartbeat, 3}]}]."),
+            ("rabbitmq.config", "[{rabbit, [{heartbeat, 4}]}]."),
+        ];
+        let (frame, vhost) = ("limits.frame_size Text(\"1\")", "default_vhost Text(\"a\")");
+        assert_eq!(load(&files[..3], "").0, [frame, vhost, "heartbeat Text(\"3\")"]);
+        assert_eq!(load(&files, "rabbitmq.conf"), load(&files[..3], ""));
+        for config in ["", "rabbitmq.config"] {
+            assert_eq!(load(&files, config).0, [vhost, "heartbeat Text(\"4\")"]);
+        }
     }
 
     #[test]
-    fn advanced_config_keeps_the_restrictions_of_rabbitmq_conf() {
-        let conf = "management.ssl.port = 15671\nloopback_users.guest = true";
-        let advanced = "[{rabbit, [{loopback_users, []}]}, {rabbitmq_management, [{listener, [{port, 80}]}]}].";
-        let (entries, _) = load(&[("rabbitmq.conf", conf), ("advanced.config", advanced)], "");
-        let last = |key| entries.iter().rfind(|entry| entry.starts_with(key)).unwrap();
-        assert!(last("listeners.https ").contains("15671"), "{entries:?}");
-        assert!(last("loopback_users ").contains("guest"), "{entries:?}");
+    fn environment_file_names_the_configuration_and_home_has_the_cookie() {
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path().to_str().unwrap();
+        for (name, text) in [
+            ("rabbitmq-env.conf", "CONFIG_FILE=$HOME/other\nNODENAME=rabbit@b"),
+            ("other.config", "[{rabbit, [{cluster_nodes, {[rabbit@a, rabbit@b], disc}}]}]."),
+            ("rabbitmq.conf", "no_such_key = 1"),
+            (".erlang.cookie", "short\n"),
+        ] {
+            fs::write(directory.path().join(name), text).unwrap();
+        }
+        let mut host = Host { variables: [("HOME".into(), home.into())].into(), ..Host::default() };
+        let mut result = read_environment(Some(directory.path()), &mut host);
+        result.append(read(Some(directory.path()), &host));
+        assert!(result.notices.iter().any(|it| it.to_string().contains("conf is not read")));
+        let (config, effective) =
+            crate::Config::from_entries(result.entries, result.errors).unwrap();
+        assert_eq!((config.node.name.as_str(), config.cluster.peers.len()), ("b", 1));
+        assert!(config.cluster.secret.ends_with(":short"));
+        assert_eq!((config.cluster.session_secret(), effective.notices.len()), ("", 1));
     }
 
     #[test]

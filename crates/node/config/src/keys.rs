@@ -452,6 +452,9 @@ settings! {
             "client-local" => Locator::ClientLocal,
             "balanced" => Locator::Balanced,
         ];
+        /// Prefetch count of an AMQP consumer whose channel has not set one with basic.qos, and of a
+        /// STOMP subscription without a prefetch-count header. 0 sets no limit.
+        default_consumer_prefetch: u16 = 0, count(0, 65535);
     }
 
     definitions: Definitions in "definitions." {

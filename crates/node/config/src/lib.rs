@@ -49,6 +49,8 @@ use value::{DisplayDuration, Value};
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub const MIN_SECRET_LEN: usize = 16;
+/// Makes an Erlang cookie that is too short a valid `cluster.secret`, and marks it as guessable.
+const SHORT_COOKIE_PREFIX: &str = "short-erlang-cookie:";
 /// The values of `cluster.secret` in the published examples.
 const EXAMPLE_SECRETS: [&str; 2] =
     ["change-me-before-production-use", "replace-with-a-long-random-string"];
@@ -85,6 +87,8 @@ pub struct Config {
     /// `default_limits.*` and `default_policies.*`
     pub vhost_defaults: VhostDefaults,
     pub queue_leader_locator: Locator,
+    /// 0 means unlimited.
+    pub default_consumer_prefetch: u16,
     pub definitions: Definitions,
     /// `shovels.suspended`
     pub shovels_suspended: bool,
@@ -114,6 +118,14 @@ pub struct Cluster {
     pub silence_timeout: Duration,
     /// `cluster.tls.*`; with `None`, links use TLS without certificates.
     pub tls: Option<TlsFiles>,
+}
+
+impl Cluster {
+    /// Returns the secret that signs login sessions. It is empty for a short Erlang cookie: anyone
+    /// who guessed that could forge a session, without access to the peer listener.
+    pub fn session_secret(&self) -> &str {
+        if self.secret.starts_with(SHORT_COOKIE_PREFIX) { "" } else { &self.secret }
+    }
 }
 
 impl fmt::Debug for Cluster {
@@ -228,16 +240,28 @@ impl Config {
         entries: Vec<ConfigEntry>,
         mut errors: Vec<ConfigError>,
     ) -> Result<(Self, EffectiveConfig), Vec<ConfigError>> {
-        let (effective, invalid) = EffectiveConfig::resolve(entries);
+        let loaded = Self::from_valid_entries(entries, &mut errors);
+        if errors.is_empty() { Ok(loaded) } else { Err(errors) }
+    }
+
+    /// Like [`Self::from_entries`], but appends to `errors`. If there are any, the result is good
+    /// only for finding further errors.
+    pub fn from_valid_entries(
+        entries: Vec<ConfigEntry>,
+        errors: &mut Vec<ConfigError>,
+    ) -> (Self, EffectiveConfig) {
+        let (mut effective, invalid) = EffectiveConfig::resolve(entries);
         errors.extend(invalid);
-        match effective.build() {
-            Ok(config) if errors.is_empty() => Ok((config, effective)),
-            Ok(_) => Err(errors),
-            Err(validation_errors) => {
-                errors.extend(validation_errors);
-                Err(errors)
-            }
+        let config = effective.build(errors);
+        if config.cluster.session_secret() != config.cluster.secret {
+            let outcome = rabbitmq::Outcome::Warning(
+                "is an Erlang cookie of fewer than 16 characters, so a console session is valid \
+                 on one node only; set a longer one on all nodes",
+            );
+            let (origin, name) = (effective.origin("cluster.secret"), "cluster.secret".to_owned());
+            effective.notices.push(rabbitmq::Notice { origin, name, outcome });
         }
+        (config, effective)
     }
 }
 
@@ -268,8 +292,7 @@ impl EffectiveConfig {
     }
 
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
-    fn build(&self) -> Result<Config, Vec<ConfigError>> {
-        let mut errors = Vec::new();
+    fn build(&self, errors: &mut Vec<ConfigError>) -> Config {
         let reject = &mut |name: &str, problem: &str| {
             errors.push(ConfigError::new(self.origin(name), format!("{name}: {problem}")));
         };
@@ -337,7 +360,7 @@ impl EffectiveConfig {
                 );
             }
         }
-        let config = Config {
+        Config {
             mqtt,
             web_mqtt,
             stomp,
@@ -368,6 +391,7 @@ impl EffectiveConfig {
             default_queue_type: defaults.default_queue_type,
             vhost_defaults: self.vhost_defaults(reject),
             queue_leader_locator: defaults.queue_leader_locator,
+            default_consumer_prefetch: defaults.default_consumer_prefetch,
             definitions,
             shovels_suspended: shovels.suspended,
             interceptors: gateway::interceptors::Interceptors {
@@ -377,8 +401,7 @@ impl EffectiveConfig {
             auth,
             tls,
             log,
-        };
-        if errors.is_empty() { Ok(config) } else { Err(errors) }
+        }
     }
 
     /// All keys with their names: those of [`KEYS`], and then those of groups that are set.

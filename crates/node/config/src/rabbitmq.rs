@@ -1,16 +1,18 @@
-//! Translates `rabbitmq.conf` and RabbitMQ's environment variables into configuration entries.
+//! Translates RabbitMQ's files and environment variables into configuration entries.
 //!
 //! ```text
 //! text ──parse──▶ Assignment ──table::find──▶ Rule ──▶ ConfigEntry, Notice or ConfigError
 //! ```
 //!
 //! Every key has a visible outcome. A key that cannot be honoured is an error if dropping it would
-//! weaken security or durability, and a warning otherwise.
+//! weaken security or change what happens to messages, and a warning otherwise.
 
 mod convert;
-mod erlang_flags;
+mod environment;
+mod erlang;
 mod plugins;
 mod table;
+mod terms;
 #[cfg(test)]
 mod tests;
 
@@ -90,6 +92,8 @@ pub enum Outcome {
     Unnecessary(&'static str),
     /// Ignored, although it would have had an effect in RabbitMQ. Contains advice.
     Unsupported(&'static str),
+    /// Needs the operator's attention, for the given reason.
+    Warning(&'static str),
 }
 
 impl Notice {
@@ -100,7 +104,9 @@ impl Notice {
         match self.outcome {
             Outcome::Mapped(_) => tracing::debug!(target: TARGET, "{self}"),
             Outcome::Unnecessary(_) => tracing::info!(target: TARGET, "{self}"),
-            Outcome::Unsupported(_) => tracing::warn!(target: TARGET, "{self}"),
+            Outcome::Unsupported(_) | Outcome::Warning(_) => {
+                tracing::warn!(target: TARGET, "{self}")
+            }
         }
     }
 }
@@ -111,6 +117,7 @@ impl fmt::Display for Notice {
         match outcome {
             Outcome::Mapped(key) => write!(f, "{origin}: {name} is mapped to {key}"),
             Outcome::Unnecessary(reason) => write!(f, "{origin}: {name} is unnecessary: {reason}"),
+            Outcome::Warning(problem) => write!(f, "{origin}: {name} {problem}"),
             Outcome::Unsupported(advice) => {
                 write!(f, "{origin}: {name} is not supported and is ignored: {advice}")
             }
@@ -171,8 +178,9 @@ impl<'a> Input<'a> {
 }
 
 /// Translates `rabbitmq.conf` files, given as path and contents. Later assignments override earlier
-/// ones. Leveret's own keys are accepted too. `erlang_files` have only simple settings in Erlang
-/// syntax, and come last. All are translated together, because several keys can form one listener.
+/// ones. Leveret's own keys are accepted too. `erlang_files` override them, and the flags in the
+/// host's variables override both. All are translated together, because several keys can form one
+/// listener.
 pub fn translate_files(
     files: &[(PathBuf, String)],
     erlang_files: &[(PathBuf, String)],
@@ -194,17 +202,20 @@ pub fn translate_files(
             }
         }
     }
+    let mut overlay =
+        erlang::Overlay { assignments: &mut assignments, translation: &mut translation };
     for (path, text) in erlang_files {
-        let origin = Origin::File { path: Arc::new(path.clone()), line: 1 };
-        match erlang_flags::parse_file(text) {
-            Ok(settings) => {
-                for (name, value) in settings {
-                    assignments.retain(|earlier| earlier.name != name);
-                    assignments.push(Assignment { name, value, origin: origin.clone() });
-                }
-            }
-            Err(message) => translation.errors.push(ConfigError::new(origin, message)),
-        }
+        overlay.add_file(path, text);
+    }
+    for variable in FLAG_VARIABLES {
+        overlay.add_flags(variable, host.variable(variable).unwrap_or_default());
+    }
+    // Only a default, so that these variables cannot open a listener that a file has closed.
+    let listener = ["RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_NODE_PORT"];
+    if let Some(variable) = listener.into_iter().find(|name| host.variable(name).is_some()) {
+        let [ip, port] = listener.map(|name| host.variable(name));
+        let address = convert::join_address(ip, port.unwrap_or("5672"));
+        translation.add_variable(variable, "listeners.amqp", &address);
     }
     if let Some(plugins) = &host.plugins {
         plugins.add_default_listeners(&mut translation);
@@ -226,33 +237,9 @@ pub fn default_data_dir(host: &Host) -> Option<ConfigEntry> {
 /// Translates the environment variables of a RabbitMQ server.
 pub fn translate_environment(host: &Host) -> Translation {
     let mut translation = Translation::default();
-    let mut set = |variable: &str, key: &str, value: String| {
-        let origin = Origin::Environment(variable.to_owned());
-        translation.add_entries(variable, &origin, vec![(key.to_owned(), RawValue::Text(value))]);
-    };
     for (variable, key) in VARIABLES {
         if let Some(value) = host.variable(variable) {
-            set(variable, key, value.to_owned());
-        }
-    }
-    let listener = ["RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_NODE_PORT"];
-    if let Some(variable) = listener.into_iter().find(|name| host.variable(name).is_some()) {
-        let [ip, port] = listener.map(|name| host.variable(name));
-        set(variable, "listeners.amqp", convert::join_address(ip, port.unwrap_or("5672")));
-    }
-    for &variable in FLAG_VARIABLES {
-        let origin = Origin::Environment(variable.to_owned());
-        match host.variable(variable).map(erlang_flags::parse) {
-            None => {}
-            Some(Ok(settings)) if settings.is_empty() => {
-                let outcome = Outcome::Unnecessary("Leveret has no Erlang runtime");
-                translation.add_notice(variable, &origin, outcome);
-            }
-            Some(Ok(settings)) => {
-                let assign = |(name, value)| Assignment { name, value, origin: origin.clone() };
-                translation.add_all(&settings.into_iter().map(assign).collect::<Vec<_>>(), host);
-            }
-            Some(Err(problem)) => translation.errors.push(ConfigError::new(origin, problem)),
+            translation.add_variable(variable, key, value);
         }
     }
     for &variable in REFUSED_VARIABLES.iter().filter(|name| host.variable(name).is_some()) {
@@ -278,6 +265,18 @@ pub(super) fn equivalent_key(name: &str) -> Option<&'static str> {
 }
 
 impl Translation {
+    /// Appends the results of a source with higher precedence.
+    pub fn append(&mut self, other: Self) {
+        self.entries.extend(other.entries);
+        self.notices.extend(other.notices);
+        self.errors.extend(other.errors);
+    }
+
+    fn add_variable(&mut self, variable: &str, key: &str, value: &str) {
+        let origin = Origin::Environment(variable.to_owned());
+        self.add_entries(variable, &origin, vec![(key.to_owned(), value.into())]);
+    }
+
     fn add_all(&mut self, assignments: &[Assignment], host: &Host) {
         let all =
             assignments.iter().map(|line| (line.name.as_str(), line.value.as_str())).collect();
@@ -315,11 +314,14 @@ impl Translation {
             Rule::Ignored(advice) => {
                 return self.add_notice(name, origin, Outcome::Unsupported(advice));
             }
+            Rule::IgnoredIf(is_harmless, advice) if is_harmless(&input) => {
+                return self.add_notice(name, origin, Outcome::Unsupported(advice));
+            }
             Rule::RefusedUnless(is_harmless, _) if is_harmless(&input) => {
                 let outcome = Outcome::Unnecessary("Leveret already behaves this way");
                 return self.add_notice(name, origin, outcome);
             }
-            Rule::Refused(advice) | Rule::RefusedUnless(_, advice) => {
+            Rule::Refused(advice) | Rule::RefusedUnless(_, advice) | Rule::IgnoredIf(_, advice) => {
                 Err(format!("not supported, and not safe to ignore; {advice}"))
             }
         };
@@ -366,7 +368,7 @@ impl Translation {
         }
     }
 
-    fn add_notice(&mut self, name: &str, origin: &Origin, outcome: Outcome) {
+    pub(super) fn add_notice(&mut self, name: &str, origin: &Origin, outcome: Outcome) {
         if matches!(&outcome, Outcome::Mapped(key) if key == name) {
             return;
         }

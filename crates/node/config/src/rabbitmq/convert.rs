@@ -16,7 +16,7 @@ use crate::value::{DisplaySize, Kind, RawValue};
 pub(super) type Converted<T = RawValue> = Result<T, String>;
 pub(super) type Entries = Vec<(&'static str, RawValue)>;
 
-/// The longest `consumer_timeout`, in milliseconds. RabbitMQ has no value for "never", so
+/// The longest `consumer_timeout`, in milliseconds. `rabbitmq.conf` has no value for "never", so
 /// configurations use a year or more instead.
 const MAX_CONSUMER_TIMEOUT: u128 = 365 * 24 * 3_600_000;
 
@@ -65,8 +65,15 @@ pub(super) fn channel_max(input: &Input<'_>) -> Converted {
     Ok(if input.value == "0" { "65535" } else { input.value }.into())
 }
 
+/// RabbitMQ lowers a larger limit to the same maximum.
+pub(super) fn message_size(input: &Input<'_>) -> Converted {
+    let is_excessive = input.value.parse().is_ok_and(|bytes: u64| bytes > 512 << 20);
+    Ok(if is_excessive { "512MiB" } else { input.value }.into())
+}
+
 pub(super) fn consumer_timeout(input: &Input<'_>) -> Converted {
-    let is_never = input.value.parse().is_ok_and(|millis: u128| millis > MAX_CONSUMER_TIMEOUT);
+    let is_never = input.value.parse().is_ok_and(|millis: u128| millis > MAX_CONSUMER_TIMEOUT)
+        || ["undefined", "infinity", "false"].contains(&input.value);
     Ok(if is_never { "none" } else { input.value }.into())
 }
 
@@ -385,6 +392,17 @@ pub(super) fn auth_backends(input: &Input<'_>) -> Converted {
         Ok(if authn == authz { authn.to_owned() } else { format!("{authn}+{authz}") })
     });
     backends.collect::<Converted<Vec<String>>>().map(to_list)
+}
+
+/// Whether the key belongs to an authentication backend that is not selected, as `auth_http.*` may.
+pub(super) fn is_unused_backend(input: &Input<'_>) -> bool {
+    let backend = if input.name.starts_with("auth_http.") { "http" } else { "oauth" };
+    let selects = |name: &str| {
+        name.starts_with("auth_backends")
+            || name.contains("cached_backend")
+            || name == "auth.backends"
+    };
+    !input.all.iter().any(|(name, value)| selects(name) && value.contains(backend))
 }
 
 /// Returns the backend that `key` selects for `role`, looking through RabbitMQ's cache backend.

@@ -1,6 +1,6 @@
 //! The translation rule for each key of `rabbitmq.conf`.
 
-use Rule::{Combine, Convert, Copy, Ignored, Refused, RefusedUnless, Unnecessary};
+use Rule::{Combine, Convert, Copy, Ignored, IgnoredIf, Refused, RefusedUnless, Unnecessary};
 
 use super::convert::{self, Converted, Entries};
 use super::{Input, keys};
@@ -17,10 +17,12 @@ pub(super) enum Rule {
     Unnecessary(&'static str),
     /// Unsupported but harmless: logs a warning with the given advice.
     Ignored(&'static str),
-    /// Unsupported, and affects security or durability: startup fails with the given advice.
+    /// Unsupported, and affects security or messages: startup fails with the given advice.
     Refused(&'static str),
     /// Like `Refused`, unless the value asks for what Leveret does anyway.
     RefusedUnless(fn(&Input<'_>) -> bool, &'static str),
+    /// `Ignored` if the function finds the setting harmless, and otherwise `Refused`.
+    IgnoredIf(fn(&Input<'_>) -> bool, &'static str),
 }
 
 /// Each rule applies to the keys that match one of its space-separated patterns. A pattern is a
@@ -47,7 +49,7 @@ static RULES: Rules = &[
     ("proxy_protocol mqtt.proxy_protocol web_mqtt.proxy_protocol stomp.proxy_protocol web_stomp.proxy_protocol",
         Convert("proxy.protocol", convert::proxy_protocol)),
     ("num_acceptors.* socket_writer.*", ERLANG),
-    ("tcp_listen_options.* management.tcp.* management.listener.server.* prometheus.tcp.* listeners.startup_delay ssl_handshake_timeout",
+    ("tcp_listen_options* management.tcp.* management.listener.server.* prometheus.tcp.* listeners.startup_delay ssl_handshake_timeout",
         Ignored("socket options and HTTP timeouts are not configurable")),
     ("reverse_dns_lookups", Ignored("clients are shown by their IP addresses")),
     ("ssl_options ssl_allow_poodle_attack", Unnecessary("only TLS 1.2 and 1.3 are offered")),
@@ -55,7 +57,7 @@ static RULES: Rules = &[
     // Limits
     ("frame_max", Copy("limits.frame_size")),
     ("initial_frame_max", Copy("limits.initial_frame_size")),
-    ("max_message_size", Copy("limits.message_size")),
+    ("max_message_size", Convert("limits.message_size", convert::message_size)),
     ("channel_max max_channels_per_connection", Convert("limits.channels_per_connection", convert::channel_max)),
     ("channel_max_per_node", Convert("limits.channels", convert::limit)),
     ("consumer_max_per_channel", Convert("limits.consumers_per_channel", convert::limit)),
@@ -68,17 +70,17 @@ static RULES: Rules = &[
     ("disk_free_limit.*", Convert("disk.free_limit", convert::disk_free_limit)),
     ("ranch_connection_max mqtt.max_connections web_mqtt.max_connections web_stomp.max_connections", Ignored("use limits.connections")),
     ("channel_tx_message_max", Ignored("transactions are limited by their size in bytes")),
-    ("vhost_max cluster_exchange_limit runtime_parameters.limits.*", RefusedUnless(|input| input.value == "infinity", REMOVE)),
+    ("vhost_max cluster_exchange_limit runtime_parameters.limits.*", Ignored("the number of these objects has no configurable limit")),
 
     // Users and authentication
     ("default_user", Copy("default_user")),
     ("default_pass", Copy("default_pass")),
     ("default_vhost", Copy("default_vhost")),
-    ("default_user_tags.*", RefusedUnless(|input| input.get("default_user_tags.administrator") == Some("true"), USE_DEFINITIONS)),
+    ("default_user_tags default_user_tags.*", RefusedUnless(|input| input.get("default_user_tags.administrator") == Some("true"), USE_DEFINITIONS)),
     ("default_permissions.*", RefusedUnless(|input| input.value == ".*", USE_DEFINITIONS)),
-    ("default_users.*", Refused(USE_DEFINITIONS)),
+    ("default_users.*", Ignored(USE_DEFINITIONS)),
     ("loopback_users loopback_users.*", Convert("loopback_users", convert::loopback_users)),
-    ("anonymous_login_user", RefusedUnless(|input| input.value == "none", "set auth.anonymous_user to admit clients as that user, whatever its password is")),
+    ("anonymous_login_user", Ignored("clients without credentials are refused unless auth.anonymous_user is set")),
     ("anonymous_login_pass mqtt.default_pass stomp.default_pass", Unnecessary("anonymous logins need no password")),
     ("auth_mechanisms.*", Convert("auth.mechanisms", convert::list)),
     ("ssl_cert_login_from", Convert("tls.login_from", |input| Ok(input.value.replace("_alt_", "_alternative_").into()))),
@@ -105,21 +107,23 @@ static RULES: Rules = &[
     ("auth_oauth2.verify_aud", Copy("auth.oauth2.verify_aud")),
     ("auth_oauth2.preferred_username_claims.*", Convert("auth.oauth2.preferred_username_claims", convert::list)),
     ("auth_oauth2.algorithms.*", Convert("auth.oauth2.algorithms", convert::list)),
-    ("auth_oauth2.require_exp", RefusedUnless(|input| input.value == "true", "tokens must have an expiry time")),
+    ("auth_oauth2.require_exp", Ignored("tokens must always have an expiry time")),
     ("auth_oauth2.https.verify auth_oauth2.https.peer_verification auth_oauth2.https.hostname_verification \
       auth_http.ssl_options.verify auth_http.ssl_options.hostname_verification",
         Unnecessary("certificates of authentication servers are always verified")),
     ("management.oauth_enabled", Copy("management.oauth.enabled")),
     ("management.oauth_client_id", Copy("management.oauth.client_id")),
     ("management.oauth_scopes", Copy("management.oauth.scopes")),
-    ("management.oauth_provider_url", RefusedUnless(|input| input.get("auth_oauth2.issuer") == Some(input.value), "set auth_oauth2.issuer instead")),
-    ("management.disable_basic_auth management.oauth_disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
-    ("auth_ldap.*", Refused("use the HTTP or OAuth 2 backend instead of LDAP")),
-    ("auth_http.* auth_oauth2.* management.oauth_* http_dispatch.auth_backends.* credential_validator.* ssl_cert_login_* trust_store.*", Refused(REMOVE)),
+    ("management.oauth_*", Ignored("the console logs in at auth.oauth2.issuer as the public client management.oauth.client_id")),
+    ("management.disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
+    ("auth_ldap.*", Ignored("Leveret has no LDAP backend")),
+    ("auth_http.* auth_oauth2.*", IgnoredIf(convert::is_unused_backend, "config/leveret.toml lists the options of this backend under auth.*")),
+    ("http_dispatch.auth_backends.*", Refused("auth.backends applies to HTTP clients too")),
+    ("credential_validator.* ssl_cert_login_* trust_store.*", Refused(REMOVE)),
 
     // Definitions
     ("load_definitions management.load_definitions definitions.local.path", Copy("definitions.path")),
-    ("definitions.import_backend", RefusedUnless(|input| ["local_filesystem", "local"].contains(&input.value), "definitions must be in local files")),
+    ("definitions.import_backend", RefusedUnless(|input| input.value.ends_with("local_filesystem") || input.value == "local", "definitions must be in local files")),
     ("definitions.hashing.algorithm", Unnecessary("changes are detected with SHA-256")),
     ("definitions.https.* definitions.tls.*", Refused("definitions must be in local files")),
 
@@ -138,7 +142,7 @@ static RULES: Rules = &[
     ("queue_master_locator", Ignored("use queue_leader_locator")),
     ("quorum_queue.initial_cluster_size", Copy("quorum_queue.initial_group_size")),
     ("quorum_queue.property_equivalence.*", Ignored("a declaration must match the existing queue")),
-    ("raft.data_dir", Refused("set data_dir, which holds all data")),
+    ("raft.data_dir erlang.ra.data_dir erlang.osiris.data_dir erlang.mnesia.dir", Refused("set data_dir, which holds all data")),
     ("prevent_startup_if_node_was_reset", RefusedUnless(is_false, REMOVE)),
     ("queue_types.* exchange_types.*", RefusedUnless(|input| input.value == "true", REMOVE)),
     ("deprecated_features.permit.*", Ignored("transient queues and global prefetch are always available")),
@@ -147,7 +151,10 @@ static RULES: Rules = &[
     ("message_interceptors.* channel_interceptor.*", Ignored("only incoming messages can get a timestamp and the routing node")),
     ("raft.* quorum_queue.wal_* quorum_queue.segment_* quorum_queue.comp* quorum_queue.commands_soft_limit quorum_queue.snapshot_chunk_size \
       quorum_queue.max_append_entries_rpc_batch_size classic_queue.* metadata_store.* mnesia_* mirroring_sync_* message_store_shutdown_timeout \
-      queue_index_embed_msgs_below vhost_restart_strategy vm_memory_high_watermark_paging_ratio", STORAGE),
+      queue_index_* msg_store_* vhost_restart_strategy vm_memory_high_watermark_paging_ratio", STORAGE),
+    ("-config -conf -args_file", Refused("name the file in RABBITMQ_ADVANCED_CONFIG_FILE")),
+    ("-proto_dist", Ignored("links between nodes always use TLS; set cluster.tls.* to verify certificates too")),
+    ("erlang.ssl.protocol_version*", Refused("set tls.versions and management.tls.versions")),
     ("erlang.* distribution.* sysmon_handler.* background_gc_* hipe_compile delegate_count default_worker_pool_size memory_monitor_interval \
       vm_memory_calculation_strategy management.delegate_count management.db_cache_multiplier", ERLANG),
 
@@ -194,8 +201,8 @@ static RULES: Rules = &[
     ("mqtt.default_user stomp.default_user", Ignored("set auth.anonymous_user to admit clients without credentials")),
     ("mqtt.ssl_cert_client_id_from mqtt.ssl_cert_login_san_*", Refused("client IDs are not checked against certificates")),
     ("mqtt.sparkplug", RefusedUnless(is_false, REMOVE)),
-    ("stomp.implicit_connect", RefusedUnless(is_false, "clients must send a CONNECT frame")),
-    ("web_mqtt.use_http_auth web_stomp.use_http_auth", RefusedUnless(is_false, "clients must send their credentials in CONNECT")),
+    ("stomp.implicit_connect", Ignored("clients must send a CONNECT frame")),
+    ("web_mqtt.use_http_auth web_stomp.use_http_auth", Ignored("clients must send their credentials in CONNECT")),
     ("stomp.hide_server_info", Ignored("CONNECTED always has a server header")),
     ("mqtt.max_packet_size_* stomp.max_frame_size* web_mqtt.ws_opts.max_frame_size web_stomp.ws_opts.max_frame_size", Ignored("use limits.message_size")),
     ("mqtt.login_timeout stomp.login_timeout", Ignored("use handshake_timeout")),
@@ -209,7 +216,8 @@ static RULES: Rules = &[
 
     // Other plugins
     ("stream.* amqp1_0.* session_max_per_connection link_max_per_session", Ignored("the stream protocol and AMQP 1.0 are not served")),
-    ("shovel.*", Ignored("static shovels and shovel defaults are not supported; define each shovel with leveretctl set_parameter shovel")),
+    ("shovel.shovels", RefusedUnless(|input| input.value.is_empty(), "define each static shovel with leveretctl set_parameter shovel")),
+    ("shovel.*", Ignored("set these options in each shovel")),
     ("federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
 ];
 
@@ -231,12 +239,14 @@ static TLS_RULES: Rules = &[
     ("verify fail_if_no_peer_cert", Convert("verify", convert::tls_verify)),
     ("versions.*", Convert("versions", convert::tls_versions)),
     ("password", Ignored("the private key must not be encrypted")),
-    ("depth", RefusedUnless(|input| !convert::verifies_clients(input), "remove the key to accept any chain that leads to a trusted CA")),
+    // Other depths are set to admit a longer chain. Only 0 excludes the intermediate CAs of a root.
+    ("depth", IgnoredIf(|input| input.value != "0" || !convert::verifies_clients(input), "any chain that leads to a trusted CA is accepted")),
     ("crl_check", RefusedUnless(is_false, "revocation lists are not checked")),
     ("ciphers.*", Convert("ciphers", convert::tls_ciphers)),
-    ("honor_cipher_order honor_ecc_order secure_renegotiate client_renegotiation reuse_sessions dh dhfile log_alert log_level bypass_pem_cache",
+    ("honor_cipher_order honor_ecc_order secure_renegotiate client_renegotiation reuse_sessions dh dhfile log_alert log_level bypass_pem_cache \
+      ssl crl_cache.* session_tickets hibernate_after server_name_indication customize_hostname_check.* middlebox_comp_mode",
         Unnecessary("it tunes Erlang's TLS implementation")),
-    ("backlog compress max_connections max_keepalive idle_timeout inactivity_timeout request_timeout shutdown_timeout",
+    ("backlog compress max_connections max_keepalive idle_timeout inactivity_timeout request_timeout shutdown_timeout handshake_timeout cowboy_opts*",
         Ignored("socket options and HTTP timeouts are not configurable")),
     ("*", Refused(REMOVE)),
 ];

@@ -126,7 +126,8 @@ fn client_certificates_are_required_unless_made_optional() {
         "ssl_options.depth = 2\nssl_options.versions.1 = tlsv1.3\nssl_options.versions.2 = tlsv1",
         &[("tls.verify", "\"none\""), ("tls.versions", "[\"1.3\"]")],
     );
-    assert_refused(&format!("{verify}ssl_options.depth = 1"), "not safe to ignore");
+    assert_sets(&format!("{verify}ssl_options.depth = 2"), &[("tls.verify", "\"required\"")]);
+    assert_refused(&format!("{verify}ssl_options.depth = 0"), "not safe to ignore");
 }
 
 #[test]
@@ -188,9 +189,8 @@ fn classic_peer_discovery_becomes_a_peer_list() {
 #[test]
 fn settings_that_affect_security_or_durability_stop_the_start() {
     for text in [
-        "anonymous_login_user = app",
         "auth_backends.1 = ldap",
-        "auth_ldap.servers.1 = ldap.example.com",
+        "auth_backends.1 = oauth2\nauth_oauth2.signing_keys.a = key.pem",
         "cluster_formation.peer_discovery_backend = k8s",
         "credential_validator.min_length = 30",
         "default_permissions.write = ^$",
@@ -202,17 +202,30 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
         "prometheus.authentication.enabled = true",
         "raft.data_dir = /srv/raft",
         "ssl_options.crl_check = true",
-        "stomp.implicit_connect = true",
         "web_mqtt.ssl.crl_check = true",
-        "web_mqtt.use_http_auth = true",
         "web_stomp.hsts.policy = max-age=60",
-        "web_stomp.use_http_auth = true",
     ] {
         assert_refused(text, "not supported");
     }
     assert_refused("ssl_options.ciphers.1 = DES-CBC3-SHA", "no listed suite is supported");
     assert_refused("proxy_protocol = true", "proxy.trusted");
     assert_refused("hartbeat = 5", "unknown key hartbeat; did you mean heartbeat?");
+}
+
+#[test]
+fn settings_that_are_safe_to_ignore_only_warn() {
+    for text in [
+        "anonymous_login_user = app",
+        "auth_ldap.servers.1 = ldap.example.com",
+        "auth_oauth2.signing_keys.a = key.pem",
+        "management.oauth_client_secret = a",
+        "stomp.implicit_connect = true",
+        "vhost_max = 10",
+        "web_mqtt.use_http_auth = true",
+    ] {
+        assert_eq!(load(text).unwrap().0, Config::default(), "{text}");
+        assert!(matches!(translate(text).notices[0].outcome, Outcome::Unsupported(_)), "{text}");
+    }
 }
 
 #[test]
@@ -263,15 +276,24 @@ fn variables_of_the_container_image_are_translated() {
         ("RABBITMQ_DEFAULT_USER", "app"),
         ("RABBITMQ_DEFAULT_PASS", "\"[x]\""),
         ("RABBITMQ_DEFAULT_VHOST", ""),
-        ("RABBITMQ_NODE_PORT", "5673"),
     ];
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let Translation { entries, errors, .. } = translate_environment(&Host { variables, ..host() });
-    let (config, effective) = Config::from_entries(entries, errors).unwrap();
+    let (config, _) = Config::from_entries(entries, errors).unwrap();
     let defaults = config.first_boot;
     assert_eq!((defaults.user.as_deref(), &*defaults.password), (Some("app"), "\"[x]\""));
     assert_eq!(defaults.vhost, "/");
-    assert_eq!(effective.value("listeners.amqp").to_string(), "\"0.0.0.0:5673\"");
+}
+
+#[test]
+fn port_variable_is_only_a_default() {
+    for (text, expected) in [("", "\"0.0.0.0:5673\""), ("listeners.tcp = none", "\"none\"")] {
+        let host = with_variable("RABBITMQ_NODE_PORT", "5673");
+        let Translation { entries, errors, .. } =
+            translate_files(&[("rabbitmq.conf".into(), text.to_owned())], &[], &host);
+        let (_, effective) = Config::from_entries(entries, errors).unwrap();
+        assert_eq!(effective.value("listeners.amqp").to_string(), expected);
+    }
 }
 
 fn with_variable(name: &str, value: &str) -> Host {
@@ -282,7 +304,7 @@ fn with_variable(name: &str, value: &str) -> Host {
 fn erlang_flags_are_translated_or_refused() {
     let load = |flags: &str| {
         let host = with_variable("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", flags);
-        let Translation { entries, errors, .. } = translate_environment(&host);
+        let Translation { entries, errors, .. } = translate_files(&[], &[], &host);
         Config::from_entries(entries, errors).map(|(_, effective)| effective)
     };
     let effective = load(
@@ -294,13 +316,138 @@ fn erlang_flags_are_translated_or_refused() {
     assert_eq!([value("heartbeat"), value("loopback_users")], ["\"7s\"", "[]"]);
     for flags in [
         "-rabbit auth_backends [rabbit_auth_backend_ldap]",
-        "-rabbit no_such_key 1",
+        "-rabbit ssl_options [{verify,",
+        "-config /etc/other",
         "-rabbit heartbeat",
-        "-rabbitmq_auth_backend_ldap port 1",
         "-mnesia dir /data",
     ] {
         assert!(load(flags).is_err(), "{flags}");
     }
+}
+
+fn translate_erlang(conf: &str, erlang: &str) -> Translation {
+    let files = [("rabbitmq.conf".into(), conf.to_owned())];
+    translate_files(&files, &[("advanced.config".into(), erlang.to_owned())], &host())
+}
+
+/// Asserts that `conf` and `erlang` together give the configuration that `expected` gives.
+#[track_caller]
+fn assert_equivalent(conf: &str, erlang: &str, expected: &str) {
+    let Translation { entries, errors, .. } = translate_erlang(conf, erlang);
+    let (config, _) = Config::from_entries(entries, errors).expect(erlang);
+    assert_eq!(config, load(expected).unwrap().0, "{erlang}");
+}
+
+#[test]
+fn erlang_settings_equal_their_keys() {
+    for (settings, expected) in [
+        ("{consumer_timeout, undefined}", ""),
+        ("{default_consumer_prefetch, {false, 50}}", "default_consumer_prefetch = 50"),
+        ("{tcp_listeners, []}", "listeners.tcp = none"),
+        (
+            r#"{tcp_listeners, [1, {"::1", 2}, {{127,0,0,1}, 3}]}"#,
+            "listeners.tcp.1 = 1\nlisteners.tcp.2 = ::1:2\nlisteners.tcp.3 = 127.0.0.1:3",
+        ),
+        (r#"{loopback_users, [<<"a.b">>]}"#, "loopback_users = none\nloopback_users.a\\.b = true"),
+        (
+            r#"{default_pass, <<"[a]">>}, {default_user_tags, [administrator]},
+               {default_permissions, [<<".*">>, <<".*">>, <<".*">>]}"#,
+            "default_pass = [a]",
+        ),
+        ("{vm_memory_high_watermark, 0.4}", "memory.limit = 40%"),
+        (r#"{vm_memory_high_watermark, {absolute, "1024M"}}"#, "memory.limit = 1GiB"),
+        ("{disk_free_limit, {mem_relative, 1.0}}", "disk.free_limit = 8GiB"),
+        ("{max_message_size, 1073741824}", "limits.message_size = 512MiB"),
+        ("{log, [{console, [{enabled, true}, {level, warning}]}]}", "log.level = warn"),
+        ("{auth_mechanisms, ['EXTERNAL', 'PLAIN']}", "auth.mechanisms = EXTERNAL,PLAIN"),
+        ("{cluster_nodes, {[], disc}}", ""),
+        (
+            "{cluster_nodes, {['rabbit@mq1', rabbit@mq2], disc}}, {cluster_formation, []}",
+            "cluster_formation.classic_config.nodes.1 = rabbit@mq1\n\
+             cluster_formation.classic_config.nodes.2 = rabbit@mq2",
+        ),
+        (
+            "{quorum_membership_reconciliation_enabled, true}",
+            "quorum_queue.continuous_membership_reconciliation.enabled = true",
+        ),
+        (
+            r#"{ssl_listeners, [5671]}, {ssl_options, [{certfile, "c"}, {keyfile, "k"},
+               {cacertfile, "ca"}, {verify, verify_peer}, {depth, 2}, {versions, ['tlsv1.2']},
+               {ciphers, [{ecdhe_rsa, aes_256_gcm, aead, sha384}, {rsa, aes_256_cbc, sha}]}]}"#,
+            "listeners.ssl.1 = 5671\ntls.certificate = c\ntls.key = k\ntls.ca = ca\n\
+             tls.verify = required\ntls.versions = 1.2\ntls.ciphers = ECDHE-RSA-AES256-GCM-SHA384",
+        ),
+    ] {
+        assert_equivalent("", &format!("[{{rabbit, [{settings}]}}]."), expected);
+    }
+}
+
+#[test]
+fn erlang_settings_of_plugins_equal_their_keys() {
+    let https = "management.ssl.port = 1\nmanagement.ssl.certfile = c\nmanagement.ssl.keyfile = k";
+    for (erlang, expected) in [
+        (
+            r#"[{rabbitmq_management, [{listener, [{port, 1}, {ssl, true},
+               {ssl_opts, [{certfile, "c"}, {keyfile, "k"}]}]}]}]."#,
+            https,
+        ),
+        (
+            r#"[{rabbitmq_management, [{ssl_config, [{port, 1},
+               {ssl_opts, [{certfile, "c"}, {keyfile, "k"}]}]}]}]."#,
+            https,
+        ),
+        (r#"[{rabbitmq_management, [{load_definitions, "d"}]}]."#, "load_definitions = d"),
+        ("[{rabbitmq_prometheus, [{tcp_config, []}]}].", "listeners.metrics = none"),
+        (
+            "[{rabbitmq_mqtt, [{tcp_listeners, [1]}, {allow_anonymous, false}]},
+              {rabbitmq_stomp, [{tcp_listeners, [2]}]}].",
+            "mqtt.listeners.tcp.1 = 1\nmqtt.allow_anonymous = false\nstomp.listeners.tcp.1 = 2",
+        ),
+        (
+            r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_internal,
+                                {rabbit_auth_backend_cache, rabbit_auth_backend_internal}]}]},
+               {rabbitmq_auth_backend_cache, [{cached_backend, rabbit_auth_backend_http}]},
+               {rabbitmq_auth_backend_http, [{user_path, "http://a/user"}]}]."#,
+            "auth.backends = internal,http+internal\nauth_http.user_path = http://a/user",
+        ),
+        (
+            "[{kernel, [{inet_dist_listen_min, 25672}, {inet_dist_listen_max, 25672}]},
+              {rabbit, [{no_such_key, [1]}, {tcp_listen_options, [binary, {linger, {true, 0}},
+                                                      {raw, 6, 18, <<5000:64/native>>}]}]},
+              {rabbitmq_shovel, [{shovels, []}]}, {lager, [{f, fun m:f/1}]}].",
+            "",
+        ),
+    ] {
+        assert_equivalent("", erlang, expected);
+    }
+}
+
+#[test]
+fn erlang_setting_replaces_all_its_options() {
+    assert_equivalent(
+        "listeners.tcp.a = 1\nloopback_users.guest = false\nheartbeat = 5\nlog.format = json",
+        r#"[{rabbit, [{tcp_listeners, [2]}, {loopback_users, [<<"guest">>]}, {log, []}]}]."#,
+        "listeners.tcp.a = 2\nheartbeat = 5\nlog.format = json",
+    );
+}
+
+#[test]
+fn all_risky_erlang_settings_are_reported_with_their_lines() {
+    let erlang = r#"[{rabbit, [{auth_backends, [rabbit_auth_backend_ldap]},
+        {default_pass, {encrypted, <<"secret">>}},
+        {ssl_options, [{verify_fun, {fun m:f/3, []}}]},
+        {auth_mechanisms, []},
+        {default_user_tags, []},
+        {heartbeat, [1]}]},
+        {rabbitmq_shovel, [{shovels, [{a, [{source, [{uris, ["amqp://a:secret@b"]}]}]}]}]},
+        {mnesia, [{dir, "/data"}]},
+        {rabbitmq_stomp, [implicit_connect]}]."#;
+    let errors = translate_erlang("", erlang).errors;
+    let mut origins: Vec<String> = errors.iter().map(|error| error.origin.to_string()).collect();
+    origins.sort();
+    let expected: Vec<String> = (1..=9).map(|line| format!("advanced.config:{line}")).collect();
+    assert_eq!(origins, expected, "{errors:?}");
+    assert!(errors.iter().all(|error| !error.message.contains("secret")), "{errors:?}");
 }
 
 #[test]
