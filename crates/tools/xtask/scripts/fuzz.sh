@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the cargo-fuzz targets in tests/fuzz. Installs cargo-fuzz if it is missing.
 #
-#   TARGET         client, config, frames, mqtt, recovery, session, stomp or tables (default: all)
+#   TARGET         client, config, erlang, frames, mqtt, recovery, session, stomp or tables (default: all)
 #   SECONDS_EACH   run time per target (default: 600)
 #
 # The corpus accumulates in tests/fuzz/corpus, and failing inputs are saved in tests/fuzz/artifacts.
@@ -31,6 +31,10 @@ for target in $targets; do
     client | frames | tables)
       cp "$dir/seeds/$target"/* "$corpus"
       options=(-timeout=1 -max_len=100000)
+      ;;
+    erlang)
+      cp "$dir/seeds/$target"/* "$corpus"
+      options=(-timeout=5 -max_len=4096)
       ;;
     mqtt | stomp)
       cp "$dir/seeds/$target"/* "$corpus"
