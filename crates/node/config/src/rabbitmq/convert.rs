@@ -65,12 +65,6 @@ pub(super) fn channel_max(input: &Input<'_>) -> Converted {
     Ok(if input.value == "0" { "65535" } else { input.value }.into())
 }
 
-/// RabbitMQ lowers a larger limit to the same maximum.
-pub(super) fn message_size(input: &Input<'_>) -> Converted {
-    let is_excessive = input.value.parse().is_ok_and(|bytes: u64| bytes > 512 << 20);
-    Ok(if is_excessive { "512MiB" } else { input.value }.into())
-}
-
 pub(super) fn consumer_timeout(input: &Input<'_>) -> Converted {
     let is_never = input.value.parse().is_ok_and(|millis: u128| millis > MAX_CONSUMER_TIMEOUT)
         || ["undefined", "infinity", "false"].contains(&input.value);
@@ -392,17 +386,6 @@ pub(super) fn auth_backends(input: &Input<'_>) -> Converted {
         Ok(if authn == authz { authn.to_owned() } else { format!("{authn}+{authz}") })
     });
     backends.collect::<Converted<Vec<String>>>().map(to_list)
-}
-
-/// Whether the key belongs to an authentication backend that is not selected, as `auth_http.*` may.
-pub(super) fn is_unused_backend(input: &Input<'_>) -> bool {
-    let backend = if input.name.starts_with("auth_http.") { "http" } else { "oauth" };
-    let selects = |name: &str| {
-        name.starts_with("auth_backends")
-            || name.contains("cached_backend")
-            || name == "auth.backends"
-    };
-    !input.all.iter().any(|(name, value)| selects(name) && value.contains(backend))
 }
 
 /// Returns the backend that `key` selects for `role`, looking through RabbitMQ's cache backend.

@@ -15,15 +15,9 @@ const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
 const USED: &str =
     "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ MNESIA_ SERVER_ QUORUM_ STREAM_ ERLANG_COOKIE";
 
-/// Variables of Bitnami's image and RabbitMQ's names for them, both without `RABBITMQ_`.
-const BITNAMI_VARIABLES: &[(&str, &str)] = &[
-    ("USERNAME", "DEFAULT_USER"),
-    ("PASSWORD", "DEFAULT_PASS"),
-    ("PASSWORD_FILE", "DEFAULT_PASS_FILE"),
-    ("ERL_COOKIE", "ERLANG_COOKIE"),
-    ("NODE_NAME", "NODENAME"),
-    ("PLUGINS", "ENABLED_PLUGINS"),
-];
+/// Variables of Bitnami's image, each with RabbitMQ's name for it, both without `RABBITMQ_`.
+const BITNAMI_VARIABLES: &str = "USERNAME=DEFAULT_USER PASSWORD=DEFAULT_PASS NODE_NAME=NODENAME \
+    PASSWORD_FILE=DEFAULT_PASS_FILE ERL_COOKIE=ERLANG_COOKIE PLUGINS=ENABLED_PLUGINS";
 
 /// Stands for the output of a command, and so marks every value that depends on one.
 const UNKNOWN: &str = "\0";
@@ -44,7 +38,7 @@ impl Host {
     /// Bitnami's chart passes the password only in its own variables. Applications use the same
     /// names, so they count only beside a variable that the chart always sets.
     pub(crate) fn add_bitnami_variables(&mut self) {
-        for (alias, name) in BITNAMI_VARIABLES {
+        for (alias, name) in BITNAMI_VARIABLES.split(' ').filter_map(|pair| pair.split_once('=')) {
             let value =
                 self.variable("BITNAMI_DEBUG").and(self.variable(&format!("RABBITMQ_{alias}")));
             if let Some(value) = value.map(str::to_owned) {

@@ -57,7 +57,7 @@ static RULES: Rules = &[
     // Limits
     ("frame_max", Copy("limits.frame_size")),
     ("initial_frame_max", Copy("limits.initial_frame_size")),
-    ("max_message_size", Convert("limits.message_size", convert::message_size)),
+    ("max_message_size", Copy("limits.message_size")),
     ("channel_max max_channels_per_connection", Convert("limits.channels_per_connection", convert::channel_max)),
     ("channel_max_per_node", Convert("limits.channels", convert::limit)),
     ("consumer_max_per_channel", Convert("limits.consumers_per_channel", convert::limit)),
@@ -117,7 +117,7 @@ static RULES: Rules = &[
     ("management.oauth_*", Ignored("the console logs in at auth.oauth2.issuer as the public client management.oauth.client_id")),
     ("management.disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
     ("auth_ldap.*", Ignored("Leveret has no LDAP backend")),
-    ("auth_http.* auth_oauth2.*", IgnoredIf(convert::is_unused_backend, "config/leveret.toml lists the options of this backend under auth.*")),
+    ("auth_http.* auth_oauth2.*", Refused("config/leveret.toml lists the options of this backend under auth.*")),
     ("http_dispatch.auth_backends.*", Refused("auth.backends applies to HTTP clients too")),
     ("credential_validator.* ssl_cert_login_* trust_store.*", Refused(REMOVE)),
 

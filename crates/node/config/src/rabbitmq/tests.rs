@@ -190,7 +190,7 @@ fn classic_peer_discovery_becomes_a_peer_list() {
 fn settings_that_affect_security_or_durability_stop_the_start() {
     for text in [
         "auth_backends.1 = ldap",
-        "auth_backends.1 = oauth2\nauth_oauth2.signing_keys.a = key.pem",
+        "auth_oauth2.signing_keys.a = key.pem",
         "cluster_formation.peer_discovery_backend = k8s",
         "credential_validator.min_length = 30",
         "default_permissions.write = ^$",
@@ -217,7 +217,6 @@ fn settings_that_are_safe_to_ignore_only_warn() {
     for text in [
         "anonymous_login_user = app",
         "auth_ldap.servers.1 = ldap.example.com",
-        "auth_oauth2.signing_keys.a = key.pem",
         "management.oauth_client_secret = a",
         "stomp.implicit_connect = true",
         "vhost_max = 10",
@@ -357,7 +356,6 @@ fn erlang_settings_equal_their_keys() {
         ("{vm_memory_high_watermark, 0.4}", "memory.limit = 40%"),
         (r#"{vm_memory_high_watermark, {absolute, "1024M"}}"#, "memory.limit = 1GiB"),
         ("{disk_free_limit, {mem_relative, 1.0}}", "disk.free_limit = 8GiB"),
-        ("{max_message_size, 1073741824}", "limits.message_size = 512MiB"),
         ("{log, [{console, [{enabled, true}, {level, warning}]}]}", "log.level = warn"),
         ("{auth_mechanisms, ['EXTERNAL', 'PLAIN']}", "auth.mechanisms = EXTERNAL,PLAIN"),
         ("{cluster_nodes, {[], disc}}", ""),
