@@ -28,6 +28,8 @@ mod tests;
 
 /// Time limit for an inbound connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The session of a dialer that only asks for the acceptor's identity, and opens no link.
+pub(crate) const IDENTIFY_SESSION: u64 = u64::MAX;
 
 /// A connection whose remote end has proved its identity.
 pub(crate) struct Authenticated {
@@ -83,10 +85,10 @@ impl DialError {
     }
 }
 
-/// Connects to the peer `name` and authenticates, within `Options::silence_timeout`.
+/// Connects to the peer `name`, or to any, and authenticates, within `Options::silence_timeout`.
 pub(crate) async fn dial(
     shared: Arc<Shared>,
-    name: Arc<str>,
+    name: Option<Arc<str>>,
     address: String,
     session: u64,
 ) -> Result<Authenticated, DialError> {
@@ -94,7 +96,7 @@ pub(crate) async fn dial(
         let (stream, binding) = establish(&shared, &address).await?;
         let (credentials, nonce) = (shared.credentials(), random_nonce());
         let mut hello = BytesMut::new();
-        let dialer = Dialer::new(credentials, binding, Some(name), session, nonce, &mut hello);
+        let dialer = Dialer::new(credentials, binding, name, session, nonce, &mut hello);
         handshake_outbound(dialer, hello, stream).await.map_err(|cause| {
             let refusal = match &cause {
                 DialHandshakeError::Handshake(HandshakeError::RefusedByPeer(refusal)) => {
@@ -214,14 +216,23 @@ async fn handshake_inbound(
                 let HandshakeError::RefusedLocally(refusal) = error else {
                     return Err(error.into());
                 };
-                if refusal.reason != Reason::WrongVersion {
-                    return Err(format!("refused: {refusal}").into());
+                match refusal.reason {
+                    // Discovery expects this, and any other dialer logs it.
+                    Reason::SelfConnection => {}
+                    Reason::WrongVersion => {
+                        tracing::error!(%address, "refused an incompatible peer: {}", refusal.detail);
+                    }
+                    _ => return Err(format!("refused: {refusal}").into()),
                 }
-                tracing::error!(%address, "refused an incompatible peer: {}", refusal.detail);
                 return Ok(());
             }
         }
     };
+    if session == IDENTIFY_SESSION {
+        acceptor.welcome(session, &mut out);
+        write_and_close(&mut stream, &out).await;
+        return Ok(());
+    }
     let authenticated = Authenticated { stream, input, process: Arc::new(process), session };
     let incoming = IncomingConnection { authenticated, acceptor, address };
     let identity = &incoming.authenticated.process.identity;

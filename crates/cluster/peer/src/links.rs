@@ -15,12 +15,13 @@ use runtime::sockets::tls::{Certificates, TlsError};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::connector::{accept_loop, random_nonce};
+use crate::connector::{IDENTIFY_SESSION, accept_loop, dial, random_nonce};
 use crate::handler::Handler;
 use crate::handshake::Credentials;
 use crate::identity::{Identity, ProcessIdentity};
 use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
 use crate::outbox::{Outbox, ResponseResult, SendError};
+use crate::refusal::Reason;
 use crate::shared::{PeerState, Shared};
 use crate::tls::Tls;
 
@@ -206,6 +207,21 @@ impl Links {
             }
         };
         tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(RequestError::TimedOut))
+    }
+
+    /// Returns the identity of the node at `address`, which may be this node. Neither node admits
+    /// the other, and their links are not affected.
+    ///
+    /// # Errors
+    /// Describes why no node of this cluster name and secret answered within the silence timeout.
+    pub async fn identify(&self, address: SocketAddr) -> Result<Identity, String> {
+        match dial(Arc::clone(&self.shared), None, address.to_string(), IDENTIFY_SESSION).await {
+            Ok(remote) => Ok(remote.process.identity.clone()),
+            Err(error) => match error.refusal.map(|refusal| refusal.reason) {
+                Some(Reason::SelfConnection) => Ok(self.local_identity().clone()),
+                _ => Err(error.message),
+            },
+        }
     }
 
     /// Adds a peer or updates its address. The local node's name is ignored. Admitted inbound peers

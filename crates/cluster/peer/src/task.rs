@@ -326,7 +326,7 @@ impl PeerTask {
                 let address = addresses[self.dial_failures % addresses.len()].clone();
                 let shared = Arc::clone(&self.shared);
                 let (name, session) = (Arc::clone(&self.name), self.link.session());
-                self.pending_dial = Some(Box::pin(dial(shared, name, address, session)));
+                self.pending_dial = Some(Box::pin(dial(shared, Some(name), address, session)));
             }
             Effect::Up(process) => {
                 let identity = &process.identity;
