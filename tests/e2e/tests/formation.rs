@@ -39,6 +39,48 @@ fn nodes_become_ready_once_all_have_started_in_any_order() {
     }
 }
 
+/// Lets each node discover the first `count` nodes at its next start, as if DNS listed them.
+fn list_in_dns(cluster: &mut Cluster, count: usize) {
+    let address =
+        |node: &e2e::node::Node| node.setting("listeners.peer").replace("127.0.0.1", "localhost");
+    let addresses: Vec<String> = cluster.nodes.iter().take(count).map(address).collect();
+    for node in &mut cluster.nodes {
+        node.set("cluster.discovery.addresses", &addresses.join(","));
+    }
+}
+
+#[test]
+fn nodes_that_discover_each_other_form_one_cluster() {
+    let mut cluster = ClusterBuilder::new().set("cluster.peers", "[]").prepare();
+    list_in_dns(&mut cluster, 3);
+    for node in 0..3 {
+        cluster.spawn(node);
+    }
+    // This also checks that each node sees the declarations of the others.
+    cluster.await_formed();
+}
+
+/// The pods of a `StatefulSet` start one by one, and all but the first have it as their peer.
+#[test]
+fn a_seed_that_has_lost_its_data_waits_for_its_cluster() {
+    let mut cluster = ClusterBuilder::new().joining_node(1, 0).joining_node(2, 0).prepare();
+    for node in 0..3 {
+        list_in_dns(&mut cluster, node + 1);
+        cluster.start(node);
+    }
+    cluster.channel(1).declare_queue(1, "kept", DURABLE, &table! {}).unwrap();
+    for node in 0..3 {
+        cluster.kill(node);
+    }
+    cluster.node(0).wipe();
+    cluster.spawn(0);
+    cluster.node(0).await_log("cannot rule out that a cluster exists: failed to connect");
+    cluster.spawn(1);
+    cluster.node(0).await_log("the existing cluster has no metadata leader");
+    cluster.start(2);
+    cluster.channel(0).declare_queue(1, "kept", PASSIVE, &table! {}).unwrap();
+}
+
 #[test]
 fn a_restart_does_not_wait_for_a_node_that_is_down() {
     let mut cluster = ClusterBuilder::new().start();

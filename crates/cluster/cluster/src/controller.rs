@@ -38,7 +38,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a joining node waits for a metadata leader before each warning.
 const NO_LEADER_WARNING_INTERVAL: Duration = Duration::from_secs(15);
-const NO_LEADER: &str = "the existing cluster has no metadata leader";
+pub(crate) const NO_LEADER: &str = "the existing cluster has no metadata leader";
 
 /// The background task that manages this node's cluster membership.
 pub struct ClusterController {
@@ -428,6 +428,7 @@ impl Cluster {
             self.mark_formed();
             return Ok(());
         }
+        let listed = self.discover_nodes().await;
         let peers = self.poll_peers(configured).await;
         match formation::next_step(self.local.node, &self.name, configured, &peers) {
             FormationStep::Wait => Ok(()),
@@ -444,7 +445,16 @@ impl Cluster {
                 self.mark_formed();
                 Ok(())
             }
-            FormationStep::Bootstrap(members) => self.bootstrap_cluster(configured, members).await,
+            FormationStep::Bootstrap(members) => {
+                // Without configured peers, no list proves that all nodes are empty.
+                let discovery = &self.metadata_group.discovery;
+                if let Some(listed) = listed.filter(|_| configured.is_empty())
+                    && !discovery.on_round(&self.name, listed, &self.known_peers(), &peers)?
+                {
+                    return Ok(());
+                }
+                self.bootstrap_cluster(configured, members).await
+            }
         }
     }
 

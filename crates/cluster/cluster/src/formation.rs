@@ -51,6 +51,8 @@ pub(crate) struct FormationStatus {
     pub(crate) absences: BTreeMap<NodeId, Millis>,
     /// Names and addresses of the other nodes, for peer discovery.
     pub(crate) nodes: Vec<(Name, String)>,
+    /// Whether the sender may be about to bootstrap alone; see [`crate::dns_discovery`].
+    pub(crate) is_candidate: bool,
 }
 
 /// The success response. Any other response is an error message.
@@ -283,6 +285,7 @@ mod tests {
                 leader,
                 absences: [(C, Millis(1500))].into(),
                 nodes,
+                is_candidate: leader.is_none(),
             };
             statuses.push(status);
         }

@@ -15,7 +15,7 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
-//! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`], [`rollback`] |
+//! | Joining a cluster | [`identity`], [`admission`], `formation`, [`dns_discovery`], [`controller`], [`resync`], [`rollback`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
@@ -34,6 +34,7 @@ pub mod controller;
 pub mod declaration_allowance;
 mod departures;
 pub mod discovered_peers;
+pub mod dns_discovery;
 mod downtime;
 pub mod feature_levels;
 mod formation;
@@ -179,6 +180,7 @@ pub struct MetadataGroup {
     pub identity: identity::IdentityStore,
     /// Node names from `cluster.peers`.
     pub configured_peers: Vec<String>,
+    pub discovery: dns_discovery::DnsDiscovery,
     pub proposer: Arc<Proposer>,
     pub replica: Arc<MetadataReplica>,
     /// Wakes the cluster controller.
@@ -329,6 +331,7 @@ impl Cluster {
             leader,
             absences,
             nodes: nodes.into_iter().collect(),
+            is_candidate: group.discovery.is_candidate(),
         }
     }
 

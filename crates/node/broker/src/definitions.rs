@@ -22,8 +22,8 @@ use crate::node::Node;
 
 /// The global parameter that holds the hash of the last import. RabbitMQ uses the same name.
 const HASH_PARAMETER: &str = "imported_definition_hash_value";
-/// How long an import waits for the configured peers to register, so that the quorum queues of a
-/// new cluster get a member on each of them.
+/// How long an import waits for the configured and connected peers to register, so that the quorum
+/// queues of a new cluster get a member on each of them.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -121,7 +121,9 @@ async fn try_import(
 
 async fn wait_for_peers(node: &Node) {
     let is_registered = |name: &str| node.router.state().nodes().any(|node| *node.name == *name);
-    while !node.config.cluster.peers.iter().all(|peer| is_registered(&peer.name)) {
+    while !node.config.cluster.peers.iter().all(|peer| is_registered(&peer.name))
+        || !node.cluster.connected_peers().iter().all(|peer| is_registered(&peer.name))
+    {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -97,8 +97,14 @@ impl Platform for System {
 pub(crate) fn current_host() -> Host {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let hosts = std::fs::read_to_string("/etc/hosts").unwrap_or_default();
+    let entries = hosts.lines().filter_map(|line| line.split('#').next());
+    let mut names = entries.flat_map(|entry| entry.split_whitespace().skip(1));
+    let domain = names.find_map(|full| full.strip_prefix(name.as_str())?.strip_prefix('.'));
     Host {
-        name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        domain: domain.map(str::to_owned),
+        name,
         memory: memory::detect(Path::new("/")).bytes,
         variables: variables.collect(),
         plugins: None,

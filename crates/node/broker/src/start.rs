@@ -237,6 +237,11 @@ pub(crate) async fn start_node(
     platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
     join_file::add_seed(&mut config)?;
+    if config.cluster.secret.is_empty() && !config.cluster.discovery.addresses.is_empty() {
+        // Discovery needs the peer listener to show that this node is the only one.
+        tracing::warn!("cluster.secret is not set, so no other node can join this one");
+        config.cluster.secret = format!("{:032x}", rand::random::<u128>());
+    }
     let config_file = reloader.sources.config.clone();
     let mut opened =
         OpenedStorage::open(config, config_file, platform, true)?.ensure_startable()?;
@@ -320,7 +325,9 @@ impl OpenedStorage {
             identity.resync |= identity.formed && !has_group && !identity.metadata_damaged;
             if !has_group && !identity.needs_resync() {
                 // An attempt to join a cluster, if any, ended before the first Raft record.
-                identity.sole_member = is_boot && config.cluster.peers.is_empty();
+                identity.sole_member = is_boot
+                    && config.cluster.peers.is_empty()
+                    && config.cluster.discovery.addresses.is_empty();
                 identity.cluster_id =
                     if identity.sole_member { rand::random_range(1..=u64::MAX) } else { 0 };
             }

@@ -198,6 +198,18 @@ settings! {
         silence_timeout: Duration = "2s", millis(200, 60_000);
     }
 
+    discovery: Discovery in "cluster.discovery." {
+        /// Host names, each with the port of the peer listeners, that resolve to the addresses of
+        /// all nodes, including those that are not ready. An empty node joins the cluster that it
+        /// finds there. If cluster.peers names no other node, it forms a cluster once it has found
+        /// itself there, and every other node has answered that it is empty.
+        addresses: Vec<Address> = "none", ADDRESSES;
+        /// Number of nodes that discovery must find, including this one, before it forms a cluster.
+        /// Set it to the size of the cluster, so that a node that has lost its data waits even if DNS
+        /// lists none of the others. 0 relies on DNS alone.
+        size: usize = 0, count(0, 1000);
+    }
+
     cluster_tls: ClusterTls in "cluster.tls." {
         /// PEM file with the certificate chain that this node presents to other nodes. Links
         /// are encrypted without it too. Set it on all nodes or on none. Requires cluster.tls.key

@@ -31,8 +31,8 @@ pub mod value;
 use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 pub use keys::{
-    Definitions, Disk, Journal, Limits, Log, Memory, Mqtt, Node, QuorumQueues, Reconciliation,
-    Stomp, WebMqtt, WebStomp,
+    Definitions, Discovery, Disk, Journal, Limits, Log, Memory, Mqtt, Node, QuorumQueues,
+    Reconciliation, Stomp, WebMqtt, WebStomp,
 };
 use keys::{KEYS, Key, Settings};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
@@ -104,14 +104,15 @@ pub struct Config {
 }
 
 /// The `cluster.*` settings.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq)]
 pub struct Cluster {
     /// `cluster.name` as configured, possibly empty. Must match on all nodes.
     pub name: String,
     /// Address of this node's own entry in `cluster.peers`, if any.
     pub advertised: Option<Address>,
-    /// The other nodes. If there are none, an empty data directory starts a cluster of one.
+    /// The other nodes. Without them and without discovery, an empty node starts a cluster of one.
     pub peers: Vec<Peer>,
+    pub discovery: Discovery,
     /// Shared secret that authenticates nodes. If empty, the peer listener is not opened.
     pub secret: String,
     /// A peer is considered down if nothing is received from it for this long.
@@ -130,10 +131,11 @@ impl Cluster {
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, advertised: _, peers, secret: _, silence_timeout, tls } = self;
+        let Self { name, advertised: _, peers, discovery, secret: _, silence_timeout, tls } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
+            .field("discovery", discovery)
             .field("silence_timeout", silence_timeout)
             .field("tls", tls)
             .finish_non_exhaustive()
@@ -468,10 +470,14 @@ impl Settings {
         } else if (1..MIN_SECRET_LEN).contains(&secret.len()) {
             reject("cluster.secret", &format!("must have at least {MIN_SECRET_LEN} characters"));
         }
+        if listener.is_none() && !self.discovery.addresses.is_empty() {
+            reject("listeners.peer", "required when cluster.discovery.addresses is set");
+        }
         Cluster {
             name,
             advertised: own_entry.map(|peer| peer.address),
             peers,
+            discovery: self.discovery.clone(),
             secret,
             silence_timeout,
             tls,

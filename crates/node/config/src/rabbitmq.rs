@@ -10,6 +10,7 @@
 mod convert;
 mod environment;
 mod erlang;
+mod discovery;
 mod plugins;
 mod table;
 mod terms;
@@ -61,6 +62,8 @@ const SHARED_TLS: &str = "AMQP, MQTT and STOMP listeners share tls.*, so use the
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     pub name: String,
+    /// What follows `name` in the host's fully qualified name in `/etc/hosts`.
+    pub domain: Option<String>,
     /// Memory of the cgroup or host, in bytes.
     pub memory: u64,
     pub variables: BTreeMap<String, String>,

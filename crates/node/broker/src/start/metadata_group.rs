@@ -8,6 +8,7 @@ use std::time::Duration;
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
+use cluster::dns_discovery::DnsDiscovery;
 use cluster::identity::IdentityStore;
 use cluster::metadata_replica::MetadataReplica;
 use cluster::metadata_store::MetadataStore;
@@ -65,9 +66,11 @@ pub(super) async fn join(
         failed: opened.failed_sender.clone(),
         retained: parking_lot::Mutex::default(),
     });
+    let discovery = &config.cluster.discovery;
     let group = MetadataGroup {
         identity: IdentityStore::open(&config.data_dir)?,
         configured_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
+        discovery: DnsDiscovery::new(discovery.addresses.clone(), discovery.size),
         proposer: Arc::clone(&proposer),
         replica,
         changed,

@@ -422,10 +422,19 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
     if hosts.iter().all(|host| Some(host) == name || host == "localhost") {
         return Ok(Vec::new());
     }
-    let port = input.get("distribution.listener.port_range.min").unwrap_or("25672");
+    member(input, name.unwrap_or(local), &hosts)
+}
+
+pub(super) fn peer_port<'a>(input: &Input<'a>) -> &'a str {
+    input.get("distribution.listener.port_range.min").unwrap_or("25672")
+}
+
+/// Returns the entries of the node `name`, whose `cluster.peers` are named after their `hosts`.
+pub(super) fn member(input: &Input<'_>, name: &str, hosts: &[String]) -> Converted<Entries> {
+    let port = peer_port(input);
     let mut entries: Entries = vec![
         ("cluster.peers", to_list(hosts.iter().map(|host| format!("{host}@{host}:{port}")))),
-        ("node.name", name.unwrap_or(local).as_str().into()),
+        ("node.name", name.into()),
         ("listeners.peer", join_address(input.get("distribution.listener.interface"), port).into()),
     ];
     let has_secret = input.get("cluster.secret").or(input.get("cluster.secret_file")).is_some();

@@ -3,7 +3,7 @@
 use Rule::{Combine, Convert, Copy, Ignored, IgnoredIf, Refused, RefusedUnless, Unnecessary};
 
 use super::convert::{self, Converted, Entries};
-use super::{Input, keys};
+use super::{Input, discovery, keys};
 
 /// The treatment of a RabbitMQ key.
 pub(super) enum Rule {
@@ -129,11 +129,11 @@ static RULES: Rules = &[
 
     // Clustering and queues
     ("cluster_name", Copy("cluster.name")),
-    ("cluster_formation.classic_config.nodes.* distribution.listener.interface distribution.listener.port_range.min",
-        Combine("cluster.peers", convert::cluster)),
-    ("cluster_formation.peer_discovery_backend", RefusedUnless(|input| input.value.ends_with("classic_config"),
-        "list the nodes in cluster.peers instead, or use the Helm chart on Kubernetes")),
-    ("cluster_formation.*", Unnecessary("nodes wait for the peers in cluster.peers")),
+    ("cluster_formation.peer_discovery_backend cluster_formation.classic_config.nodes.* cluster_formation.dns.hostname \
+      cluster_formation.k8s.seed_node cluster_formation.k8s.ordinal_start cluster_formation.k8s.hostname_suffix cluster_formation.k8s.service_name \
+      distribution.listener.interface distribution.listener.port_range.min", Combine("cluster.peers", discovery::translate)),
+    ("cluster_formation.target_cluster_size_hint", Copy("cluster.discovery.size")),
+    ("cluster_formation.*", Unnecessary("nodes wait for the peers in cluster.peers or in DNS")),
     ("cluster_partition_handling cluster_partition_handling.*", Unnecessary("Raft resolves partitions")),
     ("cluster_keepalive_interval net_ticktime", Ignored("use cluster.silence_timeout")),
     ("cluster_tags.* node_tags.*", Ignored("only node.zone describes a node")),

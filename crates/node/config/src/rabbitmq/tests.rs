@@ -8,7 +8,7 @@ use crate::{Config, EffectiveConfig};
 fn host() -> Host {
     let variables = [("PORT", "5999"), ("RABBITMQ_ERLANG_COOKIE", "a cookie of 16 or more")];
     let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-    Host { name: "mq2".to_owned(), memory: 8 << 30, variables, plugins: None }
+    Host { name: "mq2".to_owned(), memory: 8 << 30, variables, ..Host::default() }
 }
 
 fn translate(text: &str) -> Translation {
@@ -191,7 +191,7 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
     for text in [
         "auth_backends.1 = ldap",
         "auth_oauth2.signing_keys.a = key.pem",
-        "cluster_formation.peer_discovery_backend = k8s",
+        "cluster_formation.peer_discovery_backend = consul",
         "credential_validator.min_length = 30",
         "default_permissions.write = ^$",
         "default_user_tags.monitoring = true",
