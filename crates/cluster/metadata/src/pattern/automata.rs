@@ -6,10 +6,11 @@
 //! ```text
 //!  ^P(?!X)R        ^PR    and not  ^PX       P has a fixed length
 //!  ^P((?!X).)*$    ^P.*$  and not  ^P.*X
-//!  P(?<!X)$        P$     and not  X$
+//!  P(?<!X)$        P$     and not  X$        also for several in a row, or after the $
 //! ```
 
-use fancy_regex::{Assertion, Expr, LookAround};
+use fancy_regex::Assertion::{self, EndText};
+use fancy_regex::{Expr, LookAround};
 use regex_automata::Input;
 use regex_automata::dfa::{Automaton as _, StartKind, dense};
 use regex_automata::util::syntax;
@@ -103,7 +104,11 @@ fn conditions(items: &[&Expr]) -> Option<Vec<Condition<String>>> {
     let (mut conditions, mut prefix) = (Vec::new(), String::new());
     let mut is_at_fixed_offset = matches!(items[0], Expr::Assertion(Assertion::StartText));
     for (index, item) in items.iter().enumerate() {
-        let is_at_end = matches!(items[index + 1..], [Expr::Assertion(Assertion::EndText)]);
+        let is_at_end = || {
+            let is_empty = |it: &&&Expr| matches!(it, Expr::LookAround(..) | Expr::Assertion(_));
+            let after = items[index + 1..].iter().take_while(is_empty);
+            items[..index].iter().chain(after).any(|it| matches!(it, Expr::Assertion(EndText)))
+        };
         match item {
             Expr::LookAround(child, kind) => {
                 let child = to_text(child)?;
@@ -111,18 +116,19 @@ fn conditions(items: &[&Expr]) -> Option<Vec<Condition<String>>> {
                     LookAround::LookAhead | LookAround::LookAheadNeg if is_at_fixed_offset => {
                         (format!("{prefix}{child}"), *kind == LookAround::LookAhead)
                     }
-                    LookAround::LookBehind | LookAround::LookBehindNeg if is_at_end => {
+                    LookAround::LookBehind | LookAround::LookBehindNeg if is_at_end() => {
                         (format!("{child}$"), *kind == LookAround::LookBehind)
                     }
                     _ => return None,
                 });
             }
             Expr::Repeat { child, lo, hi: usize::MAX, .. }
-                if is_at_fixed_offset && is_at_end && to_text(child).is_none() =>
+                if is_at_fixed_offset && is_at_end() && to_text(child).is_none() =>
             {
                 let excluded = excluded_text(child)?;
                 conditions.push((format!("{prefix}.*{excluded}"), false));
                 prefix = format!("{prefix}.{{{lo},}}");
+                is_at_fixed_offset = false;
             }
             _ => {
                 prefix += &to_text(item)?;
