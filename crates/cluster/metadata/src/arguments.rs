@@ -110,7 +110,7 @@ pub fn as_integer(value: &AMQPValue) -> Option<i64> {
     }
 }
 
-fn as_float(value: &AMQPValue) -> Option<f64> {
+pub(crate) fn as_float(value: &AMQPValue) -> Option<f64> {
     match value {
         AMQPValue::Float(value) => Some(f64::from(*value)),
         AMQPValue::Double(value) => Some(*value),

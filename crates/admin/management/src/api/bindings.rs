@@ -1,9 +1,11 @@
 //! `/bindings`, and the bindings of queues and exchanges.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admin_api::response;
 use client_api::request::{self, Request};
+use metadata::arguments::tables_equal;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -52,6 +54,23 @@ response! {
     }
 }
 
+/// Describes stored bindings. Of those with the same endpoints and properties key, all but the first
+/// get their unique key. Both indexes of the metadata have such bindings in the same order.
+fn describe<'a>(
+    bindings: impl IntoIterator<Item = &'a Arc<Binding>>,
+) -> impl Iterator<Item = BindingBody> {
+    let mut taken = BTreeSet::new();
+    bindings.into_iter().map(move |binding| {
+        let mut body = BindingBody::new(binding);
+        if !body.arguments.is_empty()
+            && !taken.insert((&binding.source, &binding.destination, body.properties_key.clone()))
+        {
+            body.properties_key = binding.unique_key();
+        }
+        body
+    })
+}
+
 /// The key and arguments of a new binding.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(default)]
@@ -67,7 +86,7 @@ struct BindingRequest {
 async fn list(cx: RequestContext) -> ApiResult {
     let items = cx.visible_vhosts(cx.param("vhost"))?.into_iter().flat_map(|vhost| {
         let implicit = cx.state.queues(&vhost.name).filter_map(default_binding);
-        let stored = cx.state.bindings(&vhost.name).map(|binding| BindingBody::new(binding));
+        let stored = describe(cx.state.bindings(&vhost.name));
         implicit.map(|binding| BindingBody::new(&binding)).chain(stored)
     });
     list::respond(items, &cx.query)
@@ -84,8 +103,7 @@ async fn list_for_queue(cx: RequestContext) -> ApiResult {
     };
     let destination = Destination::Queue(Arc::clone(&queue.name));
     let mut items: Vec<_> = default_binding(queue).iter().map(BindingBody::new).collect();
-    items
-        .extend(cx.state.bindings_to(vhost, &destination).map(|binding| BindingBody::new(binding)));
+    items.extend(describe(cx.state.bindings_to(vhost, &destination)));
     list::respond(items, &cx.query)
 }
 
@@ -99,10 +117,7 @@ async fn list_from_exchange(cx: RequestContext) -> ApiResult {
         let bindings = cx.state.queues(vhost).filter_map(default_binding);
         return list::respond(bindings.map(|binding| BindingBody::new(&binding)), &cx.query);
     }
-    list::respond(
-        cx.state.bindings_from(vhost, name).map(|binding| BindingBody::new(binding)),
-        &cx.query,
-    )
+    list::respond(describe(cx.state.bindings_from(vhost, name)), &cx.query)
 }
 
 /// Lists the bindings whose destination is an exchange; empty for an unknown exchange.
@@ -112,8 +127,7 @@ async fn list_to_exchange(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let destination = Destination::Exchange(name.into());
-    let items = cx.state.bindings_to(vhost, &destination).map(|binding| BindingBody::new(binding));
-    list::respond(items, &cx.query)
+    list::respond(describe(cx.state.bindings_to(vhost, &destination)), &cx.query)
 }
 
 /// Lists the bindings between a source and a destination.
@@ -121,8 +135,9 @@ async fn list_to_exchange(cx: RequestContext) -> ApiResult {
     responses((status = 200, body = Vec<BindingBody>)))]
 async fn list_between(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    let found = find_between(&cx, endpoints)?;
-    list::respond(found.iter().map(BindingBody::new), &cx.query)
+    cx.require_vhost_visible(&endpoints.vhost)?;
+    let found = find_between(&cx.state, endpoints);
+    list::respond(describe(&found), &cx.query)
 }
 
 /// Creates a binding.
@@ -143,7 +158,13 @@ async fn post(cx: RequestContext) -> ApiResult {
         arguments,
     };
     cx.node.perform(&cx.user, &binding.vhost, Request::Bind(to_request(&binding))).await?;
-    let key = uri::encode(&binding.properties_key());
+    // The key can differ from that of the request: after a collision, or if the binding existed with
+    // numbers of another width.
+    let mut similar = find_between(&cx.node.state(), endpoints);
+    similar.retain(|it| it.routing_key == binding.routing_key);
+    let index = similar.iter().position(|it| tables_equal(&it.arguments, &binding.arguments));
+    let stored = index.and_then(|index| describe(&similar).nth(index));
+    let key = uri::encode(&stored.map_or_else(|| binding.properties_key(), |it| it.properties_key));
     Ok(ApiResponse::CreatedAt(format!("{}/{key}", uri::encode(&endpoints.destination))))
 }
 
@@ -152,7 +173,7 @@ async fn post(cx: RequestContext) -> ApiResult {
     params(list::ItemParams), responses((status = 200, body = BindingBody)))]
 async fn get(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    Ok(list::respond_one(BindingBody::new(&find(&cx, endpoints)?), &cx.query))
+    Ok(list::respond_one(find(&cx, endpoints)?.1, &cx.query))
 }
 
 /// Deletes the binding with a properties key.
@@ -160,7 +181,7 @@ async fn get(cx: RequestContext) -> ApiResult {
     responses((status = 204)))]
 async fn delete(cx: RequestContext) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    let found = find(&cx, endpoints)?;
+    let (found, _) = find(&cx, endpoints)?;
     cx.node.perform(&cx.user, &found.vhost, Request::Unbind(to_request(&found))).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -202,30 +223,29 @@ fn destination(endpoints: &BindingEndpoints) -> Destination {
 }
 
 /// Returns the bindings between two endpoints; empty if either does not exist.
-fn find_between(cx: &RequestContext, endpoints: &BindingEndpoints) -> ApiResult<Vec<Binding>> {
-    cx.require_vhost_visible(&endpoints.vhost)?;
+fn find_between(state: &State, endpoints: &BindingEndpoints) -> Vec<Arc<Binding>> {
     let destination = destination(endpoints);
     let mut found = Vec::new();
     if endpoints.to_queue
         && endpoints.source.is_empty()
-        && let Some(queue) = cx.state.queue(&endpoints.vhost, &endpoints.destination)
+        && let Some(queue) = state.queue(&endpoints.vhost, &endpoints.destination)
     {
-        found.extend(default_binding(queue));
+        found.extend(default_binding(queue).map(Arc::new));
     }
-    let stored = cx.state.bindings_to(&endpoints.vhost, &destination);
-    let from_source = stored.filter(|binding| *binding.source == *endpoints.source);
-    found.extend(from_source.map(|binding| (**binding).clone()));
-    Ok(found)
+    let stored = state.bindings_to(&endpoints.vhost, &destination);
+    found.extend(stored.filter(|binding| *binding.source == *endpoints.source).cloned());
+    found
 }
 
-/// Looks up a binding by its properties key. The key should be percent-encoded a second time in the
-/// path, but not all tools do that, so both forms are tried.
-fn find(cx: &RequestContext, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
-    let found = find_between(cx, endpoints)?;
+/// Looks up a binding by its properties key or its unique key. The key should be percent-encoded a
+/// second time in the path, but not all tools do that, so both forms are tried.
+fn find(cx: &RequestContext, path: &BindingEndpoints) -> ApiResult<(Arc<Binding>, BindingBody)> {
+    cx.require_vhost_visible(&path.vhost)?;
+    let found = find_between(&cx.state, path);
     let key = cx.segment("key").ok_or_else(ApiError::not_found)?;
-    let find_by_key = |properties_key: &str| {
-        found.iter().find(|binding| binding.properties_key() == properties_key)
+    let find_by_key = |key: &str| {
+        let mut bindings = found.iter().cloned().zip(describe(&found));
+        bindings.find(|(binding, body)| body.properties_key == key || binding.unique_key() == key)
     };
-    let binding = find_by_key(&key.decoded).or_else(|| find_by_key(&key.raw));
-    binding.cloned().ok_or_else(ApiError::not_found)
+    find_by_key(&key.decoded).or_else(|| find_by_key(&key.raw)).ok_or_else(ApiError::not_found)
 }

@@ -102,6 +102,33 @@ async fn bindings_are_addressed_by_properties_key() {
 }
 
 #[tokio::test]
+async fn bindings_whose_properties_keys_collide_are_addressed_separately() {
+    let api = test_api();
+    api.put("queues/%2F/q", json!({})).await;
+    let path = "bindings/%2F/e/amq.headers/q/q";
+    let mut keys = Vec::new();
+    for value in ["177385600", "715093619"] {
+        let response =
+            api.post(path, json!({"routing_key": "a b", "arguments": {"x": value}})).await;
+        let key = response.headers["location"].to_str().unwrap().replace("q/a", "a");
+        assert_eq!(api.get(&format!("{path}/{key}")).await.json["arguments"]["x"], value);
+        keys.push(key);
+    }
+    assert_eq!(keys[0], "a%2Bb~tA6azg");
+    let listed = api.get(path).await.json;
+    assert_ne!(listed[0]["properties_key"], listed[1]["properties_key"]);
+    assert_eq!(api.get("exchanges/%2F/amq.headers/bindings/source").await.json, listed);
+    // The longer key stays valid after the collision has ended.
+    for (key, remaining) in keys.iter().zip([json!([{"x": "715093619"}]), json!([])]) {
+        assert_eq!(api.delete(&format!("{path}/{key}")).await.status, 204);
+        let rest = api.get(path).await.json;
+        let rest: Value =
+            rest.as_array().unwrap().iter().map(|it| it["arguments"].clone()).collect();
+        assert_eq!(rest, remaining);
+    }
+}
+
+#[tokio::test]
 async fn bindings_are_listed_by_vhost_source_and_destination() {
     let api = test_api();
     api.put("queues/%2F/q", json!({})).await;

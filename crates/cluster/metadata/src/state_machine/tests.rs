@@ -310,24 +310,24 @@ fn bindings_are_idempotent_and_distinguished_by_arguments() {
     // Integer width does not distinguish bindings.
     let wide = with_argument(AMQPValue::LongLongInt(1));
     assert!(!state.add_binding(wide.clone()).created);
-    assert_eq!(wide.properties_key(), with_argument(integer(1)).properties_key());
+    assert_eq!(wide.unique_key(), with_argument(integer(1)).unique_key());
     assert!(state.add_binding(with_argument(integer(2))).created);
     assert_eq!(state.bindings_from("/", "e").count(), 3);
-    assert_eq!(binding.properties_key(), "a%2Fb%7E");
-    assert_eq!(to_queue("e", "", "q").properties_key(), "~");
-    assert!(with_argument(integer(1)).properties_key().starts_with("a%2Fb%7E~"));
-    // Each binding is found by its properties key and removed individually. The queue stays
+    assert_eq!(binding.unique_key(), "a%2Fb%7E");
+    assert_eq!(to_queue("e", "", "q").unique_key(), "~");
+    assert!(with_argument(integer(1)).unique_key().starts_with("a%2Fb%7E~"));
+    // Each binding is found by its unique key and removed individually. The queue stays
     // routable until the last binding is removed.
     let destination = Destination::Queue("q".into());
     for candidate in [binding.clone(), with_argument(integer(2)), wide] {
         assert_eq!(state.route_to_names("e", "a/b~", &NoContent), ["q"]);
-        let key = candidate.properties_key();
+        let key = candidate.unique_key();
         let found = state
             .bindings_to("/", &destination)
-            .find(|binding| &*binding.source == "e" && binding.properties_key() == key)
+            .find(|binding| &*binding.source == "e" && binding.unique_key() == key)
             .unwrap();
         let found = Binding::clone(found);
-        assert_eq!(found.properties_key(), key);
+        assert_eq!(found.unique_key(), key);
         assert!(state.drop_binding(found).deleted);
         assert_eq!(state.drop_binding(candidate), Outcome::default());
     }

@@ -141,7 +141,7 @@ fn encode_key(record: &Record<'_>) -> Vec<u8> {
                 Destination::Exchange(_) => "e",
             };
             let destination = binding.destination.name();
-            let properties = binding.properties_key();
+            let properties = binding.unique_key();
             build_key(BINDING, &[&binding.vhost, &binding.source, kind, destination, &properties])
         }
     }
