@@ -4,6 +4,7 @@ mod endpoint;
 mod socket;
 mod tls;
 
+use std::io::{self, BufRead as _, BufReader};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -33,6 +34,9 @@ pub(crate) use encoded_path as path;
 
 /// The default user name and password.
 const GUEST: &str = "guest";
+const JSON: (&str, &str) = ("content-type", "application/json");
+
+pub(crate) type Lines = Box<dyn Iterator<Item = Result<String>>>;
 
 /// A blocking client for one node's HTTP API.
 #[derive(Debug)]
@@ -52,6 +56,16 @@ pub struct Client {
 struct Connection {
     endpoint: Endpoint,
     agent: ureq::Agent,
+}
+
+/// A response whose body has not been read, with its status and its sender.
+struct Incoming(u16, ureq::Body, Endpoint);
+
+impl Incoming {
+    fn read(mut self) -> Result<(u16, Vec<u8>)> {
+        let body = self.1.with_config().limit(1 << 30).read_to_vec();
+        Ok((self.0, body.map_err(|error| self.2.transport_error(&error))?))
+    }
 }
 
 /// An HTTP response with a JSON body.
@@ -86,7 +100,7 @@ impl Response {
 }
 
 impl Client {
-    /// Creates a client without connecting. `timeout` applies to each request.
+    /// Creates a client without connecting. `timeout` applies to each wait for the node.
     pub fn new(options: ConnectionOptions, timeout: Duration) -> Self {
         Self {
             options,
@@ -176,7 +190,7 @@ impl Client {
         headers: &[(&str, &str)],
     ) -> Result<Response> {
         let body = body.map(Value::to_string).unwrap_or_default();
-        let headers = [&[("content-type", "application/json")], headers].concat();
+        let headers = [&[JSON], headers].concat();
         let (status, bytes) = self.send_bytes(method, path, body.as_bytes(), &headers)?;
         Ok(Response::parse(status, &bytes))
     }
@@ -189,6 +203,28 @@ impl Client {
         body: &[u8],
         headers: &[(&str, &str)],
     ) -> Result<(u16, Vec<u8>)> {
+        self.open(method, path, body, headers)?.read()
+    }
+
+    /// Posts JSON, and returns the lines of the response as they arrive, or `None` if it has no body.
+    pub(crate) fn post_for_lines(&self, path: &str, body: &str) -> Result<Option<Lines>> {
+        let response = self.open(Method::POST, path, body.as_bytes(), &[JSON])?;
+        let Incoming(200 | 202, body, endpoint) = response else {
+            let (status, body) = response.read()?;
+            return error_for_status(Response::parse(status, &body)).map(|_| None);
+        };
+        let fail = move |error: io::Error| endpoint.transport_error(&ureq::Error::from(error));
+        let lines = BufReader::new(body.into_reader()).lines();
+        Ok(Some(Box::new(lines.map(move |line| line.map_err(&fail)))))
+    }
+
+    fn open(
+        &self,
+        method: Method,
+        path: &str,
+        body: &[u8],
+        headers: &[(&str, &str)],
+    ) -> Result<Incoming> {
         if let Some(connection) = self.connection.get() {
             return self.exchange(connection, method, path, body, headers);
         }
@@ -206,7 +242,8 @@ impl Client {
     /// Fails if `--node` names a node other than the one that answers.
     fn check_target_node(&self, connection: &Connection) -> Result<()> {
         let Some(host) = endpoint::target_host(&self.options) else { return Ok(()) };
-        let (status, body) = self.exchange(connection, Method::GET, "overview", &[], &[])?;
+        let (status, body) =
+            self.exchange(connection, Method::GET, "overview", &[], &[])?.read()?;
         let name = node_name(&decode(&error_for_status(Response::parse(status, &body))?.body)?)?;
         if is_same_host(host, short_node_name(&name)) {
             return Ok(());
@@ -226,7 +263,7 @@ impl Client {
         path: &str,
         body: &[u8],
         headers: &[(&str, &str)],
-    ) -> Result<(u16, Vec<u8>)> {
+    ) -> Result<Incoming> {
         let uri = format!("{}/api/{path}", endpoint.base_url());
         let mut request = Request::builder().method(method).uri(uri);
         if let Endpoint::Url { .. } = endpoint {
@@ -241,7 +278,7 @@ impl Client {
         let request = request
             .body(body)
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
-        let mut response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
+        let response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
         let status = response.status().as_u16();
         if let Some(nodes) = response.headers().get(NODES_BEHIND).and_then(|it| it.to_str().ok()) {
             self.nodes_behind.get_or_init(|| nodes.to_owned());
@@ -250,8 +287,7 @@ impl Client {
             let reason = format!("the node at {endpoint} refused the user {GUEST}\n{problem}");
             return Err(CommandError::new(Exit::NoUser, reason));
         }
-        let body = response.body_mut().with_config().limit(1 << 30);
-        Ok((status, body.read_to_vec().map_err(|error| endpoint.transport_error(&error))?))
+        Ok(Incoming(status, response.into_body(), endpoint.clone()))
     }
 
     /// Sends a `GET` request and returns the response regardless of its status.

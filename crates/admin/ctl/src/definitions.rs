@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::{fs, io};
 
-use admin_api::body::definitions::{ImportDryRun, ImportResult, SkippedDefinition};
+use admin_api::body::definitions::{ImportDryRun, ImportProgress, SkippedDefinition};
 use serde_json::{Map, Value};
 
-use crate::client::decode;
-use crate::exit::{CommandError, Result};
+use crate::client::{Lines, decode};
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::{escape_controls, parse_json};
 use crate::run::CommandContext;
 
@@ -38,11 +38,44 @@ pub(crate) fn import(
         }
         return Ok(());
     }
-    let result: Option<ImportResult> = decode(&cx.client.post(path, &body)?)?;
-    for SkippedDefinition { object, vhost, reason } in result.into_iter().flat_map(|it| it.skipped)
-    {
+    let path = format!("{path}{}progress=true", if skip_invalid { '&' } else { '?' });
+    let skipped = match cx.client.post_for_lines(&path, &text) {
+        Ok(Some(lines)) => follow(cx, lines).map_err(incomplete)?,
+        // RabbitMQ and version 0.3.0 report no progress.
+        Ok(None) => Vec::new(),
+        Err(error) if error.exit == Exit::Timeout => return Err(incomplete(error)),
+        Err(error) => return Err(error),
+    };
+    for SkippedDefinition { object, vhost, reason } in skipped {
         let place = if vhost.is_empty() { vhost } else { format!(" in vhost '{vhost}'") };
         writeln!(cx.out, "{}", escape_controls(&format!("skipped {object}{place}: {reason}")))?;
     }
     Ok(())
+}
+
+/// Prints the progress of an import, and returns the objects that it has skipped.
+fn follow(cx: &mut CommandContext<'_>, lines: Lines) -> Result<Vec<SkippedDefinition>> {
+    for line in lines {
+        let ImportProgress { done, total, skipped, error, nodes_behind } = parse_json(&line?)?;
+        if !nodes_behind.is_empty() {
+            cx.client.nodes_behind.get_or_init(|| nodes_behind.join(", "));
+        }
+        if let Some(error) = error {
+            let is_unavailable = error.error.as_deref() == Some("service_unavailable");
+            let exit = if is_unavailable { Exit::Unavailable } else { Exit::Data };
+            return Err(CommandError::new(exit, error.reason));
+        }
+        cx.print_info(&format!("Processed {done} of {total} objects"))?;
+        cx.out.flush()?;
+        if let Some(skipped) = skipped {
+            return Ok(skipped);
+        }
+    }
+    Err(CommandError::unavailable("the node has closed the connection"))
+}
+
+fn incomplete(mut error: CommandError) -> CommandError {
+    error.reason += "\nThe import is incomplete. Run the command again to continue it";
+    error.reason += if error.exit == Exit::Timeout { ", with a larger --timeout." } else { "." };
+    error
 }

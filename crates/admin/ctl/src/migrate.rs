@@ -35,7 +35,7 @@ use crate::exit::{CommandError, Result};
 use crate::output::{Table, format_cell};
 use crate::run::CommandContext;
 
-/// An import makes one metadata change per object.
+/// The node responds only when the whole import has finished.
 const IMPORT_TIMEOUT_SECS: u32 = 600;
 
 /// # Errors

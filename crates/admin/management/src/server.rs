@@ -364,6 +364,8 @@ pub fn router(api: Api) -> Router {
     }
     let is_compressible = SizeAbove::new(MIN_COMPRESSED_BYTES)
         .and(NotForContentType::const_new("application/octet-stream"))
+        // An encoder would hold back the lines.
+        .and(NotForContentType::const_new(crate::http::response::JSON_LINES))
         .and(NotForContentType::IMAGES);
     let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
     router

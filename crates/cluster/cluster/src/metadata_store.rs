@@ -666,6 +666,9 @@ fn must_apply(command: &Command) -> bool {
 /// Returns whether `command` can change whether and where a shovel runs. Declarations cannot, so
 /// their churn does not wake the supervisor.
 fn affects_assignments(command: &Command) -> bool {
+    if let Command::Atomic(parts) = command {
+        return parts.iter().any(affects_assignments);
+    }
     matches!(
         command,
         Command::PutParameter(_)

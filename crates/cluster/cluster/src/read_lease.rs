@@ -410,6 +410,9 @@ fn is_temporary(state: &State, command: &Command) -> bool {
 }
 
 pub(crate) fn changes_access(command: &Command) -> bool {
+    if let Command::Atomic(parts) = command {
+        return parts.iter().any(changes_access);
+    }
     matches!(
         command,
         Command::PutUser(_)

@@ -145,7 +145,8 @@ pub enum Command {
         name: Name,
     },
     /// Applies all commands or none, for an import. Policies and their dead letter targets that are
-    /// only partly replaced could discard messages that both the old and the new ones keep.
+    /// only partly replaced could discard messages that both the old and the new ones keep. An
+    /// import or restore also uses it to batch commands.
     Atomic(Vec<Self>),
     PutVhostLimit {
         vhost: Name,

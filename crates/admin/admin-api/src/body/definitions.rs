@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use super::ErrorBody;
+
 /// Prefixes of the policy keys that an import skips, each with the reason.
 const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
     ("federation-", "federation is not supported"),
@@ -149,6 +151,21 @@ pub struct ParameterValue {
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ImportResult {
     pub skipped: Vec<SkippedDefinition>,
+}
+
+/// One line of the response to an import with `progress=true`. The last has `skipped` or `error`.
+#[derive(Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct ImportProgress {
+    /// The objects that have been imported, skipped or found unchanged.
+    pub done: usize,
+    pub total: usize,
+    /// Null until the import is complete.
+    pub skipped: Option<Vec<SkippedDefinition>>,
+    /// Why the import has stopped. Its earlier changes remain.
+    pub error: Option<ErrorBody>,
+    /// In the last line, the nodes that have not applied the changes.
+    pub nodes_behind: Vec<String>,
 }
 
 /// An object that is not imported.

@@ -35,7 +35,7 @@ use crate::exit::{CommandError, Exit, Result};
 use crate::output::to_text;
 use crate::run::CommandContext;
 
-/// Each command takes a disk sync, and a request must finish within `--timeout`.
+/// Some commands take a disk sync each, and a request must finish within `--timeout`.
 const COMMANDS_PER_REQUEST: usize = 64;
 /// How long the final count waits for a queue that is failing over.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(5);

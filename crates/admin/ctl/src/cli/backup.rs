@@ -17,6 +17,9 @@ pub enum BackupCommand {
         file: PathBuf,
     },
     /// Imports definitions from JSON.
+    ///
+    /// An import may take any time while the node reports progress; --timeout limits the wait for
+    /// each report. After an interruption, run the command again to continue.
     #[command(after_help = examples(&["import_definitions --dry-run definitions.json"]))]
     ImportDefinitions {
         /// Input file, or `-` for standard input.

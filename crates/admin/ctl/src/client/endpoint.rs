@@ -63,13 +63,15 @@ impl Endpoint {
         Ok(Self::Url { base, skipped_socket })
     }
 
+    /// `timeout` limits each wait for the node, so a response that keeps arriving may take longer.
     pub(super) fn agent(
         &self,
         options: &ConnectionOptions,
         timeout: Duration,
     ) -> Result<ureq::Agent> {
-        let config =
-            ureq::Agent::config_builder().timeout_global(Some(timeout)).http_status_as_error(false);
+        let (config, limit) = (ureq::Agent::config_builder(), Some(timeout));
+        let config = config.timeout_resolve(limit).timeout_connect(limit).timeout_per_write(limit);
+        let config = config.timeout_per_read(limit).http_status_as_error(false);
         Ok(match self {
             Self::Socket(path) => ureq::Agent::with_parts(
                 config.proxy(None).build(),

@@ -55,12 +55,14 @@ impl Transport for SocketTransport {
     }
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), ureq::Error> {
+        let timeout = timeout.for_write();
         self.stream.set_write_timeout(timeout.not_zero().map(|after| *after))?;
         let output = &self.buffers.output()[..amount];
         self.stream.write_all(output).map_err(|error| convert_error(error, timeout.reason))
     }
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, ureq::Error> {
+        let timeout = timeout.for_read();
         self.stream.set_read_timeout(timeout.not_zero().map(|after| *after))?;
         let read = self.stream.read(self.buffers.input_append_buf());
         let amount = read.map_err(|error| convert_error(error, timeout.reason))?;

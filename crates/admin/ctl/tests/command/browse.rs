@@ -99,6 +99,32 @@ fn explain_route_sends_headers_and_prints_near_matches() {
 }
 
 #[test]
+fn import_prints_its_progress_and_says_if_it_is_incomplete() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "{}").unwrap();
+    let args = ["import_definitions", file.path().to_str().unwrap()];
+    let complete = r#"{"done":1,"total":2}
+        {"done":2,"total":2,"skipped":[],"nodes_behind":["leveret@b"]}"#;
+    let (exit, out, err, requests) = run_ctl(&args, &[(202, complete)]);
+    assert_eq!(exit, Exit::Success);
+    assert_eq!(out, "Processed 1 of 2 objects\nProcessed 2 of 2 objects\n");
+    assert!(err.contains("not been applied on leveret@b"), "{err}");
+    assert_eq!(requests, ["POST /api/definitions?progress=true {}"]);
+
+    for (body, expected) in [
+        ("", Exit::Unavailable),
+        (r#"{"done":1,"total":2}"#, Exit::Unavailable),
+        (r#"{"error":{"error":"service_unavailable","reason":"why"}}"#, Exit::Unavailable),
+        (r#"{"error":{"error":"bad_request","reason":"why"}}"#, Exit::Data),
+    ] {
+        let (exit, _, err, _) = run_ctl(&args, &[(202, body)]);
+        assert_eq!(exit, expected, "{body}");
+        assert!(err.contains("The import is incomplete"), "{err}");
+    }
+    assert_eq!(run_ctl(&args, &[(204, "")]).0, Exit::Success);
+}
+
+#[test]
 fn import_dry_run_fails_if_the_import_would() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "{}").unwrap();

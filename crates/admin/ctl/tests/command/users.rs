@@ -35,9 +35,11 @@ fn updates_do_not_create_a_virtual_host() {
 
 #[test]
 fn import_prints_skipped_objects_even_if_silent() {
-    let body = r#"{"skipped":[{"object":"p","vhost":"/","reason":"why"},
-        {"object":"q","vhost":"v","reason":"why"}]}"#;
-    let node = MockNode::start(vec![(200, body)]);
+    let body = concat!(
+        r#"{"done":2,"total":2,"skipped":[{"object":"p","vhost":"/","reason":"why"},"#,
+        r#"{"object":"q","vhost":"v","reason":"why"}]}"#
+    );
+    let node = MockNode::start(vec![(202, body)]);
     let mut command = binary();
     command.env("LEVERET_URL", node.url()).args(["-s", "import_definitions", "-"]);
     let (code, out, _) = run_process(&mut command, "{}");

@@ -19,6 +19,7 @@ use utoipa::ToSchema;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::definitions::batch;
 use super::offsets;
 use super::router::{BodyKind, Route, handler};
 use crate::http::error::{ApiError, ApiResult};
@@ -153,6 +154,7 @@ async fn restore_definitions(cx: RequestContext) -> ApiResult {
             return Err(ApiError::bad_request(format!("the target is not empty: it has {object}")));
         }
     }
+    let mut commands = Vec::new();
     for line in cx.raw_body.split(|byte| *byte == b'\n') {
         let command =
             Command::decode(line).map_err(|error| ApiError::bad_request(error.to_string()))?;
@@ -169,11 +171,15 @@ async fn restore_definitions(cx: RequestContext) -> ApiResult {
             }
             _ => {}
         }
-        let object = command.object_name();
-        cx.node.submit_imported(command, &cx.actor).await.map_err(|refusal| Refusal {
-            text: format!("failed to restore {object}: {}", refusal.text),
+        commands.push(command);
+    }
+    let mut rest = commands.as_slice();
+    while let Some(first) = rest.first() {
+        let count = batch::submit(&*cx.node, rest, &cx.actor).await.map_err(|refusal| Refusal {
+            text: format!("failed to restore {}: {}", first.object_name(), refusal.text),
             ..refusal
         })?;
+        rest = &rest[count..];
     }
     // A node that lacks a binding or policy would drop the dead letters that are restored next.
     if in_progress {

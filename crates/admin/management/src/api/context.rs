@@ -76,6 +76,8 @@ pub struct RequestContext {
     pub body: JsonObject,
     /// The body of a route that decodes it itself.
     pub(super) raw_body: bytes::Bytes,
+    /// The memory for the body. A handler that works while it streams its response must keep it.
+    pub(super) body_memory: Option<Reservation>,
     /// The path parameters by name, in path order.
     params: Vec<(String, Segment)>,
 }
@@ -220,6 +222,7 @@ pub(super) async fn guard(
         headers: parts.headers.clone(),
         body: JsonObject::new(),
         raw_body: bytes::Bytes::new(),
+        body_memory: None,
     };
     let request = Request::from_parts(parts, body);
     let response = Box::pin(handle(cx, template, options, request, next));
@@ -241,7 +244,7 @@ async fn handle(
 ) -> ApiResult<Response> {
     let (mut parts, body) = request.into_parts();
     cx.external_vhosts = cx.find_external_vhosts().await?;
-    let _memory = cx.read_body(options, &parts.method, body).await?;
+    cx.body_memory = cx.read_body(options, &parts.method, body).await?;
     let (name, scheduler) = (Arc::clone(&cx.user.name), cx.scheduler.clone());
     // A publish mostly waits for its confirm, and its body is counted already. However, each one that
     // is in progress can exceed a storage limit.
@@ -261,7 +264,8 @@ async fn handle(
         let (node, memory) = (Arc::clone(&cx.node), cx.memory.clone());
         parts.extensions.insert(Arc::new(cx));
         let mut response = next.run(Request::from_parts(parts, axum::body::Body::empty())).await;
-        if options.changes_policies && response.status().is_success() {
+        // After 202, the change is still in progress.
+        if options.changes_policies && matches!(response.status().as_u16(), 200 | 201 | 204) {
             report_nodes_behind(&*node, &mut response).await;
         }
         memory.account_for(response).await

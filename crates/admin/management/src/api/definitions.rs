@@ -4,16 +4,22 @@
 //! already exist with different properties are left unchanged and reported, as are bindings with a
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
 //! skipped. Shovels that are invalid or unsupported are skipped and reported.
+//!
+//! Objects that are unchanged are not submitted, so a repeated import continues where it stopped.
 
 mod arguments;
+pub(super) mod batch;
 mod dry_run;
 mod file;
+mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use admin_api::body::definitions::{
-    ImportResult, Parameter, SkippedDefinition, skip_reason_of_policy_key,
+    ImportProgress, ImportResult, Parameter, SkippedDefinition, skip_reason_of_policy_key,
 };
 use admin_api::body::with_fields;
 use admin_api::shared_subscriptions::{is_transient_group, is_transient_membership};
@@ -68,6 +74,8 @@ const SECTIONS: [(&str, Section); 10] = [
 ];
 /// The number of leading [`SECTIONS`] that the import of a single virtual host ignores.
 const CLUSTER_SECTIONS: usize = 5;
+/// The number of objects between two log lines about the progress of an import.
+const LOG_INTERVAL: usize = 2000;
 
 #[derive(Clone, Copy)]
 enum Section {
@@ -229,13 +237,20 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
     params(
         ("skip_invalid" = Option<bool>, Query,
             description = "Skips and reports malformed and refused objects instead of failing."),
+        ("progress" = Option<bool>, Query,
+            description = "Responds with 202, and reports the progress in one line per second."),
     ),
     request_body(
         content((Definitions<'_> = "application/json"), (DefinitionsForm = "multipart/form-data")),
     ),
-    responses((status = 200, body = ImportResult), (status = 204), (status = 415)))]
+    responses((status = 200, body = ImportResult), (status = 204), (status = 415),
+        (status = 202, body = ImportProgress, content_type = "application/x-ndjson")))]
 async fn import(cx: RequestContext) -> ApiResult {
-    let skipped = plan_request(&cx)?.apply(&*cx.node, &cx.actor).await?;
+    let plan = plan_request(&cx)?;
+    if cx.query.is_true("progress") {
+        return Ok(progress::stream(cx, plan));
+    }
+    let skipped = plan.apply(&*cx.node, &cx.actor).await?;
     if skipped.is_empty() {
         return Ok(ApiResponse::NoContent);
     }
@@ -262,6 +277,8 @@ pub struct ImportPlan {
     reserved: Skipped,
     /// Whether malformed and refused objects are skipped instead of failing the import.
     skips_invalid: bool,
+    /// The number of commands that have been handled.
+    done: Arc<AtomicUsize>,
 }
 
 impl ImportPlan {
@@ -288,8 +305,10 @@ impl ImportPlan {
     }
 
     async fn submit_all(self, node: &dyn AdminApi, user: &str) -> ApiResult<Skipped> {
-        let Self { mut commands, mut skipped, reserved, skips_invalid, .. } =
+        let Self { mut commands, mut skipped, reserved, skips_invalid, done, .. } =
             self.hash_passwords(node).await?;
+        // What is unchanged is not submitted, so the state must be current and durable.
+        node.sync_metadata().await?;
         for SkippedDefinition { object, vhost, .. } in reserved {
             tracing::info!(object, vhost, "skipping definition with a reserved name");
         }
@@ -298,36 +317,42 @@ impl ImportPlan {
         if !atomic.is_empty() {
             commands.insert(atomic.end, Command::Atomic(Vec::new()));
         }
-        let (mut parts, mut draft) = (Vec::new(), None);
+        let (mut parts, mut draft, mut index) = (Vec::new(), None, 0_usize);
         let dead_lettering = dead_lettering_vhosts(&node.state(), &commands[atomic.clone()]);
-        for (index, mut command) in commands.into_iter().enumerate() {
-            let object = command.object_name();
-            let skipped_refusals = skipped_refusals(&node.state(), &command, &dead_lettering);
+        while let Some(command) = commands.get(index) {
             let is_atomic = matches!(command, Command::Atomic(_));
             let result = if atomic.contains(&index) {
                 tokio::task::coop::consume_budget().await;
                 let draft = draft.get_or_insert_with(|| State::clone(&node.state()));
                 let result = node.dry_run(draft, command.clone(), Limits::Import);
-                if result.as_ref().is_ok_and(|created| *created || !is_declaration(&command)) {
-                    parts.push(command);
+                if result.as_ref().is_ok_and(|created| *created || !is_declaration(command)) {
+                    parts.push(command.clone());
                 }
-                result
+                result.map(|_| 1)
+            } else if is_atomic {
+                let all = Command::Atomic(std::mem::take(&mut parts));
+                node.submit_imported(all, user).await.map(|_| 1)
             } else {
-                if let Command::Atomic(all) = &mut command {
-                    all.append(&mut parts);
-                }
-                node.submit_imported(command, user).await
+                let end = if index < atomic.start { atomic.start } else { commands.len() };
+                batch::submit(node, &commands[index..end], user).await
             };
-            let Err(refusal) = result else { continue };
-            let reason = refusal.text;
-            match refusal.kind {
-                RefusalKind::Unavailable => {
-                    return Err(ApiError::unavailable(format!("{object}: {reason}")));
+            index += result.as_ref().copied().unwrap_or(1);
+            if let Err(refusal) = result {
+                let (object, reason) = (command.object_name(), refusal.text);
+                let tolerated = skipped_refusals(&node.state(), command, &dead_lettering);
+                match refusal.kind {
+                    RefusalKind::Unavailable => {
+                        let reason = format!("the import stopped at {object}: {reason}");
+                        return Err(ApiError::unavailable(reason + "; repeat it to continue"));
+                    }
+                    kind if (skips_invalid && !is_atomic) || tolerated.contains(&kind) => {
+                        skipped.push(skip(object, reason));
+                    }
+                    _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
                 }
-                kind if (skips_invalid && !is_atomic) || skipped_refusals.contains(&kind) => {
-                    skipped.push(skip(object, reason));
-                }
-                _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
+            }
+            if done.swap(index, Ordering::Relaxed) / LOG_INTERVAL < index / LOG_INTERVAL {
+                tracing::info!(done = index, total = commands.len(), "importing definitions");
             }
         }
         for SkippedDefinition { object, vhost, reason } in &skipped {

@@ -6,6 +6,8 @@ use serde::Serialize;
 use serde_json::Value;
 
 const JSON: [(&str, &str); 1] = [("content-type", "application/json")];
+/// The media type of a body with one JSON value per line.
+pub(crate) const JSON_LINES: &str = "application/x-ndjson";
 
 /// The response of a handler that did not fail with an `ApiError`.
 #[derive(Debug)]
@@ -14,6 +16,8 @@ pub enum ApiResponse {
     RawJson(Vec<u8>),
     /// 200 with JSON that is streamed.
     Stream(axum::body::Body),
+    /// 202 with one JSON value per line, for an operation that runs while they are sent.
+    Lines(axum::body::Body),
     /// 200 with `application/octet-stream`.
     Binary(bytes::Bytes),
     /// 200 with JSON as an attachment with the given file name.
@@ -49,6 +53,9 @@ impl IntoResponse for ApiResponse {
         match self {
             Self::RawJson(text) => (JSON, text).into_response(),
             Self::Stream(body) => (JSON, body).into_response(),
+            Self::Lines(body) => {
+                (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, JSON_LINES)], body).into_response()
+            }
             Self::Binary(bytes) => bytes.into_response(),
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);

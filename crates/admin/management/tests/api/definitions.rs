@@ -387,3 +387,74 @@ async fn import_grants_no_permission_whose_topic_permission_is_refused() {
     assert_eq!(api.post("definitions", definitions).await.status, 400);
     assert_eq!(api.get("permissions/%2F/u").await.status, 404);
 }
+
+/// A user with a permission, and `count` queues with a binding each.
+fn large_definitions(count: usize) -> Value {
+    let names = || (0..count).map(|number| format!("q{number}"));
+    let queues: Value = names().map(|name| json!({"vhost": "/", "name": name})).collect();
+    let bindings: Value = names()
+        .map(|name| json!({"vhost": "/", "source": "amq.direct", "destination": name}))
+        .collect();
+    json!({
+        "users": [{"name": "u", "password_hash": "", "tags": []}],
+        "permissions": [{"user": "u", "vhost": "/", "configure": "", "write": "", "read": "a"}],
+        "queues": queues,
+        "bindings": bindings,
+    })
+}
+
+#[tokio::test]
+async fn interrupted_import_continues_where_it_stopped() {
+    let (api, definitions) = (test_api(), large_definitions(150));
+    let counts = || {
+        let state = api.node.state();
+        (state.queues("/").count(), state.bindings("/").count())
+    };
+    // Each attempt may submit one batch.
+    for (status, expected) in [(503, (126, 0)), (503, (150, 104)), (204, (150, 150))] {
+        api.node.fail_submit_after(1);
+        let response = api.post("definitions", definitions.clone()).await;
+        assert_eq!((response.status, counts()), (status, expected));
+        assert_eq!(response.text.contains("repeat it to continue"), status == 503);
+    }
+    api.node.fail_submit_after(0);
+    assert_eq!(api.post("definitions", definitions).await.status, 204, "nothing is submitted");
+}
+
+#[tokio::test]
+async fn refused_object_ends_a_batch_but_keeps_what_precedes_it() {
+    let api = test_api();
+    let definitions = json!({
+        "queues": [{"name": "a"}, {"name": "a", "auto_delete": true}, {"name": "b"}],
+        "bindings": [
+            {"source": "amq.direct", "destination": "missing"},
+            {"source": "amq.direct", "destination": "b"},
+        ],
+    });
+    let response = api.post("definitions/%2F", definitions).await;
+    let skipped = response.json["skipped"].as_array().unwrap().iter();
+    let skipped: Value = skipped.map(|entry| entry["object"].clone()).collect();
+    assert_eq!(skipped, json!(["queue 'a'", "binding amq.direct -> missing"]));
+    assert_eq!(api.get("queues").await.names(), ["a", "b"]);
+    assert_eq!(api.node.state().bindings("/").count(), 1);
+}
+
+#[tokio::test]
+async fn last_line_of_the_progress_has_the_result() {
+    let api = test_api();
+    let import = async || {
+        let response = api.post("definitions?progress=true", large_definitions(100)).await;
+        assert_eq!(response.status, 202);
+        serde_json::from_str::<Value>(response.text.lines().next_back().unwrap()).unwrap()
+    };
+    api.node.fail_submit_after(1);
+    let last = import().await;
+    assert_eq!(json!([last["done"], last["total"], last["skipped"]]), json!([128, 202, null]));
+    assert_eq!(last["error"]["error"], "service_unavailable");
+    let last = import().await;
+    assert_eq!(json!([last["done"], last["error"], last["skipped"]]), json!([202, null, []]));
+
+    assert_eq!(api.post("definitions?progress=true", json!({"queues": 5})).await.status, 400);
+    let policymaker = api.create_user("p", "policymaker", true).await;
+    assert_eq!(policymaker.post("definitions?progress=true", json!({})).await.status, 401);
+}

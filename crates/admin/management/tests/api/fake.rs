@@ -454,8 +454,14 @@ impl AdminApi for FakeNode {
 
     fn submit<'a>(&'a self, mut command: Command, _user: &'a str) -> Answer<'a, bool> {
         Box::pin(async move {
-            if let Command::DeclareQueue(declare) = &mut command {
-                declare.home = LOCAL_ID;
+            let parts = match &mut command {
+                Command::Atomic(parts) => parts.as_mut_slice(),
+                other => std::slice::from_mut(other),
+            };
+            for part in parts {
+                if let Command::DeclareQueue(declare) = part {
+                    declare.home = LOCAL_ID;
+                }
             }
             let fail_after = self.inner.lock().fail_after.take();
             if fail_after == Some(0) {

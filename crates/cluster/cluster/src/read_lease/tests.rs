@@ -200,7 +200,8 @@ fn messages_match_golden() {
 #[test]
 fn only_access_changes_cast_doubt_on_a_login() {
     let revocation = Command::DeleteUser { name: "u".into() };
-    for (command, expected) in [(revocation, true), (Command::barrier(), false)] {
+    let batch = Command::Atomic(vec![Command::barrier(), revocation.clone()]);
+    for (command, expected) in [(revocation, true), (batch, true), (Command::barrier(), false)] {
         let sender = model::sequencing::NodeBoot { node: NODES[0], boot: 1 };
         let commands = vec![Bytes::new(), command.encode()];
         let proposal = Proposal { sender, first_seq: 1, commands }.encode();

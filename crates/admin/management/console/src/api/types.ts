@@ -552,6 +552,14 @@ export interface ImportDryRunObject {
 
 export type ImportDryRunResult = "created" | "changed" | "unchanged" | "skipped" | "refused";
 
+export interface ImportProgress {
+  done?: number;
+  error?: ErrorBody | null;
+  nodes_behind?: Array<string>;
+  skipped?: Array<SkippedDefinition> | null;
+  total?: number;
+}
+
 export interface ImportResult {
   skipped: Array<SkippedDefinition>;
 }

@@ -1,7 +1,8 @@
 import { useState } from "preact/hooks";
-import { download, send } from "../api/client";
-import type { ImportDryRun } from "../api/types";
+import { download, request, send } from "../api/client";
+import type { ImportDryRun, ImportProgress } from "../api/types";
 import { path, useParam } from "../lib/router";
+import { Store } from "../lib/store";
 import { ImportPreview } from "../parts/ImportPreview";
 import { useNames } from "../parts/selects";
 import { Action, FormDialog } from "../ui/dialog";
@@ -9,6 +10,7 @@ import { Input, Select } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
 import { Page, Section } from "../ui/layout";
 import { Name } from "../ui/text";
+import { toast } from "../ui/toast";
 
 function definitionsPath(values: Values) {
   const vhost = values.text("vhost");
@@ -39,21 +41,60 @@ function reveal(element: HTMLElement | null) {
   queueMicrotask(() => element?.parentElement?.scrollIntoView({ block: "nearest" }));
 }
 
+/** The last report of the running import. An open dialog does not get new properties. */
+const progress = new Store<ImportProgress | undefined>(undefined);
+
+/** Returns the last line of an import's response, or nothing if the connection is lost before it. */
+async function followImport(response: Response) {
+  const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (;;) {
+    const chunk = await reader.read().catch(() => undefined);
+    if (!chunk || chunk.done) return undefined;
+    const lines = (rest + chunk.value).split("\n");
+    rest = lines.pop()!;
+    for (const line of lines) {
+      const report: ImportProgress = JSON.parse(line);
+      if (report.skipped || report.error) return report;
+      progress.set(report);
+    }
+  }
+}
+
+async function importFile({ url, body }: Preview) {
+  const headers = { "Content-Type": "application/json" };
+  const response = await request(`${url}?progress=true`, { method: "POST", headers, body });
+  const last = await followImport(response).finally(() => progress.set(undefined));
+  if (!last?.skipped) {
+    const reason = last?.error?.reason ?? "the connection was lost";
+    throw new Error(`The import is incomplete: ${reason}.`);
+  }
+  const behind = last.nodes_behind?.join(", ");
+  if (behind) toast(`The change has not been applied on ${behind} yet.`, "warn");
+}
+
+function Progress() {
+  const report = progress.use();
+  return <p role="status">{report && `Processed ${report.done} of ${report.total} objects.`}</p>;
+}
+
 function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
   const dialog = (
     <FormDialog
       title="Import these definitions?"
       submit="Import"
       done="Definitions imported"
-      onSubmit={() => send("POST", preview.url, preview.body).then(onDone)}
+      onSubmit={() => importFile(preview).then(onDone)}
     >
       <p>
         <strong>
           <Name of={preview.fileName} />
         </strong>{" "}
         will be imported into <Name of={preview.vhost || "all virtual hosts"} />. Changed objects
-        lose their current settings. If the import fails, it may be applied in part.
+        lose their current settings. If the import fails, it may be applied in part; repeat it to
+        continue.
       </p>
+      <Progress />
     </FormDialog>
   );
   return (

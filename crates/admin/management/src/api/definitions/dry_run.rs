@@ -75,12 +75,12 @@ fn apply(
     command: &Command,
     is_skipped: impl Fn(RefusalKind) -> bool,
 ) -> ImportDryRunObject {
-    let old = stored_object(state, command);
+    let old = stored_object(state, command).unwrap_or_default();
     let (mut changed_fields, mut reason) = (Vec::new(), None);
     let result = match node.dry_run(state, command.clone(), Limits::Import) {
         Ok(true) => ImportDryRunResult::Created,
         Ok(false) => {
-            let new = stored_object(state, command);
+            let new = stored_object(state, command).unwrap_or_default();
             let fields = new.as_object().into_iter().flatten();
             let changed = fields.filter(|(name, value)| old.get(name.as_str()) != Some(*value));
             changed_fields.extend(changed.map(|(name, _)| name.clone()));
@@ -120,9 +120,10 @@ fn apply(
 }
 
 /// The fields of the object that `command` replaces. Null if it does not exist, and for queues,
-/// exchanges and bindings, which an import never changes.
-fn stored_object(state: &State, command: &Command) -> Value {
-    match command {
+/// exchanges and bindings, which an import never changes. `None` for a command that only a restore
+/// submits.
+pub(super) fn stored_object(state: &State, command: &Command) -> Option<Value> {
+    Some(match command {
         Command::PutUser(user) => json!(state.user(&user.name)),
         Command::PutUserLimit { user, .. } => {
             state.user_limits(user).map(|(limit, value)| (limit.as_str(), value)).collect()
@@ -140,6 +141,6 @@ fn stored_object(state: &State, command: &Command) -> Value {
         Command::PutParameter(put) => json!(state.parameter(&put.component, &put.vhost, &put.name)),
         Command::PutPolicy(put) => json!(state.policy(&put.vhost, &put.name)),
         Command::PutOperatorPolicy(put) => json!(state.operator_policy(&put.vhost, &put.name)),
-        _ => Value::Null,
-    }
+        _ => return super::is_declaration(command).then_some(Value::Null),
+    })
 }
