@@ -37,6 +37,8 @@ const GUEST: &str = "guest";
 const JSON: (&str, &str) = ("content-type", "application/json");
 
 pub(crate) type Lines = Box<dyn Iterator<Item = Result<String>>>;
+/// The error code of a 401 response to valid credentials. Invalid ones get `not_authorized`.
+const NO_PERMISSION: &str = "not_authorised";
 
 /// A blocking client for one node's HTTP API.
 #[derive(Debug)]
@@ -283,11 +285,28 @@ impl Client {
         if let Some(nodes) = response.headers().get(NODES_BEHIND).and_then(|it| it.to_str().ok()) {
             self.nodes_behind.get_or_init(|| nodes.to_owned());
         }
-        if let (401, Endpoint::Url { skipped_socket: Some(problem), .. }) = (status, endpoint) {
-            let reason = format!("the node at {endpoint} refused the user {GUEST}\n{problem}");
-            return Err(CommandError::new(Exit::NoUser, reason));
+        let incoming = Incoming(status, response.into_body(), endpoint.clone());
+        if let (401, Endpoint::Url { base, skipped_socket }) = (status, endpoint) {
+            let refusal = Response::parse(status, &incoming.read()?.1);
+            let reason = self.explain_refusal(&refusal, base, skipped_socket.as_deref());
+            let body = json!({"error": refusal.error().error, "reason": reason});
+            let body = ureq::Body::builder().data(body.to_string());
+            return Ok(Incoming(status, body, endpoint.clone()));
         }
-        Ok(Incoming(status, response.into_body(), endpoint.clone()))
+        Ok(incoming)
+    }
+
+    /// Adds what a 401 response lacks: who was refused where, and what to do.
+    fn explain_refusal(&self, refusal: &Response, url: &str, socket: Option<&str>) -> String {
+        let user = self.options.user.as_deref().unwrap_or(GUEST);
+        let cause = if refusal.is_error(NO_PERMISSION) {
+            format!("user '{user}' lacks a permission or tag at {url}: {}", refusal.reason())
+        } else {
+            format!("cannot log in to {url} as '{user}': unknown user or wrong password")
+        };
+        let advice = "To log in with other credentials, give --user and --password-stdin";
+        let advice = self.options.password.is_none().then_some(advice);
+        [Some(cause.as_str()), socket, advice].into_iter().flatten().collect::<Vec<_>>().join("\n")
     }
 
     /// Sends a `GET` request and returns the response regardless of its status.
@@ -338,7 +357,7 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &Value) -> Result<T> {
 /// The name of the node that answered.
 pub(crate) fn node_name(overview: &Overview) -> Result<String> {
     overview.node.clone().ok_or_else(|| {
-        CommandError::new(Exit::NoUser, "the user needs the monitoring or administrator tag")
+        CommandError::new(Exit::NoPermission, "the user needs the monitoring or administrator tag")
     })
 }
 
@@ -346,6 +365,7 @@ pub(crate) fn node_name(overview: &Overview) -> Result<String> {
 pub fn error_for_status(response: Response) -> Result<Response> {
     let exit = match response.status {
         200..=299 => return Ok(response),
+        401 if response.is_error(NO_PERMISSION) => Exit::NoPermission,
         401 => Exit::NoUser,
         409 => Exit::Busy,
         503 => Exit::Unavailable,
@@ -365,4 +385,21 @@ pub fn encode_segment(text: &str) -> String {
     const ESCAPED: &AsciiSet =
         &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(text, ESCAPED).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_default_login_says_why_no_socket_was_used() {
+        let client = Client::new(ConnectionOptions::default(), Duration::ZERO);
+        let refusal = Response::parse(401, br#"{"error":"not_authorized","reason":""}"#);
+        assert_eq!(
+            client.explain_refusal(&refusal, "http://a", Some("found no control socket")),
+            "cannot log in to http://a as 'guest': unknown user or wrong password\n\
+             found no control socket\n\
+             To log in with other credentials, give --user and --password-stdin"
+        );
+    }
 }

@@ -28,6 +28,8 @@ pub enum Exit {
     Timeout,
     /// 75: the resource is in use; a retry may succeed.
     Busy,
+    /// 77: the credentials are valid, but the user lacks a permission or tag.
+    NoPermission,
 }
 
 impl From<Exit> for ExitCode {
@@ -42,6 +44,7 @@ impl From<Exit> for ExitCode {
             Exit::Unavailable => 69,
             Exit::Software => 70,
             Exit::Timeout | Exit::Busy => 75,
+            Exit::NoPermission => 77,
         })
     }
 }

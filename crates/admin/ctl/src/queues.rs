@@ -3,7 +3,7 @@
 use admin_api::body::messages::{
     DeletedMessages, MessageDeletion, OffsetRequest, RouteTestRequest,
 };
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::browse::{self, list_pages};
 use crate::cli::{Paging, QueueCommand};
@@ -34,6 +34,29 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &QueueCommand) -> Re
         }
         QueueCommand::ListBindings { columns } => {
             list::run_in_vhost(cx, "bindings", columns, &columns::BINDINGS)
+        }
+        QueueCommand::DeclareQueue { name, queue_type, arguments } => {
+            let arguments: Map<String, Value> = parse_json(arguments)?;
+            cx.print_info(&format!("Declaring queue '{name}' ..."))?;
+            let body = json!({"durable": true, "queue_type": queue_type, "arguments": arguments});
+            cx.client.put(path!("queues/{}/{}", vhost, name), &body)
+        }
+        QueueCommand::Publish { routing_key, payload, exchange, properties } => {
+            let mut properties: Map<String, Value> = parse_json(properties)?;
+            properties.entry("delivery_mode").or_insert(json!(2));
+            let body = json!({
+                "routing_key": routing_key, "properties": properties,
+                "payload": payload, "payload_encoding": "string",
+            });
+            let result =
+                cx.client.post(path!("exchanges/{}/{}/publish", vhost, exchange), &body)?;
+            if result["routed"] == true {
+                return cx.print_info("Message published");
+            }
+            Err(CommandError::data(format!(
+                "exchange '{exchange}' in vhost '{vhost}' has no queue for routing key \
+                 '{routing_key}'; create one with declare_queue, or run explain_route"
+            )))
         }
         QueueCommand::PauseQueue { name } => {
             cx.print_info(&format!("Pausing queue '{name}' ..."))?;

@@ -41,6 +41,32 @@ pub enum QueueCommand {
         #[arg(help = columns::BINDINGS.help())]
         columns: Vec<String>,
     },
+    /// Creates a durable queue, unless it exists with the same settings.
+    #[command(after_help = examples(&["declare_queue orders --type quorum"]))]
+    DeclareQueue {
+        /// Queue name.
+        name: String,
+        /// `classic`, `quorum` or `stream`. The default is that of the virtual host.
+        #[arg(long = "type", value_name = "TYPE")]
+        queue_type: Option<String>,
+        /// Queue arguments as JSON, such as `{"x-max-length": 1000}`.
+        #[arg(long, default_value = "{}")]
+        arguments: String,
+    },
+    /// Publishes a persistent message and waits for its confirm. Fails if it is unroutable.
+    #[command(after_help = examples(&["publish orders 'order 1'"]))]
+    Publish {
+        /// Routing key. For the default exchange, this is the name of a queue.
+        routing_key: String,
+        /// Message body.
+        payload: String,
+        /// Exchange name.
+        #[arg(long, default_value = "amq.default")]
+        exchange: String,
+        /// Message properties as JSON, such as `{"headers": {"region": "eu"}}`.
+        #[arg(long, default_value = "{}")]
+        properties: String,
+    },
     /// Deletes a queue.
     DeleteQueue {
         /// Queue name.

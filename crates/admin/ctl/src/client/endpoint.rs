@@ -14,7 +14,7 @@ use crate::exit::{CommandError, Exit, Result};
 
 const SOCKET_NAME: &str = "control.sock";
 /// The data directories of a node without configuration and of a packaged node.
-const DEFAULT_DATA_DIRS: [&str; 2] = ["data", "/var/lib/leveret/data"];
+const DEFAULT_DATA_DIRS: [&str; 2] = ["./data", "/var/lib/leveret/data"];
 const DEFAULT_PORT: u16 = 15672;
 
 /// Where requests are sent.
@@ -45,8 +45,13 @@ impl Endpoint {
         }
         let mut skipped_socket = None;
         if may_use_socket && !is_socket_disabled() {
-            for directory in DEFAULT_DATA_DIRS {
-                let path = Path::new(directory).join(SOCKET_NAME);
+            let paths = DEFAULT_DATA_DIRS.map(|directory| format!("{directory}/{SOCKET_NAME}"));
+            skipped_socket = Some(format!(
+                "found no control socket at {}. If the node runs on this host, give --socket with \
+                 the path of {SOCKET_NAME} in its data directory",
+                paths.join(" or ")
+            ));
+            for path in paths.map(PathBuf::from) {
                 match socket::connect(&path) {
                     Ok(_) => return Ok(Self::Socket(path)),
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}

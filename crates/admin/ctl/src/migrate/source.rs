@@ -198,7 +198,9 @@ impl<'a> Source<'a> {
 fn get(client: &Client, path: &str) -> Result<Value> {
     http::get(client, path).map_err(|error| {
         let advice = match error.exit {
-            Exit::NoUser => ". Give --source-user and the password of an administrator",
+            Exit::NoUser | Exit::NoPermission => {
+                ". Give --source-user and the password of an administrator"
+            }
             _ => "",
         };
         CommandError::new(error.exit, format!("RabbitMQ: {}{advice}", error.reason))

@@ -16,6 +16,7 @@ mod migrate;
 mod mock_node;
 mod moves;
 mod nodes;
+mod publish;
 mod shovels;
 mod streams;
 mod tail;
@@ -185,7 +186,8 @@ fn queues_are_listed() {
 fn failures_have_exit_codes_and_reasons() {
     let refused = [(401, r#"{"error":"not_authorized","reason":"Not_Authorized"}"#)];
     let (exit, _, err, _) = run_ctl(&["list_queues"], &refused);
-    assert_eq!((exit, err.as_str()), (Exit::NoUser, "Error:\nNot_Authorized\n"));
+    assert_eq!(exit, Exit::NoUser);
+    assert!(err.contains("as 'guest': unknown user or wrong password\nTo log in"), "{err}");
     let not_found = [(404, r#"{"error":"Object Not Found","reason":"Not Found"}"#)];
     let (exit, _, err, requests) = run_ctl(&["change_password", "u", "pw"], &not_found);
     assert_eq!(exit, Exit::NoUser);
