@@ -36,7 +36,9 @@ select_data_dir() {
 
 prepare_data_dir() {
   if ! mkdir -p "$LEVERET_DATA_DIR" || [ ! -w "$LEVERET_DATA_DIR" ]; then
-    fail "user $(id -u) cannot write to $LEVERET_DATA_DIR; change the owner of the volume, or start the container as root"
+    existing=$LEVERET_DATA_DIR
+    until [ -e "$existing" ]; do existing=$(dirname "$existing"); done
+    fail "user $(id -u) cannot write to $LEVERET_DATA_DIR; $existing belongs to user $(stat -c %u "$existing"); change the owner of the volume, or start the container as root"
   fi
   has_data "$LEVERET_DATA_DIR" || touch "$marker"
   if is_root; then

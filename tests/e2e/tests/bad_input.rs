@@ -587,7 +587,7 @@ fn guest_is_restricted_to_loopback() {
         "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. For details \
          see the broker logfile.",
     );
-    broker.node().await_log("localhost");
+    broker.node().await_log("can only connect via localhost");
 }
 
 /// Returns a non-loopback address of this machine, without sending a packet.

@@ -251,7 +251,9 @@ impl fmt::Display for Role {
             Self::Follower { term, leader: Some(leader) } => {
                 write!(f, "follower of {leader} in term {term}")
             }
-            Self::Follower { term, leader: None } => write!(f, "leaderless in term {term}"),
+            Self::Follower { term, leader: None } => {
+                write!(f, "awaiting the election of a leader in term {term}")
+            }
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Opens the client, HTTP and metrics listeners and the control socket.
 
+use std::net::SocketAddr;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
@@ -213,9 +214,21 @@ async fn open(
     let (listeners, bound) = bind(&node.config, configs).await?;
     for BoundListener { protocol, address, .. } in &bound {
         tracing::info!(%address, "{protocol} listener started");
+        if matches!(*protocol, "http" | "https") {
+            let url = console_url(protocol, *address, &node.config.management.path_prefix);
+            tracing::info!("the web console is at {url}");
+        }
     }
     node.listeners.lock().extend(bound);
     Ok(listeners)
+}
+
+/// The URL that a browser on the node's host can open.
+fn console_url(scheme: &str, address: SocketAddr, path_prefix: &str) -> String {
+    if address.ip().is_unspecified() {
+        return format!("{scheme}://localhost:{}{path_prefix}/", address.port());
+    }
+    format!("{scheme}://{address}{path_prefix}/")
 }
 
 /// Binds all addresses of `configs`, or none.
@@ -298,6 +311,13 @@ mod tests {
     use config::sources;
 
     use super::*;
+
+    #[test]
+    fn console_url_has_a_usable_host_and_the_path_prefix() {
+        let url = |address: &str, prefix| console_url("http", address.parse().unwrap(), prefix);
+        assert_eq!(url("0.0.0.0:15672", ""), "http://localhost:15672/");
+        assert_eq!(url("[::1]:80", "/mq"), "http://[::1]:80/mq/");
+    }
 
     #[test]
     fn tls_file_errors_name_the_key_once() {

@@ -1,6 +1,7 @@
 //! The parts of the host that only the broker uses. Clocks, files and sockets are in [`runtime`].
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -93,6 +94,31 @@ impl Platform for System {
     }
 }
 
+/// If `error` is a permission error in `data_dir`, adds the process's user and the directory's
+/// owner. It examines the text, because RocksDB's errors have no error code. Blocks.
+pub(crate) fn explain_permission_error(error: &str, data_dir: &Path) -> Option<String> {
+    if !error.contains("Permission denied") || !error.contains(data_dir.to_str()?) {
+        return None;
+    }
+    let data_dir = std::path::absolute(data_dir).ok()?;
+    // The directory may not exist yet, or its parent may be inaccessible.
+    let (path, owner) =
+        data_dir.ancestors().find_map(|path| Some((path, path.metadata().ok()?.uid())))?;
+    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let describe = |uid: u32| {
+        let uid = uid.to_string();
+        let entry = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
+        let name = entry.and_then(|line| line.split(':').next());
+        name.map_or_else(|| format!("UID {uid}"), |name| format!("{name} (UID {uid})"))
+    };
+    let (user, owner) = (describe(rustix::process::geteuid().as_raw()), describe(owner));
+    Some(format!(
+        "{error}. The process runs as {user}, and {} belongs to {owner}; make the process's user \
+         the owner of data_dir and of all files in it, or set another data_dir",
+        path.display()
+    ))
+}
+
 /// Describes the host and the environment of this process.
 pub(crate) fn current_host() -> Host {
     let variables = std::env::vars_os()
@@ -108,5 +134,23 @@ pub(crate) fn current_host() -> Host {
         memory: memory::detect(Path::new("/")).bytes,
         variables: variables.collect(),
         plugins: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn permission_error_names_the_user_and_the_owner_of_the_nearest_directory() {
+        let parent = tempfile::tempdir().unwrap();
+        let data_dir = parent.path().join("absent");
+        let denied = io::Error::from(rustix::io::Errno::ACCESS);
+        let error = format!("data_dir {}: {denied}", data_dir.display());
+        let text = explain_permission_error(&error, &data_dir).unwrap();
+        let uid = format!("UID {}", rustix::process::geteuid().as_raw());
+        assert_eq!(text.matches(&uid).count(), 2, "{text}");
+        assert!(text.contains(&format!("{} belongs to", parent.path().display())), "{text}");
+        assert_eq!(explain_permission_error(&format!("listeners.peer: {denied}"), &data_dir), None);
     }
 }

@@ -16,7 +16,7 @@ use crate::listeners::{
     open_admin_listeners, open_client_listeners, pause_listeners_during_maintenance,
 };
 use crate::node::Node;
-use crate::platform::{Platform, ServiceState, System};
+use crate::platform::{Platform, ServiceState, System, explain_permission_error};
 use crate::reload::{self, Reloader};
 use crate::start;
 
@@ -80,6 +80,7 @@ async fn start_and_serve(
         config.first_boot.user = None;
     }
     platform.notify(ServiceState::Recovering);
+    let data_dir = config.data_dir.clone();
     let started = tokio::select! {
         biased;
         started = Box::pin(start::start_node(config, reloader, platform)) => started,
@@ -88,7 +89,10 @@ async fn start_and_serve(
     };
     let mut running = match started {
         Ok(running) => running,
-        Err(error) => return fail_startup(&error.to_string()),
+        Err(error) => {
+            let error = error.to_string();
+            return fail_startup(&explain_permission_error(&error, &data_dir).unwrap_or(error));
+        }
     };
     let (stop, stopped) = watch::channel(false);
     // Open the admin listeners first, so that operators can inspect a node that has not joined yet.
