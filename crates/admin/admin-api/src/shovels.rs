@@ -66,6 +66,9 @@ pub struct SourceSpec {
     pub delivery_limit: Option<u64>,
     /// Whether a remote queue may be auto-delete, so that the shovel must check; true by default.
     pub may_be_auto_delete: bool,
+    /// Whether no message is acknowledged, so that all return to the source; false by default. The
+    /// shovel then receives only `prefetch` messages for each subscription.
+    pub keeps_messages: bool,
     /// `shovel` by default, and never empty.
     pub consumer_tag: String,
     pub consumer_arguments: FieldTable,

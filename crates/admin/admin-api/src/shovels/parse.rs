@@ -161,6 +161,7 @@ impl Fields<'_> {
                 .unwrap_or(DEFAULT_PREFETCH),
             delivery_limit: delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT).try_into().ok(),
             may_be_auto_delete: self.take("src-auto-delete", boolean)? != Some(false),
+            keeps_messages: self.take("src-keep-messages", boolean)? == Some(true),
             consumer_tag: consumer_tag
                 .filter(|tag| !tag.is_empty())
                 .unwrap_or_else(|| "shovel".into()),

@@ -34,6 +34,7 @@ fn defaults() -> ShovelSpec {
             prefetch: 1000,
             delivery_limit: Some(20),
             may_be_auto_delete: true,
+            keeps_messages: false,
             consumer_tag: String::from("shovel"),
             consumer_arguments: FieldTable::default(),
             delete_after: DeleteAfter::Never,
@@ -82,6 +83,7 @@ fn keys_and_aliases_change_the_defaults() {
             spec.source.consumer_arguments = table(&json!({"x-priority": 1}));
         }),
         (json!({"src-auto-delete": false}), |spec| spec.source.may_be_auto_delete = false),
+        (json!({"src-keep-messages": true}), |spec| spec.source.keeps_messages = true),
         (json!({"src-predeclared": true}), |spec| {
             spec.source.origin = Origin::Queue(QueueTarget { arguments: None, ..queue("a") });
         }),

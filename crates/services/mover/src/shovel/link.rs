@@ -124,6 +124,7 @@ impl End {
 pub(super) struct Link {
     reconnect_delay: Option<Duration>,
     delete_after: DeleteAfter,
+    keeps_messages: bool,
     max_prefetch: u16,
     /// The number of failed deliveries at which the shovel stops reconnecting.
     halt_threshold: Option<u64>,
@@ -189,6 +190,7 @@ impl Link {
         Self {
             reconnect_delay: spec.reconnect_delay,
             delete_after: source.delete_after,
+            keeps_messages: source.keeps_messages,
             max_prefetch: source.prefetch,
             // The margin lets the operator try again.
             halt_threshold: limit.map(|limit| limit - limit / 4),
@@ -253,8 +255,10 @@ impl Link {
     }
 
     fn acknowledge(&mut self, tag: u64) {
-        self.counts.on_settled(tag);
-        self.actions.push(Action::Source(SourceCommand::Ack(tag)));
+        if !self.keeps_messages {
+            self.counts.on_settled(tag);
+            self.actions.push(Action::Source(SourceCommand::Ack(tag)));
+        }
     }
 
     /// Call when the messages return to the source. Only a queue delivers them again.

@@ -126,6 +126,15 @@ fn refused_messages_are_not_acknowledged_and_are_retried_in_order() {
 }
 
 #[test]
+fn kept_messages_are_not_acknowledged() {
+    let mut fixture = Fixture::with_keys(json!({"dest-queue": "b", "src-keep-messages": true}));
+    fixture.deliver([1]);
+    assert_eq!(fixture.poll(), "1:1");
+    fixture.confirm(1);
+    assert_eq!((fixture.poll().as_str(), fixture.link.progress().forwarded), ("", 1));
+}
+
+#[test]
 fn stalled_shovel_backs_off_and_returns_all_but_one_message() {
     let mut fixture = Fixture::new();
     fixture.deliver([1]);
