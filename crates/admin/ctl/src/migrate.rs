@@ -1,7 +1,8 @@
 //! `migrate`: imports the definitions of a RabbitMQ cluster and drains its queues with shovels.
 //!
-//! `check`, `definitions`, `plan`, `streams` and `compare` make the decisions without I/O.
+//! `check`, `changes`, `definitions`, `plan`, `streams` and `compare` make the decisions without I/O.
 
+mod changes;
 mod check;
 mod compare;
 mod definitions;
@@ -9,6 +10,7 @@ mod drain;
 mod http;
 mod plan;
 mod queues;
+mod rehearsal;
 mod source;
 mod state;
 mod stream_end;
@@ -23,10 +25,9 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use self::check::{Finding, Inventory, Level};
-use self::compare::Outcome;
+use self::compare::{Outcome, Row};
 use self::definitions::Operator;
 use self::drain::Drain;
-use self::plan::Snapshot;
 use self::source::Source;
 use self::state::{Phase, Record, State};
 use crate::cli::MigrateOptions;
@@ -39,8 +40,8 @@ use crate::run::CommandContext;
 const IMPORT_TIMEOUT_SECS: u32 = 600;
 
 /// # Errors
-/// The exit status is `Data` if the check fails, or if messages are missing or left behind, and
-/// `Unavailable` or `Timeout` if a broker stays unreachable.
+/// The exit status is `Data` if the check fails, or if messages are missing or left behind,
+/// `Incomplete` if they are unverified, and `Unavailable` or `Timeout` if a broker stays unreachable.
 pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> {
     let started_at = Instant::now();
     let source = Source::connect(options, cx.arguments.request_timeout())?;
@@ -48,30 +49,45 @@ pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> 
     let header = source.header(&parameters)?;
     let saved = State::parse(&parameters)?;
     let is_resumed = header.resumes(saved.as_ref().map(|state| &state.header))?;
+    if is_resumed && options.rehearse {
+        let reason = "this migration has begun; rehearse on another cluster, or use --abort first";
+        return Err(CommandError::data(reason));
+    }
     let mut state = saved.filter(|_| is_resumed).unwrap_or_else(|| State::new(header));
     let source_queues = source.queues()?;
-    let amqp_findings = source.probe_amqp(&source_queues)?;
+    let mut findings = source.probe_amqp(&source_queues)?;
 
     let needs_import = state.header.phase == Phase::Importing;
     if needs_import || options.dry_run {
         let importer = cx.client.with_timeout(cx.arguments.timeout_or(IMPORT_TIMEOUT_SECS));
         let inventory = source.inventory(source_queues.clone())?;
-        let definitions = run_check(cx, &importer, options, &inventory, amqp_findings)?;
+        findings.extend(if options.rehearse {
+            rehearsal::announce(&rehearsal::select(&source_queues, options.sample))
+        } else {
+            rehearsal::check(&cx.client, &parameters, &source_queues)?
+        });
+        let definitions = run_check(cx, &importer, options, &inventory, findings)?;
         if options.dry_run {
             return Ok(());
         }
         print_line(cx, "Importing definitions ...")?;
+        if options.rehearse {
+            let skipped = http::retry(|| import(&importer, definitions.clone()))?;
+            return rehearsal::run(cx, &source, options, &skipped);
+        }
+        http::retry(|| rehearsal::forget(&cx.client, &parameters, &options.only_vhosts))?;
         if !is_resumed {
             http::retry(|| state::delete(&cx.client))?;
         }
         http::retry(|| state.save(&cx.client))?;
-        let skipped = http::retry(|| import(&importer, definitions.clone()))?;
-        let skipped = definitions::skipped_queues(elements(&skipped));
-        for key in skipped {
+        for key in http::retry(|| import(&importer, definitions.clone()))? {
             state.insert(key, Record { is_skipped: true, ..Record::default() });
         }
     } else {
-        print_warnings(&amqp_findings);
+        print_warnings(&findings);
+        for record in state.records.values_mut() {
+            record.was_resumed |= state.header.phase == Phase::Draining;
+        }
         print_line(cx, "Resuming the migration. Definitions are not imported again.")?;
     }
     state.header.phase = Phase::Draining;
@@ -82,13 +98,9 @@ pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> 
     print_warnings(&delayed);
     state.header.phase = Phase::Finished;
     http::retry(|| state.save(&cx.client))?;
-    print_comparison(cx, &state, &snapshot)?;
-    if !delayed.is_empty() {
-        return Err(CommandError::data(
-            "the queues are drained, but delayed messages are pending on RabbitMQ. Keep RabbitMQ, \
-             and run the command again when they are due",
-        ));
-    }
+    let rows = compare::compare(&state.records, &snapshot);
+    print_comparison(cx, &state, &rows)?;
+    compare::verdict(&rows, !delayed.is_empty())?;
     cx.print_info("The migration has finished.")
 }
 
@@ -104,16 +116,18 @@ fn run_check(
     importer: &Client,
     options: &MigrateOptions,
     inventory: &Inventory,
-    amqp_findings: Vec<Finding>,
+    other_findings: Vec<Finding>,
 ) -> Result<Value> {
     let operator = fetch_operator(&cx.client)?;
     let (definitions, mut findings) =
         definitions::prepare(inventory, &options.only_vhosts, operator.as_ref());
     let report = http::send(importer, Method::POST, "dry-run/definitions", Some(&definitions))?;
     findings.extend(check::check(inventory, &options.source_user, elements(&report["objects"])));
-    findings.extend(amqp_findings);
+    findings.extend(other_findings);
     let config_path = format!("nodes/{}/config", encode_segment(&cx.node_name()?));
-    findings.push(check::message_limits(&http::get(&cx.client, &config_path)?));
+    let config = http::get(&cx.client, &config_path)?;
+    findings.extend(changes::check(inventory, &definitions, &config));
+    findings.push(check::message_limits(&config));
     findings.sort_by_key(|finding| finding.level);
     if options.dry_run || cx.arguments.formatter.is_table() {
         let rows = findings.iter().map(Finding::to_row).collect();
@@ -147,15 +161,15 @@ fn fetch_operator(client: &Client) -> Result<Option<Operator>> {
     Ok(Some(Operator { name, vhosts }))
 }
 
-/// Returns the array of skipped objects, or null.
-fn import(client: &Client, mut definitions: Value) -> Result<Value> {
+/// Returns the queues that the import has skipped.
+fn import(client: &Client, mut definitions: Value) -> Result<BTreeSet<queues::Key>> {
     let existing = http::get(client, "queues?columns=vhost&disable_stats=true")?;
     let in_use: BTreeSet<&str> =
         elements(&existing).iter().map(|queue| text(queue, "vhost")).collect();
     definitions::add_placement_policies(&mut definitions, &in_use);
     let response = http::send(client, Method::POST, "definitions", Some(&definitions));
     delete_placement_policies(client)?;
-    Ok(response?["skipped"].clone())
+    Ok(definitions::skipped_queues(elements(&response?["skipped"])))
 }
 
 fn delete_placement_policies(client: &Client) -> Result<()> {
@@ -184,27 +198,19 @@ pub(crate) fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
     ))
 }
 
-fn print_comparison(cx: &mut CommandContext<'_>, state: &State, snapshot: &Snapshot) -> Result<()> {
-    let rows = compare::compare(&state.records, snapshot);
+fn print_comparison(cx: &mut CommandContext<'_>, state: &State, rows: &[Row]) -> Result<()> {
     let is_table = cx.arguments.formatter.is_table();
     let shown = rows.iter().filter(|row| !is_table || row.outcome != Outcome::Equal);
     let shown: Vec<Value> = shown.map(|row| json!(row)).collect();
     cx.print_columns(&shown, &compare::COLUMNS)?;
-    cx.print_result(&compare::totals(&rows))?;
+    cx.print_result(&compare::totals(rows))?;
     for (key, record) in &state.records {
         for message in &record.unforwardable_messages {
             let detail = format!("not forwarded: {message}");
             print_warnings(&[Finding::about(Level::Warning, "queue", key, &detail)]);
         }
     }
-    let count = |outcome| rows.iter().filter(|row| row.outcome == outcome).count();
-    match (count(Outcome::Missing), count(Outcome::LeftBehind)) {
-        (0, 0) => Ok(()),
-        (missing, left) => Err(CommandError::data(format!(
-            "messages are unaccounted for in {missing} queues, and {left} queues were left behind with \
-             messages. Keep RabbitMQ until these queues are dealt with"
-        ))),
-    }
+    Ok(())
 }
 
 /// Prints a progress line at once, escaping control characters in the names that it contains.

@@ -19,9 +19,18 @@ use super::{assert_success, await_status, fill_source, is_idle, number, ready, s
 
 /// Migrates from `old`, whose AMQP listener is reached at `amqp`. Also returns the row of `source`.
 fn migrate(old: &Node, amqp: SocketAddr, api: &Api) -> (CtlOutput, Value) {
+    migrate_with(old, amqp, api, &[])
+}
+
+fn run(old: &Node, amqp: SocketAddr, api: &Api, args: &[&str]) -> CtlOutput {
     let (url, uri) = (format!("http://{}", old.http), format!("amqp://{amqp}"));
+    let common = ["migrate", &url, "--formatter", "json"];
     let options = ["--source-amqp-uri", &uri, "--quiet-period", "0"];
-    let output = leveretctl(api, &[["migrate", &url, "--formatter", "json"], options].concat());
+    leveretctl(api, &[common.as_slice(), &options, args].concat())
+}
+
+fn migrate_with(old: &Node, amqp: SocketAddr, api: &Api, args: &[&str]) -> (CtlOutput, Value) {
+    let output = run(old, amqp, api, args);
     let rows: Vec<Value> = serde_json::from_str(&output.stdout).expect(&output.error);
     (output, rows.into_iter().find(|row| row["queue"] == "source").unwrap())
 }
@@ -50,6 +59,33 @@ fn repeated_migration_copies_each_message_of_a_stream_once() {
         let (output, row) = migrate(&old, old.amqp, &Api::new(node.http));
         assert_eq!(output.code, 65, "{output:?}");
         assert!(row["note"].as_str().unwrap().contains("declared again"), "{row}");
+    }
+}
+
+#[test]
+fn rehearsal_leaves_the_source_and_its_sample_blocks_a_migration() {
+    let (queue, ..) = start_node(NodeBuilder::new());
+    let (stream, ..) = start_with_stream(0);
+    for (old, removal) in [(queue, "queues/%2F/source/contents"), (stream, "queues/%2F/source")] {
+        fill_source(old.amqp, 0..10);
+        let mut source = channel(old.amqp).unwrap();
+        until_equal("the messages are ready", &10, || ready(&mut source, "source"));
+        let node = NodeBuilder::new().start();
+        let api = Api::new(node.http);
+        for (code, copied) in [(0, 4), (3, 0)] {
+            let (output, row) =
+                migrate_with(&old, old.amqp, &api, &["--rehearse", "--sample", "4"]);
+            assert_eq!((output.code, &row["copied"]), (code, &json!(copied)), "{output:?}");
+            until_equal("the shovel is gone", &json!([]), || api.get_json("shovels"));
+            until_equal("the messages return", &10, || ready(&mut source, "source"));
+        }
+        let output = run(&old, old.amqp, &api, &[]);
+        assert_eq!(output.code, 65, "{output:?}");
+        assert_eq!(ready(&mut channel(node.amqp).unwrap(), "source"), 4);
+
+        assert_success(&api.delete(removal));
+        let (output, row) = migrate(&old, old.amqp, &api);
+        assert_eq!((output.code, &row["in_queue"]), (0, &json!(10)), "{output:?}");
     }
 }
 

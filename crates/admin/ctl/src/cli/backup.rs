@@ -45,10 +45,11 @@ pub enum BackupCommand {
     /// Copies the definitions of a RabbitMQ cluster and moves its messages.
     ///
     /// Shovels drain the queues until RabbitMQ is empty and idle, and then the message counts are
-    /// compared. After an interruption, run the same command again. Fails if messages are missing
-    /// or are left on RabbitMQ.
+    /// compared. After an interruption, run the same command again. Fails if messages are missing,
+    /// unverified or left on RabbitMQ.
     #[command(after_help = examples(&[
         "migrate http://rabbit:15672 --source-user admin --dry-run",
+        "migrate http://rabbit:15672 --source-user admin --rehearse",
         "migrate http://rabbit:15672 --source-user admin --only-vhost shop",
         "migrate --abort",
     ]))]

@@ -31,6 +31,16 @@ pub struct MigrateOptions {
     /// Report what would be migrated and what needs attention, without changing anything.
     #[arg(long)]
     pub dry_run: bool,
+    /// Copy the definitions and a sample of each queue, and leave all messages on RabbitMQ.
+    ///
+    /// Sampled messages become redelivered there. Queues that could lose one, such as those with a
+    /// delivery limit, are skipped. Add --dry-run to see the effects first.
+    #[arg(long)]
+    pub rehearse: bool,
+    /// Maximum number of messages that a rehearsal copies from each queue.
+    #[arg(long, value_name = "N", default_value = "100", requires = "rehearse")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=1000))]
+    pub sample: u16,
     /// Maximum number of queues to drain at once.
     #[arg(long, value_name = "N", default_value = "100")]
     pub parallel: NonZeroUsize,
@@ -38,6 +48,6 @@ pub struct MigrateOptions {
     #[arg(long, value_name = "SECONDS", default_value = "15")]
     pub quiet_period: u32,
     /// Delete the shovels and the saved state. Imported definitions and moved messages stay.
-    #[arg(long, conflicts_with = "dry_run")]
+    #[arg(long, conflicts_with_all = ["dry_run", "rehearse"])]
     pub abort: bool,
 }

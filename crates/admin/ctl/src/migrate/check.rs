@@ -6,6 +6,7 @@ use std::fmt;
 use admin_api::body::definitions::skip_reason_of_policy_key;
 use serde_json::Value;
 
+use super::changes::Version;
 use super::definitions::{queue_key, skipped_queues};
 use super::queues::{self, DEFAULT_DELIVERY_LIMIT, Key, Queue, Queues};
 use super::text;
@@ -15,6 +16,7 @@ use crate::output::format_cell;
 /// RabbitMQ's definitions and listings. The listings cover only the selected virtual hosts.
 #[derive(Default)]
 pub(super) struct Inventory {
+    pub(super) version: Version,
     pub(super) definitions: Value,
     pub(super) queues: Queues,
     pub(super) exchanges: Vec<Value>,
@@ -164,10 +166,8 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
         warnings.extend(deduplication);
         return warnings;
     }
-    let is_single_active = queue.0["arguments"]["x-single-active-consumer"] == true;
-    let is_exclusive = !text(&queue.0, "exclusive_consumer_tag").is_empty();
     let has_consumers = queue.consumers() > 0;
-    let keeps_waiting = is_exclusive || (is_single_active && has_consumers);
+    let keeps_waiting = queue.has_sole_consumer() && has_consumers;
     let has_low_delivery_limit =
         queue.delivery_limit().is_some_and(|limit| limit < DEFAULT_DELIVERY_LIMIT);
     let warnings = [
@@ -178,7 +178,8 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
         ),
         (
             queue.expires().is_some(),
-            "can expire on RabbitMQ, with its messages, before its shovel starts; keep it in use",
+            "can expire on RabbitMQ, with its messages, before its shovel starts, and on Leveret \
+             while this command is not running; keep it in use",
         ),
         (queue.messages().is_none(), "has no statistics; the migration waits for them"),
         (keeps_waiting, "the shovel waits until its exclusive or single active consumer stops"),
@@ -191,14 +192,6 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
             queue.has_length_limit(),
             "its length limit applies on Leveret too, and drops messages or blocks the shovel",
         ),
-        (
-            queue.expires().is_some(),
-            "expires on Leveret if it is unused while this command is not running",
-        ),
-        (
-            queue.0["type"] == "classic" && queue.setting("consumer-timeout").is_some(),
-            "its consumer timeout applies on Leveret; RabbitMQ 4.3 ignores it for classic queues",
-        ),
     ];
     let warnings = warnings.into_iter().filter_map(|(applies, detail)| applies.then_some(detail));
     warnings.chain(deduplication).collect()
@@ -207,13 +200,18 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
 /// `config` lists the settings of a Leveret node. RabbitMQ's API does not describe single messages,
 /// so only the shovels can tell whether any is affected.
 pub(super) fn message_limits(config: &Value) -> Finding {
-    let setting = elements(config).iter().find(|entry| entry["key"] == "limits.message_size");
-    let size = setting.map_or("", |entry| text(entry, "value"));
+    let size = config_value(config, "limits.message_size").unwrap_or_default();
     let detail = format!(
         "stay on RabbitMQ and fail the migration if their body exceeds limits.message_size \
          ({size}), their routing key is not UTF-8, or their headers are nested too deeply"
     );
     Finding::new(Level::Info, "", "messages", &detail)
+}
+
+/// The value of `key` in a listing of a node's settings.
+pub(super) fn config_value<'a>(config: &'a Value, key: &str) -> Option<&'a str> {
+    let setting = elements(config).iter().find(|entry| entry["key"] == key)?;
+    Some(text(setting, "value"))
 }
 
 fn check_access(definitions: &Value, user: &str, vhost: &str) -> Option<Finding> {

@@ -3,6 +3,11 @@
 //! A shovel acknowledges a message only once Leveret has confirmed it. So a message is accounted
 //! for if it was acknowledged on RabbitMQ, and has not left its queue on Leveret without a
 //! delivery. Arrivals prove nothing, because a duplicate would hide a loss.
+//!
+//! An interruption leaves gaps in the counters. A shortfall that a gap can explain is unverified.
+
+use std::mem;
+use std::time::Duration;
 
 use serde::Serialize;
 
@@ -10,8 +15,9 @@ use super::plan::Snapshot;
 use super::queues::Queue;
 use super::state::{Record, Records};
 use super::streams;
+use crate::exit::{CommandError, Exit, Result};
 
-pub(super) const COLUMNS: [&str; 15] = [
+pub(super) const COLUMNS: [&str; 16] = [
     "vhost",
     "queue",
     "outcome",
@@ -23,6 +29,7 @@ pub(super) const COLUMNS: [&str; 15] = [
     "surplus",
     "possible_duplicates",
     "taken_by_others",
+    "unverified",
     "unaccounted",
     "dropped",
     "left",
@@ -36,6 +43,8 @@ pub(super) enum Outcome {
     Equal,
     /// Every message is accounted for, but there may be duplicates, or other clients were active.
     Differs,
+    /// No message is known to be missing, but the counters cannot account for all.
+    Unverified,
     Missing,
     LeftBehind,
 }
@@ -61,6 +70,8 @@ pub(super) struct Row {
     pub(super) possible_duplicates: u64,
     /// Messages that were consumed on RabbitMQ and not seen on Leveret.
     pub(super) taken_by_others: u64,
+    /// Messages that are neither known to be missing nor accounted for.
+    pub(super) unverified: u64,
     /// Messages that left RabbitMQ without an acknowledgement.
     pub(super) unaccounted: u64,
     /// Messages that left the queue on Leveret without a delivery.
@@ -101,8 +112,7 @@ impl Row {
     /// `left` must be the count of the source queue.
     fn count(&mut self, record: &Record, source: Option<&Queue>, target: Option<&Queue>) {
         (self.initial, self.published) = (record.initial, record.published.total);
-        (self.forwarded, self.in_queue) =
-            (record.forwarded.total, target.and_then(Queue::messages));
+        (self.forwarded, self.in_queue) = (record.forwarded.total, target.and_then(Queue::present));
         self.possible_duplicates = record.possible_duplicates.total;
         let in_queue = self.in_queue.unwrap_or(0);
         // Each of these is a lower bound.
@@ -121,79 +131,99 @@ impl Row {
             // entries that are not messages.
             if self.left.is_some() && record.was_truncated {
                 let distinct = self.arrived.saturating_sub(self.possible_duplicates);
-                self.unaccounted = expected.saturating_sub(distinct);
+                self.unverified = expected.saturating_sub(distinct + record.skipped.total);
             }
-            self.unaccounted = self.unaccounted.max(record.skipped.total);
+            self.unaccounted = record.skipped.total;
             return;
         }
-        let consumed = record.consumed.total;
-        // RabbitMQ's counters can restart, and can miss the acknowledgements of a lost connection.
-        let mut acknowledged = consumed;
-        if record.has_shovel_restarted || self.forwarded < consumed {
+        self.count_source(record, source, expected);
+        self.count_target(record, target.is_some(), expected);
+        let missing = self.unaccounted + self.dropped;
+        self.unverified = self.unverified.min(expected.saturating_sub(missing));
+    }
+
+    /// Accounts for the `expected` messages that have left RabbitMQ.
+    fn count_source(&mut self, record: &Record, source: Option<&Queue>, expected: u64) {
+        let (consumed, left) = (record.consumed.total, self.left.unwrap_or(0));
+        if record.was_interrupted() || self.forwarded < consumed {
             let redelivered = record.delivered.total.saturating_sub(consumed + left);
             self.possible_duplicates = self.possible_duplicates.max(redelivered);
-        } else {
-            acknowledged =
-                consumed.max(self.forwarded.saturating_sub(record.forwarded_again.total));
         }
+        // RabbitMQ's counters can restart, and can miss the acknowledgements of a lost connection.
+        let distinct = self.forwarded.saturating_sub(record.forwarded_again.total);
+        let acknowledged =
+            if record.has_shovel_restarted { consumed } else { consumed.max(distinct) };
         self.taken_by_others = consumed.saturating_sub(self.arrived);
-        self.unaccounted = expected.saturating_sub(acknowledged);
+        let mut shortfall = expected.saturating_sub(acknowledged);
         // RabbitMQ samples the count and the publishes at different times, so `initial` and
         // `published` can overlap. Its totals since the queue was declared do not.
-        if self.unaccounted <= self.published
+        if shortfall <= self.published
             && record.published.last == record.consumed.last + left
-            && !source.is_some_and(Queue::may_discard)
+            && !source.is_some_and(|queue| queue.may_discard(Duration::MAX))
         {
-            self.unaccounted = 0;
+            shortfall = 0;
         }
+        if record.has_source_restarted || record.has_target_restarted {
+            self.unverified = shortfall + mem::take(&mut self.taken_by_others);
+        } else if record.was_interrupted() {
+            // Only acknowledgements can have gone uncounted, and not arrivals.
+            self.unaccounted = shortfall.min(expected.saturating_sub(self.arrived));
+            self.unverified = shortfall - self.unaccounted;
+        } else {
+            self.unaccounted = shortfall;
+        }
+    }
+
+    /// Accounts for the messages that have arrived on Leveret, if their queue still `exists`.
+    fn count_target(&mut self, record: &Record, exists: bool, expected: u64) {
         self.dropped = record.evicted.total;
-        // A restart loses transient messages and the last evictions. Counting what remains is exact
-        // only without consumers, because the count of deliveries lags.
-        if record.has_target_restarted || target.is_none_or(|queue| queue.consumers() == 0) {
-            // Leveret's counter includes the publishes that a length limit has rejected.
-            let has_limit = target.is_some_and(Queue::has_length_limit);
-            let added = if has_limit { self.forwarded } else { self.arrived };
-            let kept = target.and_then(Queue::ready).unwrap_or(0) + record.taken.total;
-            self.dropped = self.dropped.max((record.target_initial + added).saturating_sub(kept));
+        let known = self.in_queue.unwrap_or(0) + record.taken.total + self.dropped;
+        let gap = (record.target_initial + self.arrived).saturating_sub(known);
+        if !exists {
+            self.dropped += gap + mem::take(&mut self.taken_by_others);
+        } else if record.has_target_restarted || self.in_queue.is_none() {
+            self.unverified += gap;
+        } else {
+            self.dropped += gap;
+        }
+        // What happened between the last reading and a restart shows only in the length of the
+        // queue, where arrivals and removals can cancel out.
+        let duplicates = self.possible_duplicates.max(record.has_shovel_restarted.into());
+        let is_length_ambiguous = record.had_consumers
+            || record.taken.total > 0
+            || self.surplus > self.possible_duplicates
+            || (record.may_have_discarded && self.surplus < duplicates);
+        if record.has_target_restarted && is_length_ambiguous {
+            self.unverified = expected;
         }
     }
 
     fn judge(&self, record: &Record, target: Option<&Queue>) -> (Outcome, &'static str) {
         let is_stream = target.is_some_and(Queue::is_stream);
-        let has_other_clients = record.taken.total > 0 || self.surplus > self.possible_duplicates;
-        // Unless they are all in the queue, duplicates can have replaced messages that were dropped
-        // after the last reading before a restart.
-        let may_hide_drops = !is_stream
-            && record.may_have_discarded
-            && self.surplus < self.possible_duplicates.max(record.has_shovel_restarted.into());
-        if target.is_none() && self.arrived + self.taken_by_others > 0 {
+        if target.is_none() && self.dropped > 0 {
             (Outcome::Missing, "the queue has expired or was deleted on Leveret")
-        } else if self.unaccounted > 0 && is_stream {
-            let note = "retention acted on RabbitMQ during the copy, so messages may have been \
-                        skipped; its count also includes entries that are not messages";
-            (Outcome::Missing, note)
         } else if self.unaccounted > 0 {
-            let note = "expired, dropped, rejected or purged on RabbitMQ, unless its counters \
-                        restarted or its clients were active at the start";
-            (Outcome::Missing, note)
-        } else if self.dropped > 0 && is_stream {
-            (Outcome::Missing, "removed by retention on Leveret")
-        } else if record.has_target_restarted && has_other_clients {
-            let note = "the queue restarted or was declared again on Leveret while other clients \
-                        used it, so a loss cannot be ruled out";
+            let note = "expired, dropped, rejected or purged on RabbitMQ, unless its clients were \
+                        active at the start";
             (Outcome::Missing, note)
         } else if self.dropped > 0 {
             (Outcome::Missing, "expired, dropped or purged on Leveret")
-        } else if record.has_target_restarted && may_hide_drops {
-            let note = "the queue restarted on Leveret, and duplicates may have replaced messages \
-                        that its length limit or TTL removed";
-            (Outcome::Missing, note)
-        } else if record.has_shovel_restarted {
-            (Outcome::Differs, "possible duplicates: the shovel or its node restarted")
+        } else if self.unverified > 0 && is_stream {
+            let note = "retention acted on RabbitMQ during the copy, so messages may have been \
+                        skipped; its count also includes entries that are not messages";
+            (Outcome::Unverified, note)
+        } else if self.unverified > 0 && record.has_target_restarted {
+            let note = "the queue restarted on Leveret and lost its counters, so removals and \
+                        duplicates cannot be counted";
+            (Outcome::Unverified, note)
+        } else if self.unverified > 0 {
+            (Outcome::Unverified, "an interruption has left the counters incomplete")
+        } else if record.was_interrupted() && self.arrived > 0 {
+            (Outcome::Differs, "possible duplicates: the migration was interrupted")
         } else if self.possible_duplicates > 0 {
             (Outcome::Differs, "possible duplicates: messages were sent or delivered again")
         } else if self.taken_by_others > 0 {
-            (Outcome::Differs, "other consumers took messages on RabbitMQ, or a counter restarted")
+            (Outcome::Differs, "other consumers took messages on RabbitMQ")
         } else if self.surplus > 0 {
             (Outcome::Differs, "duplicates, dead letters or publishes to Leveret")
         } else {
@@ -205,21 +235,49 @@ impl Row {
 pub(super) fn totals(rows: &[Row]) -> String {
     let sum = |field: fn(&Row) -> u64| rows.iter().map(field).sum::<u64>();
     format!(
-        "{} queues, of which {} differ\n\
+        "{} queues, of which {} differ, including {} that were left behind\n\
          RabbitMQ: {} messages at the start, {} published since, {} taken by other consumers, \
-         {} unaccounted for, {} left\n\
-         Leveret: {} forwarded, {} arrived, {} in the queues now, {} dropped, {} possible duplicates",
+         {} left\n\
+         Leveret: {} forwarded, {} arrived, {} in the queues now, {} possible duplicates\n\
+         Messages: {} unaccounted for on RabbitMQ, {} dropped on Leveret, {} unverified",
         rows.len(),
         sum(|row| u64::from(row.outcome != Outcome::Equal)),
+        sum(|row| u64::from(row.outcome == Outcome::LeftBehind)),
         sum(|row| row.initial),
         sum(|row| row.published),
         sum(|row| row.taken_by_others),
-        sum(|row| row.unaccounted),
         sum(|row| row.left.unwrap_or(0)),
         sum(|row| row.forwarded),
         sum(|row| row.arrived),
         sum(|row| row.in_queue.unwrap_or(0)),
-        sum(|row| row.dropped),
         sum(|row| row.possible_duplicates.max(row.surplus)),
+        sum(|row| row.unaccounted),
+        sum(|row| row.dropped),
+        sum(|row| row.unverified),
     )
+}
+
+/// Fails unless every message is accounted for, with the numbers of [`totals`].
+///
+/// # Errors
+/// The exit status is `Incomplete` if messages are only unverified, and otherwise `Data`.
+pub(super) fn verdict(rows: &[Row], has_delayed: bool) -> Result<()> {
+    let missing: u64 = rows.iter().map(|row| row.unaccounted + row.dropped).sum();
+    let unverified: u64 = rows.iter().map(|row| row.unverified).sum();
+    let left = rows.iter().filter(|row| row.outcome == Outcome::LeftBehind).count();
+    let problems = [
+        (missing > 0).then(|| format!("{missing} messages are missing")),
+        (unverified > 0).then(|| format!("{unverified} messages are unverified")),
+        (left > 0).then(|| format!("{left} queues were left behind with messages")),
+        has_delayed.then(|| "delayed messages are pending on RabbitMQ".to_owned()),
+    ];
+    let problems = problems.into_iter().flatten().collect::<Vec<_>>().join("; ");
+    if missing > 0 || left > 0 || has_delayed {
+        Err(CommandError::data(format!("{problems}. Keep RabbitMQ until these are dealt with")))
+    } else if unverified > 0 {
+        let advice = "None is known to be missing, and running the command again cannot tell more";
+        Err(CommandError::new(Exit::Incomplete, format!("{problems}. {advice}")))
+    } else {
+        Ok(())
+    }
 }

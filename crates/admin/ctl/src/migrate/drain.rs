@@ -11,7 +11,7 @@ use ureq::http::Method;
 use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queues};
 use super::source::Source;
-use super::state::{Records, State};
+use super::state::{Records, State, unix_time};
 use super::streams::{self, Found};
 use super::{http, is_selected, print_line, stream_end};
 use crate::cli::MigrateOptions;
@@ -87,6 +87,8 @@ impl<'a> Drain<'a> {
         let mut recently_published = BTreeSet::new();
         loop {
             http::retry(|| self.read(&cx.client))?;
+            let first_run_at = Duration::from_secs(state.header.started_at);
+            self.snapshot.age = unix_time().saturating_sub(first_run_at);
             let known = state.records.len();
             plan::record_deleted(state, &first_listing, &self.snapshot);
             let published = plan::observe(state, &self.snapshot);

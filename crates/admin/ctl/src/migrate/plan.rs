@@ -30,6 +30,8 @@ pub(super) struct Snapshot {
     pub(super) shovels: Shovels,
     /// Leveret has refused the last shovel, for example at its limit per virtual host.
     pub(super) is_full: bool,
+    /// The time since the migration began, including earlier runs of the command.
+    pub(super) age: Duration,
 }
 
 impl Snapshot {
@@ -65,7 +67,7 @@ pub(super) fn shovel_parameter(
     source_uri: &str,
     offset: Option<u64>,
 ) -> Value {
-    let without_limit = if source.0["type"] == "quorum" { NO_DELIVERY_LIMIT } else { -1 };
+    let without_limit = if source.is_quorum() { NO_DELIVERY_LIMIT } else { -1 };
     let mut parameter = json!({"value": {
         "src-uri": source_uri,
         "src-queue": queue,
@@ -120,15 +122,11 @@ pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
     }
     let mut published = Vec::new();
     for (key, record) in state.records.iter_mut().filter(|(_, record)| !record.is_skipped) {
-        if let Some(source) = snapshot.source.get(key) {
-            if record.published.observe(source.counter("publish")) {
-                published.push(key.clone());
-            }
-            record.consumed.observe(source.consumed());
-            record.delivered.observe(source.counter("deliver_get"));
+        if snapshot.source.get(key).is_some_and(|source| record.observe_source(source)) {
+            published.push(key.clone());
         }
         if let Some(target) = snapshot.target.get(key) {
-            record.observe_target(target);
+            record.observe_target(target, snapshot.age);
         }
         record.observe_shovel(snapshot.shovels.get(key));
         if let Some(stream) = snapshot.source.get(key).filter(|queue| queue.is_stream()) {

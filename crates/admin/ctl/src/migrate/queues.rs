@@ -10,7 +10,7 @@ use crate::client::elements;
 
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
     arguments,effective_policy_definition,state,messages,messages_ready,consumers,\
-    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,messages_evicted,\
+    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,message_balance,\
     counters_id,message_stats.publish,message_stats.ack,message_stats.deliver_get,\
     message_stats.deliver_no_ack,message_stats.get_no_ack";
 
@@ -45,6 +45,12 @@ impl Queue {
         self.0["messages"].as_u64().filter(|_| !is_down)
     }
 
+    /// Like [`Self::messages`], without the dead letters that a queue on Leveret still forwards.
+    pub(super) fn present(&self) -> Option<u64> {
+        let present = self.0["message_balance"]["present"].as_u64().filter(|_| !self.is_stream());
+        self.messages().map(|all| present.unwrap_or(all))
+    }
+
     /// Like [`Self::messages`], without those that consumers hold.
     pub(super) fn ready(&self) -> Option<u64> {
         let ready = self.0["messages_ready"].as_u64().filter(|_| !self.is_stream());
@@ -53,6 +59,16 @@ impl Queue {
 
     pub(super) fn is_stream(&self) -> bool {
         self.0["type"] == "stream"
+    }
+
+    pub(super) fn is_quorum(&self) -> bool {
+        self.0["type"] == "quorum"
+    }
+
+    /// Whether the queue has an exclusive consumer, or delivers to a single active one.
+    pub(super) fn has_sole_consumer(&self) -> bool {
+        self.0["arguments"]["x-single-active-consumer"] == true
+            || !text(&self.0, "exclusive_consumer_tag").is_empty()
     }
 
     pub(super) fn consumers(&self) -> u64 {
@@ -70,21 +86,27 @@ impl Queue {
         names.into_iter().filter_map(|name| self.counter(name)).reduce(u64::saturating_add)
     }
 
-    /// The number of messages that have entered a queue on Leveret. Only that of a stream survives
-    /// a restart.
+    /// The number of messages that have entered a queue on Leveret. That of a classic queue starts
+    /// again with its `counters_id`.
     pub(super) fn arrivals(&self) -> Option<u64> {
-        if self.is_stream() { self.0["next_offset"].as_u64() } else { self.counter("publish") }
+        let entered = &self.0["message_balance"]["entered"];
+        if self.is_stream() { self.0["next_offset"].as_u64() } else { entered.as_u64() }
     }
 
-    /// The number of messages that a TTL, a length limit or a purge has removed on Leveret.
-    pub(super) fn evicted(&self) -> Option<u64> {
-        self.messages().map(|_| self.0["messages_evicted"].as_u64().unwrap_or(0))
+    /// The number of messages that have left a queue on Leveret with or without a delivery.
+    pub(super) fn exits(&self, is_delivered: bool) -> Option<u64> {
+        let delivered = ["acknowledged", "moved", "rejected", "delivery_limit"];
+        let left = self.0["message_balance"]["left"].as_object()?.iter();
+        let selected = left.filter(|(reason, _)| {
+            delivered.contains(&reason.trim_start_matches("dead_lettered_")) == is_delivered
+        });
+        Some(selected.filter_map(|(_, count)| count.as_u64()).sum())
     }
 
     /// The failed deliveries after which the queue drops a message; `None` if there is no limit.
     pub(super) fn delivery_limit(&self) -> Option<u64> {
         match &self.0["delivery_limit"] {
-            _ if self.0["type"] != "quorum" => None,
+            _ if !self.is_quorum() => None,
             // Older versions do not report the effective limit.
             Value::Null => self.setting("delivery-limit").or(Some(DEFAULT_DELIVERY_LIMIT)),
             limit => limit.as_u64(),
@@ -95,6 +117,12 @@ impl Queue {
         let ages =
             [&self.0["arguments"]["x-max-age"], &self.0["effective_policy_definition"]["max-age"]];
         self.has_length_limit() || ages.iter().any(|age| age.is_string())
+    }
+
+    /// The argument, or else the policy key of the same name, such as `dead-letter-exchange`.
+    pub(super) fn value(&self, name: &str) -> Option<&Value> {
+        let policy = self.0["effective_policy_definition"].get(name);
+        self.0["arguments"].get(format!("x-{name}")).or(policy)
     }
 
     /// The lower of an argument and the policy key of the same name, such as `message-ttl`.
@@ -111,18 +139,23 @@ impl Queue {
         self.setting("max-length").or_else(|| self.setting("max-length-bytes")).is_some()
     }
 
-    /// Whether the queue's settings remove messages without a consumer.
-    pub(super) fn may_discard(&self) -> bool {
+    /// Whether the queue's settings can remove a message within `age` of its arrival.
+    pub(super) fn may_discard(&self, age: Duration) -> bool {
+        let ttl = self.setting("message-ttl").map(Duration::from_millis);
+        self.drops_head() || ttl.is_some_and(|ttl| ttl <= age)
+    }
+
+    /// Whether a length limit removes messages that a consumer could otherwise acknowledge.
+    pub(super) fn drops_head(&self) -> bool {
         let argument = self.0["arguments"]["x-overflow"].as_str();
         let policy = self.0["effective_policy_definition"]["overflow"].as_str();
-        let rejects = if self.0["type"] == "quorum" {
+        let rejects = if self.is_quorum() {
             // A quorum queue prefers the policy, and treats `reject-publish-dlx` as `drop-head`.
             policy.or(argument) == Some("reject-publish")
         } else {
             argument.or(policy).is_some_and(|overflow| overflow.starts_with("reject-publish"))
         };
-        let drops_head = self.has_length_limit() && !rejects;
-        drops_head || self.setting("message-ttl").is_some()
+        self.has_length_limit() && !rejects && !self.is_stream()
     }
 
     /// Why a shovel must not consume from this queue.

@@ -6,9 +6,10 @@ use admin_api::shovels::{EndpointUri, RemoteUri};
 use serde_json::Value;
 use ureq::http::Uri;
 
+use super::changes::Version;
 use super::check::{Finding, Inventory, Level};
 use super::queues::{self, Queue, Queues};
-use super::state::{Header, Phase};
+use super::state::{Header, Phase, unix_time};
 use super::{http, is_selected, text};
 use crate::cli::{ConnectionOptions, MigrateOptions};
 use crate::client::{Client, elements, encode_segment};
@@ -146,6 +147,13 @@ impl<'a> Source<'a> {
         text(&self.overview, "node").starts_with("leveret@")
     }
 
+    /// A version that cannot be parsed counts as the one that Leveret follows.
+    fn version(&self) -> Version {
+        let mut parts = text(&self.overview, "rabbitmq_version").split('.');
+        let mut next = || parts.next()?.parse::<u32>().ok();
+        next().zip(next()).unwrap_or((4, 3))
+    }
+
     pub(super) fn probe_amqp(&self, queues: &Queues) -> Result<Vec<Finding>> {
         self.amqp.probe(self.is_leveret(), self.is_https, queues.values().any(Queue::is_stream))
     }
@@ -168,11 +176,21 @@ impl<'a> Source<'a> {
             source_user: self.options.source_user.clone(),
             vhosts,
             phase: Phase::Importing,
+            started_at: unix_time().as_secs(),
         })
     }
 
     pub(super) fn queues(&self) -> Result<Queues> {
-        Ok(queues::parse(&get(&self.client, queues::PATH)?, &self.options.only_vhosts))
+        let listing = get(&self.client, queues::PATH)?;
+        let mut queues = queues::parse(&listing, &self.options.only_vhosts);
+        // RabbitMQ 3 has no default delivery limit, and does not report the effective one.
+        for queue in queues.values_mut().filter(|_| self.version() < (4, 0)) {
+            let is_policy_known = !queue.0["effective_policy_definition"].is_null();
+            if is_policy_known && queue.value("delivery-limit").is_none() {
+                queue.0["delivery_limit"] = "unlimited".into();
+            }
+        }
+        Ok(queues)
     }
 
     pub(super) fn exchanges(&self) -> Result<Vec<Value>> {
@@ -181,6 +199,7 @@ impl<'a> Source<'a> {
 
     pub(super) fn inventory(&self, queues: Queues) -> Result<Inventory> {
         Ok(Inventory {
+            version: self.version(),
             definitions: get(&self.client, "definitions")?,
             queues,
             exchanges: self.exchanges()?,

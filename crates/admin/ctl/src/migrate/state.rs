@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
+use std::time::{Duration, UNIX_EPOCH};
 
 use admin_api::shovels::Fingerprint;
 use serde::{Deserialize, Serialize};
@@ -37,6 +38,13 @@ pub(super) struct Header {
     /// The sorted values of `--only-vhost`.
     pub(super) vhosts: Vec<String>,
     pub(super) phase: Phase,
+    /// When the first run began, in seconds since the Unix epoch.
+    #[serde(default)]
+    pub(super) started_at: u64,
+}
+
+pub(super) fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
 impl Header {
@@ -76,13 +84,10 @@ impl Counter {
         Self { last: value.unwrap_or(0), ..Self::default() }
     }
 
-    /// Returns whether the counter has grown.
-    pub(super) fn observe(&mut self, value: Option<u64>) -> bool {
-        let Some(value) = value else { return false };
-        let growth = value.checked_sub(self.last).unwrap_or(value);
+    pub(super) fn observe(&mut self, value: Option<u64>) {
+        let Some(value) = value else { return };
+        self.total += value.checked_sub(self.last).unwrap_or(value);
         self.last = value;
-        self.total += growth;
-        growth > 0
     }
 }
 
@@ -97,7 +102,7 @@ pub(super) struct Record {
     pub(super) is_skipped: bool,
     /// Messages on RabbitMQ at the start.
     pub(super) initial: u64,
-    /// Ready messages on Leveret at the start.
+    /// Messages on Leveret at the start.
     pub(super) target_initial: u64,
     /// Publishes on RabbitMQ.
     pub(super) published: Counter,
@@ -105,18 +110,24 @@ pub(super) struct Record {
     pub(super) consumed: Counter,
     /// Deliveries on RabbitMQ, including those that were rejected.
     pub(super) delivered: Counter,
-    /// Publishes on Leveret, including the shovel's.
+    /// One of RabbitMQ's counters has fallen or disappeared, so they are incomplete.
+    pub(super) has_source_restarted: bool,
+    /// The command was interrupted, so a restart of a broker or a shovel may have gone unnoticed.
+    pub(super) was_resumed: bool,
+    /// Messages that entered the queue on Leveret, including the shovel's.
     pub(super) arrived: Counter,
-    /// Deliveries on Leveret.
+    /// Messages that left it after a delivery.
     pub(super) taken: Counter,
-    /// See [`Queue::evicted`].
+    /// Messages that left it without one.
     pub(super) evicted: Counter,
     /// The last `counters_id` of the queue on Leveret.
     pub(super) counters_id: Option<String>,
     /// That ID has changed, so Leveret's counters are incomplete.
     pub(super) has_target_restarted: bool,
-    /// The queue on Leveret has had a length limit or TTL at some reading.
+    /// At some reading, a length limit or TTL on Leveret could have removed a forwarded message.
     pub(super) may_have_discarded: bool,
+    /// The queue on Leveret has had consumers at some reading.
+    pub(super) had_consumers: bool,
     pub(super) forwarded: Counter,
     pub(super) forwarded_again: Counter,
     pub(super) possible_duplicates: Counter,
@@ -159,13 +170,13 @@ impl Record {
     pub(super) fn new(source: &Queue, target: &Queue) -> Option<Self> {
         Some(Self {
             initial: source.messages()?,
-            target_initial: target.ready()?,
+            target_initial: target.present()?,
             published: Counter::starting_at(source.counter("publish")),
             consumed: Counter::starting_at(source.consumed()),
             delivered: Counter::starting_at(source.counter("deliver_get")),
             arrived: Counter::starting_at(target.arrivals()),
-            taken: Counter::starting_at(target.counter("deliver_get")),
-            evicted: Counter::starting_at(target.evicted()),
+            taken: Counter::starting_at(target.exits(true)),
+            evicted: Counter::starting_at(target.exits(false)),
             first_timestamp: source.0["first_timestamp"].as_u64(),
             ..Self::default()
         })
@@ -206,18 +217,49 @@ impl Record {
         }
     }
 
-    /// Updates the counters from the queue on Leveret.
-    pub(super) fn observe_target(&mut self, target: &Queue) {
+    /// Updates the counters from the queue on RabbitMQ. Returns whether it may have been published to.
+    pub(super) fn observe_source(&mut self, source: &Queue) -> bool {
+        let published = self.published.last;
+        for (counter, value) in [
+            (&mut self.published, source.counter("publish")),
+            (&mut self.consumed, source.consumed()),
+            (&mut self.delivered, source.counter("deliver_get")),
+        ] {
+            self.has_source_restarted |= value.unwrap_or(0) < counter.last;
+            // RabbitMQ sums the counters of its nodes, so what remains after a fall is not new.
+            counter.last = counter.last.min(value.unwrap_or(u64::MAX));
+            counter.observe(value);
+        }
+        self.published.last != published
+    }
+
+    /// Updates the counters from the queue on Leveret. `age` is that of the migration.
+    pub(super) fn observe_target(&mut self, target: &Queue, age: Duration) {
         if let Some(id) = target.0["counters_id"].as_str()
             && self.counters_id.replace(id.to_owned()).is_some_and(|previous| previous != id)
         {
             self.has_target_restarted = true;
             (self.arrived.last, self.taken.last, self.evicted.last) = (0, 0, 0);
         }
-        self.may_have_discarded |= target.may_discard();
-        self.arrived.observe(target.arrivals());
-        self.taken.observe(target.counter("deliver_get"));
-        self.evicted.observe(target.evicted());
+        self.may_have_discarded |= target.may_discard(age);
+        self.had_consumers |= target.consumers() > 0;
+        for (counter, value) in [
+            (&mut self.arrived, target.arrivals()),
+            (&mut self.taken, target.exits(true)),
+            (&mut self.evicted, target.exits(false)),
+        ] {
+            // A member that is catching up can report an earlier value.
+            counter.observe(value.max(Some(counter.last)));
+        }
+    }
+
+    /// Whether a counter may have missed messages, or counted them twice.
+    pub(super) fn was_interrupted(&self) -> bool {
+        self.was_resumed
+            || self.has_source_restarted
+            || self.has_target_restarted
+            || self.has_shovel_restarted
+            || self.possible_duplicates.total > 0
     }
 
     /// Why this run has given up on the queue.

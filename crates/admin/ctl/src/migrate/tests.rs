@@ -8,13 +8,15 @@ use admin_api::shovels::Fingerprint;
 use serde_json::{Value, json};
 
 use super::check::{self, Finding, Inventory, Level};
-use super::compare::{Outcome, Row, compare};
+use super::compare::{Outcome, Row, compare, totals, verdict};
 use super::definitions::{self, Operator};
 use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queue, Queues};
 use super::source::{AmqpAddress, listener_uri};
 use super::state::{Counter, Header, Phase, Record, State};
 use super::streams::{self, Found};
+use super::{changes, rehearsal};
+use crate::exit::Exit;
 
 fn key(name: &str) -> Key {
     ("/".to_owned(), name.to_owned())
@@ -28,6 +30,12 @@ fn depth(messages: u64) -> Value {
     json!({"messages": messages})
 }
 
+/// A queue on Leveret whose counters have the ID `id`.
+fn balance(id: &str, present: u64, entered: u64, left: &Value) -> Value {
+    json!({"counters_id": id, "messages": present,
+           "message_balance": {"present": present, "entered": entered, "left": left}})
+}
+
 fn header(source_id: &str, phase: Phase) -> Header {
     Header {
         source_id: source_id.into(),
@@ -35,6 +43,7 @@ fn header(source_id: &str, phase: Phase) -> Header {
         source_user: "u".into(),
         vhosts: vec![],
         phase,
+        started_at: 0,
     }
 }
 
@@ -49,6 +58,7 @@ fn snapshot(source: &[(&str, Value)], shovels: &[&str]) -> Snapshot {
         target: source.iter().map(|(name, _)| (key(name), Queue(depth(0)))).collect(),
         shovels: shovels.iter().map(|name| (key(name), json!({"node": "a"}))).collect(),
         is_full: false,
+        age: Duration::from_mins(1),
     }
 }
 
@@ -108,6 +118,7 @@ fn check_reports_what_needs_attention() {
                       "arguments": {"x-single-active-consumer": true, "x-max-length": 5}});
     let stream = json!({"type": "stream", "effective_policy_definition": {"max-age": "1D"}});
     let inventory = Inventory {
+        version: (4, 3),
         definitions: json!({"users": [{"name": "u"}]}),
         queues: listing(&[("busy", busy), ("s", stream), ("old", depth(7))]),
         exchanges: vec![json!({"vhost": "/", "name": "x", "messages_delayed": 4})],
@@ -144,13 +155,10 @@ fn check_reports_what_needs_attention() {
 #[test]
 fn check_reports_queues_whose_settings_change() {
     let policy = |definition| json!({"messages": 0, "effective_policy_definition": definition});
-    let timeout = json!({"messages": 0, "type": "classic",
-                         "effective_policy_definition": {"consumer-timeout": 1}});
     let unique = json!({"messages": 0, "arguments": {"x-message-deduplication": true}});
     let queues = listing(&[
         ("gains", policy(json!([]))),
         ("same", policy(json!({"ha-mode": "all", "queue-version": 2}))),
-        ("timeout", timeout),
         ("unique", unique),
     ]);
     let objects = ["gains", "same", "unique"].map(|name| {
@@ -160,9 +168,94 @@ fn check_reports_queues_whose_settings_change() {
     let findings = check::check(&Inventory { queues, ..Inventory::default() }, "u", &objects);
     let warnings = lines(&findings, Level::Warning);
     let warnings: Vec<&str> = warnings.lines().filter(|line| line.starts_with("queue")).collect();
-    let [gains, timeout, unique] = warnings[..] else { panic!("{warnings:#?}") };
+    let [gains, unique] = warnings[..] else { panic!("{warnings:#?}") };
     assert!(gains.contains("'gains'") && gains.contains("policy changes from {} to"), "{gains}");
-    assert!(timeout.contains("consumer timeout") && unique.contains("duplicates"), "{warnings:#?}");
+    assert!(unique.contains("duplicates"), "{warnings:#?}");
+}
+
+/// The warnings about one queue, on a node whose `consumer_timeout` is `timeout`.
+fn changes_of(row: &Value, version: changes::Version, timeout: &str) -> String {
+    let config = json!([{"key": "consumer_timeout", "value": timeout}]);
+    let queues = listing(&[("q", row.clone())]);
+    let inventory = Inventory { version, queues, ..Inventory::default() };
+    let findings = changes::check(&inventory, &Value::Null, &config);
+    lines(&findings, Level::Warning)
+}
+
+#[test]
+fn check_reports_changes_of_behaviour() {
+    let (classic, quorum) = (json!({"type": "classic"}), json!({"type": "quorum"}));
+    let with = |arguments: Value| json!({"type": "classic", "arguments": arguments});
+    let timeout = with(json!({"x-consumer-timeout": 5}));
+    for (row, version, configured) in
+        [(&classic, (4, 3), "none"), (&quorum, (4, 3), "30m"), (&timeout, (4, 2), "none")]
+    {
+        assert_eq!(changes_of(row, version, configured), "");
+    }
+    let unlimited = json!({"type": "quorum", "delivery_limit": "unlimited"});
+    let mirrored = json!({"effective_policy_definition": {"ha-mode": "all"}});
+    for (row, version, expected) in [
+        (&classic, (4, 2), "timeout changes from 30m (RabbitMQ's default) to none"),
+        (&quorum, (4, 3), "timeout changes from 30m (RabbitMQ's default) to none"),
+        (&timeout, (4, 3), "timeout changes from none to 5ms"),
+        (&quorum, (4, 2), "basic.nack no longer counts"),
+        (&unlimited, (3, 13), "gets a delivery limit of 20"),
+        (&mirrored, (3, 13), "ha-mode has no effect"),
+        (&with(json!({"x-max-unacked": 1})), (4, 3), "x-max-unacked takes effect"),
+        (&with(json!({"x-max-length": 1, "x-max-priority": 2})), (4, 3), "lowest priority"),
+    ] {
+        let warnings = changes_of(row, version, "none");
+        assert!(warnings.contains(expected), "{expected} is missing in {warnings}");
+    }
+}
+
+#[test]
+fn check_reports_topic_permissions_that_cover_more() {
+    let definitions = json!({"topic_permissions": [
+        {"user": "some", "vhost": "/", "exchange": "t", "write": "^a"},
+        {"user": "all", "vhost": "/", "exchange": "t", "write": ".*"},
+    ]});
+    let queues = listing(&[("q", json!({"arguments": {"x-dead-letter-exchange": "t"}}))]);
+    let inventory = Inventory { queues, ..Inventory::default() };
+    let findings = changes::check(&inventory, &definitions, &Value::Null);
+    let warnings = lines(&findings, Level::Warning);
+    assert!(warnings.contains("user 'some'") && !warnings.contains("user 'all'"), "{warnings}");
+    assert!(warnings.contains("who may declare its dead letter route"), "{warnings}");
+}
+
+#[test]
+fn rehearsal_reads_only_queues_that_cannot_lose_a_returned_message() {
+    let with = |arguments: Value| json!({"messages": 9, "arguments": arguments});
+    let unlimited = json!({"messages": 9, "type": "quorum", "delivery_limit": "unlimited"});
+    let mut outdated = unlimited.clone();
+    outdated["effective_policy_definition"] = json!({"delivery-limit": 50});
+    let queues = listing(&[
+        ("classic", depth(3)),
+        ("empty", depth(0)),
+        ("rejects", with(json!({"x-max-length": 9, "x-overflow": "reject-publish"}))),
+        (
+            "stream",
+            json!({"messages": 9, "type": "stream", "arguments": {"x-max-length-bytes": 9}}),
+        ),
+        ("unlimited", unlimited),
+        ("dead letters", with(json!({"x-dead-letter-exchange": ""}))),
+        ("default limit", json!({"messages": 9, "type": "quorum"})),
+        ("down", json!({})),
+        ("drops", with(json!({"x-max-length": 9}))),
+        ("outdated", outdated),
+        ("single", with(json!({"x-single-active-consumer": true}))),
+        ("temporary", json!({"messages": 9, "auto_delete": true})),
+    ]);
+    let samples = rehearsal::select(&queues, 5);
+    let read: Vec<(&str, u64)> =
+        samples.iter().filter_map(|(key, size)| Some((key.1.as_str(), size.ok()?))).collect();
+    assert_eq!(read, [("classic", 3), ("rejects", 5), ("stream", 5), ("unlimited", 5)]);
+    let warnings = lines(&rehearsal::announce(&samples), Level::Warning);
+    assert_eq!(warnings.matches("not sampled").count(), 7, "{warnings}");
+    assert!(warnings.contains("become redelivered"), "{warnings}");
+    let parameter = rehearsal::shovel_parameter(&key("q"), &Queue(depth(3)), "amqp://r", 3);
+    let spec = admin_api::shovels::ShovelSpec::parse("s", &parameter["value"]).unwrap();
+    assert!(spec.source.keeps_messages && spec.source.prefetch == 3);
 }
 
 #[test]
@@ -276,7 +369,7 @@ fn compare_final(source: Value, target: Option<Value>) -> Row {
 #[test]
 fn comparison_separates_losses_from_other_differences() {
     let acked = |count: u64| json!({"messages": 0, "message_stats": {"ack": count}});
-    let consumed = json!({"messages": 4, "message_stats": {"publish": 10, "deliver_get": 6}});
+    let consumed = balance("a", 4, 10, &json!({"acknowledged": 6}));
     let row = compare_final(acked(10), Some(consumed));
     assert_eq!((row.outcome, row.arrived), (Outcome::Equal, 10));
     let row = compare_final(acked(10), Some(depth(12)));
@@ -285,7 +378,7 @@ fn comparison_separates_losses_from_other_differences() {
     assert_eq!((row.outcome, row.taken_by_others), (Outcome::Differs, 3));
     let row = compare_final(acked(7), Some(depth(7)));
     assert_eq!((row.outcome, row.unaccounted), (Outcome::Missing, 3));
-    let purged = json!({"messages": 0, "message_stats": {"publish": 10}});
+    let purged = balance("a", 0, 10, &json!({"purged": 10}));
     assert_eq!(compare_final(acked(10), Some(purged)).outcome, Outcome::Missing);
     let expiring = json!({"messages": 0, "arguments": {"x-message-ttl": 1}});
     assert_eq!(compare_final(expiring, Some(depth(7))).outcome, Outcome::Missing);
@@ -328,9 +421,13 @@ fn another_source_is_refused_until_the_migration_has_finished() {
 #[test]
 fn only_consumers_explain_removals_on_leveret() {
     let source = json!({"messages": 0, "message_stats": {"ack": 10}});
-    for (consumers, evicted, dropped) in [(0, 0, 5), (1, 0, 0), (1, 2, 2)] {
-        let target = json!({"messages": 4, "consumers": consumers, "messages_evicted": evicted,
-                            "message_stats": {"publish": 10, "deliver_get": 1}});
+    for (reason, dropped) in [
+        ("acknowledged", 0),
+        ("dead_lettered_rejected", 0),
+        ("expired", 6),
+        ("dead_lettered_maxlen", 6),
+    ] {
+        let target = balance("a", 4, 10, &json!({reason: 6}));
         let row = compare_final(source.clone(), Some(target));
         assert_eq!((row.dropped, row.outcome == Outcome::Missing), (dropped, dropped > 0));
     }
@@ -383,7 +480,7 @@ fn restart_between_two_readings_reports_possible_duplicates() {
     let row = restarted(&acked);
     assert_eq!(row.outcome, Outcome::Differs);
     assert!(row.note.contains("possible duplicates"), "{row:?}");
-    assert_eq!(restarted(&depth(0)).outcome, Outcome::Missing, "no counter is complete");
+    assert_eq!(restarted(&depth(0)).outcome, Outcome::Unverified, "no counter is complete");
 }
 
 #[test]
@@ -395,7 +492,7 @@ fn shovel_proves_the_result_without_the_counters_of_rabbitmq() {
         drain(&depth(10), &[(depth(0), shovel, depth(forwarded))]).1.outcome
     };
     let outcomes = [outcome(10, 0), outcome(12, 2), outcome(11, 2)];
-    assert_eq!(outcomes, [Outcome::Equal, Outcome::Differs, Outcome::Missing]);
+    assert_eq!(outcomes, [Outcome::Equal, Outcome::Differs, Outcome::Unverified]);
 }
 
 #[test]
@@ -487,7 +584,7 @@ fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
         (1, 99, 0, 10, Outcome::LeftBehind),
         (1, 100, 1, 10, Outcome::LeftBehind),
         (1, 100, 0, 9, Outcome::Missing),
-        (2, 100, 0, 10, Outcome::Missing),
+        (2, 100, 0, 10, Outcome::Unverified),
     ] {
         let shovel =
             json!({"node": "a", "src_offset": offset, "unforwardable_count": unforwardable});
@@ -500,31 +597,75 @@ fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
 }
 
 #[test]
-fn other_clients_hide_no_loss_at_a_restart_on_leveret() {
+fn restart_on_leveret_is_never_equal_and_misses_only_counted_drops() {
     let source = json!({"messages": 0, "message_stats": {"ack": 10}});
-    let target = |id: &str, ready: u64, published: u64, taken: u64| {
-        json!({"counters_id": id, "messages": ready, "consumers": 1,
-               "message_stats": {"publish": published, "deliver_get": taken}})
-    };
-    for (ready, published, taken, outcome) in [
-        (10, 0, 0, Outcome::Equal),
-        (7, 0, 0, Outcome::Missing),
-        (12, 12, 0, Outcome::Missing),
-        (0, 20, 20, Outcome::Missing),
+    for (consumers, present, entered, left, outcome) in [
+        (0, 10, 0, json!({}), Outcome::Differs),
+        // Consumers may have taken duplicates just before the restart.
+        (1, 10, 0, json!({}), Outcome::Unverified),
+        (0, 7, 0, json!({}), Outcome::Unverified),
+        (0, 12, 12, json!({}), Outcome::Unverified),
+        (0, 0, 0, json!({"acknowledged": 10}), Outcome::Unverified),
+        (0, 7, 0, json!({"expired": 3}), Outcome::Missing),
     ] {
         for seen in [0, 10] {
-            let polls = [target("a", seen, seen, 0), target("b", ready, published, taken)];
+            let mut before = balance("a", seen, seen, &json!({}));
+            before["consumers"] = json!(consumers);
+            let polls = [before, balance("b", present, entered, &left)];
             let polls = polls.map(|target| (source.clone(), status(1, 10), target));
-            assert_eq!(drain(&depth(10), &polls).1.outcome, outcome, "{ready} after {seen}");
+            let row = drain(&depth(10), &polls).1;
+            assert_eq!(row.outcome, outcome, "{row:?} after {seen}");
         }
     }
 }
 
 #[test]
+fn replicated_balance_shows_consumed_duplicates() {
+    let source = json!({"messages": 0, "message_stats": {"ack": 10}});
+    let polls = [14, 9, 14].map(|count| {
+        (source.clone(), status(1, 10), balance("a", 0, count, &json!({"acknowledged": count})))
+    });
+    let row = drain(&depth(10), &polls).1;
+    assert_eq!((row.outcome, row.surplus), (Outcome::Differs, 4), "{row:?}");
+}
+
+#[test]
+fn partial_restart_of_rabbitmq_invents_no_publishes() {
+    let source = |messages: u64, published: u64| json!({"messages": messages, "message_stats": {"publish": published}});
+    let row = drain(&source(10, 10), &[(source(0, 4), status(1, 10), depth(10))]).1;
+    assert_eq!((row.outcome, row.unaccounted, row.unverified), (Outcome::Differs, 0, 0));
+}
+
+#[test]
+fn verdict_agrees_with_the_totals() {
+    let restarted = |arrived: u64| {
+        let polls = [(depth(10), status(1, 0), depth(0)), (depth(0), status(2, 0), depth(arrived))];
+        [drain(&depth(10), &polls).1]
+    };
+    for (arrived, exit, total, reason) in [
+        (
+            10,
+            Exit::Incomplete,
+            "0 dropped on Leveret, 10 unverified",
+            "10 messages are unverified.",
+        ),
+        (7, Exit::Data, "3 unaccounted for", "3 messages are missing; 7 messages are unverified."),
+    ] {
+        let rows = restarted(arrived);
+        let error = verdict(&rows, false).unwrap_err();
+        assert!(error.exit == exit && error.reason.starts_with(reason), "{error:?}");
+        assert!(totals(&rows).contains(total), "{}", totals(&rows));
+    }
+    assert_eq!(verdict(&[], false), Ok(()));
+}
+
+#[test]
 fn duplicates_hide_no_drops_at_a_restart_on_leveret() {
     for (limit, delivered, ready, outcome) in [
-        (json!({"x-max-length": 10}), 10, 10, Outcome::Equal),
-        (json!({"x-max-length": 10}), 14, 10, Outcome::Missing),
+        (json!({"x-max-length": 10}), 10, 10, Outcome::Differs),
+        (json!({"x-max-length": 10}), 14, 10, Outcome::Unverified),
+        (json!({"x-message-ttl": 1000}), 14, 10, Outcome::Unverified),
+        (json!({"x-message-ttl": 86_400_000}), 14, 10, Outcome::Differs),
         (json!({"x-max-length": 20}), 14, 14, Outcome::Differs),
         (json!({}), 14, 10, Outcome::Differs),
     ] {

@@ -20,7 +20,7 @@ const SAVED: CannedResponse = (
     200,
     r#"[{"name":"leveret_migration",
          "value":{"source_id":"id","source_url":"http://r","source_user":"guest",
-                  "vhosts":[],"phase":"draining"}},
+                  "vhosts":[],"phase":"draining","started_at":0}},
         {"name":"leveret_migration.0","value":[[["/","q"],
             {"initial":5,"consumed":{"last":3,"total":3,"has_restarted":false}}]]}]"#,
 );
@@ -86,13 +86,36 @@ fn migration_imports_drains_and_compares() {
 }
 
 #[test]
-fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
+fn resumed_migration_keeps_its_baselines_and_reports_what_is_unverified() {
     let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, NONE, NONE];
     let (exit, output, changes) =
-        migrate(&[], &source, &[SAVED, FOUND, DONE, FULL, NONE, FOUND, DONE]);
-    assert_eq!(exit, Exit::Data, "{output}");
-    assert!(output.contains("2 unaccounted for"), "{output}");
+        migrate(&[], &source, &[SAVED, FOUND, DONE, FULL, NONE, FOUND, DONE, DONE]);
+    assert_eq!(exit, Exit::Incomplete, "{output}");
+    assert!(output.contains("0 unaccounted for") && output.contains("2 unverified"), "{output}");
     assert!(changes.iter().all(|change| change.contains("/global-parameters/")), "{changes:?}");
+}
+
+#[test]
+fn rehearsal_announces_its_effects_and_marks_the_target_before_it_copies() {
+    let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, FULL];
+    let check = [NONE, EXTERNAL_USER, (200, "{}"), overview(), CONFIG];
+    let target =
+        [check.as_slice(), &[NONE, DONE, NONE], &[EMPTY, DONE, DONE, SHOVEL, DONE]].concat();
+    let (exit, output, changes) = migrate(&["--rehearse"], &source, &target);
+    assert_eq!(exit, Exit::Success, "{output}");
+    assert!(output.find("become redelivered").unwrap() < output.find("Importing").unwrap());
+    assert!(
+        changes[2].starts_with("PUT /api/global-parameters/leveret_rehearsal.%2F "),
+        "{changes:?}"
+    );
+    assert!(changes[3].contains(r#""src-keep-messages":true"#), "{changes:?}");
+    assert_eq!(changes[4..], ["DELETE /api/parameters/shovel/%2F/migrate.q"]);
+}
+
+#[test]
+fn migration_that_has_begun_is_not_rehearsed() {
+    let (exit, output, changes) = migrate(&["--rehearse"], &[OVERVIEW, IDENTITY], &[SAVED]);
+    assert_eq!((exit, changes.len()), (Exit::Data, 0), "{output}");
 }
 
 #[test]
