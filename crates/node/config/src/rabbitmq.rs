@@ -8,9 +8,9 @@
 //! weaken security or change what happens to messages, and a warning otherwise.
 
 mod convert;
+mod discovery;
 mod environment;
 mod erlang;
-mod discovery;
 mod plugins;
 mod table;
 mod terms;
