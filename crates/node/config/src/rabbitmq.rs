@@ -108,7 +108,7 @@ impl Notice {
             Outcome::Mapped(_) => tracing::debug!(target: TARGET, "{self}"),
             Outcome::Unnecessary(_) => tracing::info!(target: TARGET, "{self}"),
             Outcome::Unsupported(_) | Outcome::Warning(_) => {
-                tracing::warn!(target: TARGET, "{self}")
+                tracing::warn!(target: TARGET, "{self}");
             }
         }
     }
