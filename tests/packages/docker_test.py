@@ -192,10 +192,10 @@ def volume_named_in_a_file(work):
     check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
 
 
-def volume_named_in_the_environment_file(work):
+def environment_file_with_a_data_directory_is_refused(work):
     file = write(work / "env.conf", "MNESIA_BASE=/data\n")
-    node = check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq-env.conf": file})
-    assert "data_dir=/data/leveret" in node.log()
+    node = create(mounts={"/etc/rabbitmq/rabbitmq-env.conf": file})
+    assert docker("wait", node.id) == "78" and "not safe to ignore" in node.log()
 
 
 def remote_guest_is_allowed_with_a_warning(_work):
@@ -373,7 +373,7 @@ for test in (
     volume_named_by_a_variable,
     volume_below_the_directory_named_by_a_variable,
     volume_named_in_a_file,
-    volume_named_in_the_environment_file,
+    environment_file_with_a_data_directory_is_refused,
     remote_guest_is_allowed_with_a_warning,
     data_created_elsewhere_is_used_and_guest_stays_local,
     entry_script_prepares_a_detached_node,

@@ -158,12 +158,16 @@ impl Row {
         // RabbitMQ samples the count and the publishes at different times, so `initial` and
         // `published` can overlap. Its totals since the queue was declared do not.
         if shortfall <= self.published
+            && !record.has_source_restarted
             && record.published.last == record.consumed.last + left
             && !source.is_some_and(|queue| queue.may_discard(Duration::MAX))
         {
             shortfall = 0;
         }
-        if record.has_source_restarted || record.has_target_restarted {
+        if record.has_source_restarted && record.published.last > 0 {
+            // Publishes that the restart has hidden can take the place of lost messages.
+            (self.unverified, self.taken_by_others) = (expected, 0);
+        } else if record.has_source_restarted || record.has_target_restarted {
             self.unverified = shortfall + mem::take(&mut self.taken_by_others);
         } else if record.was_interrupted() {
             // Only acknowledgements can have gone uncounted, and not arrivals.

@@ -633,7 +633,8 @@ fn replicated_balance_shows_consumed_duplicates() {
 fn partial_restart_of_rabbitmq_invents_no_publishes() {
     let source = |messages: u64, published: u64| json!({"messages": messages, "message_stats": {"publish": published}});
     let row = drain(&source(10, 10), &[(source(0, 4), status(1, 10), depth(10))]).1;
-    assert_eq!((row.outcome, row.unaccounted, row.unverified), (Outcome::Differs, 0, 0));
+    // The remaining four may be new, and may have taken the place of lost messages.
+    assert_eq!((row.outcome, row.unaccounted, row.unverified), (Outcome::Unverified, 0, 10));
 }
 
 #[test]
