@@ -75,6 +75,16 @@ select_config() {
   fi
 }
 
+check_rabbitmq_environment_file() {
+  file=${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}
+  [ -f "$file" ] || return 0
+  if grep -qE '^[^#]*MNESIA_(BASE|DIR)=' "$file"; then
+    fail "$file selects a data directory, which is not safe to ignore; set it as a RABBITMQ_* variable of the container instead"
+  fi
+  # The node looks for the file only beside its configuration.
+  export RABBITMQ_CONF_ENV_FILE="$file"
+}
+
 warn_about_rabbitmq_files() {
   for directory in /var/lib/rabbitmq/mnesia/*@*; do
     [ -d "$directory" ] && [ "$(ls -A "$directory")" != leveret ] || continue
@@ -124,6 +134,7 @@ marker=$LEVERET_DATA_DIR/.image-defaults
 select_config
 
 if $starts_node; then
+  check_rabbitmq_environment_file
   prepare_data_dir
   warn_about_rabbitmq_files
   warn_about_guest "$@"

@@ -72,7 +72,7 @@ impl Files {
         Ok(files)
     }
 
-    /// Warns about the files that exist, but that another one takes the place of.
+    /// Reports the files that exist, but that another one takes the place of.
     fn report_skipped(&self, translation: &mut Translation) {
         for directory in &self.directories {
             for name in ["rabbitmq.conf", "rabbitmq.config", "advanced.config"] {
@@ -82,7 +82,14 @@ impl Files {
                     let problem = "is not read, because another file takes its place, as in \
                                    RabbitMQ; merge the files";
                     let origin = Origin::File { path: path.into(), line: 1 };
-                    translation.add_notice(name, &origin, Outcome::Warning(problem));
+                    // Version 0.3.0 read both, so the skipped one may name the data directory.
+                    if self.erlang == Some(directory.join("rabbitmq.config")) {
+                        translation
+                            .errors
+                            .push(ConfigError::new(origin, format!("{name} {problem}")));
+                    } else {
+                        translation.add_notice(name, &origin, Outcome::Warning(problem));
+                    }
                 }
             }
         }

@@ -213,17 +213,20 @@ pub fn translate_files(
     for variable in FLAG_VARIABLES {
         overlay.add_flags(variable, host.variable(variable).unwrap_or_default());
     }
-    // Only a default, so that these variables cannot open a listener that a file has closed.
-    let listener = ["RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_NODE_PORT"];
-    if let Some(variable) = listener.into_iter().find(|name| host.variable(name).is_some()) {
-        let [ip, port] = listener.map(|name| host.variable(name));
-        let address = convert::join_address(ip, port.unwrap_or("5672"));
-        translation.add_variable(variable, "listeners.amqp", &address);
-    }
     if let Some(plugins) = &host.plugins {
         plugins.add_default_listeners(&mut translation);
     }
     translation.add_all(&assignments, host);
+    // These variables can restrict the address of a listener, but not open one that a file has closed.
+    let is_closed = assignments.iter().any(|it| it.name == "listeners.tcp" && it.value == "none");
+    let listener = ["RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_NODE_PORT"];
+    if let Some(variable) = listener.into_iter().find(|name| host.variable(name).is_some())
+        && !is_closed
+    {
+        let [ip, port] = listener.map(|name| host.variable(name));
+        let address = convert::join_address(ip, port.unwrap_or("5672"));
+        translation.add_variable(variable, "listeners.amqp", &address);
+    }
     translation
 }
 

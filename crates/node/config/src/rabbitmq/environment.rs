@@ -13,7 +13,7 @@ const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
 
 /// The beginnings of the names, without `RABBITMQ_`, of the variables that can have an effect.
 const USED: &str =
-    "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ MNESIA_ SERVER_ QUORUM_ STREAM_ ERLANG_COOKIE";
+    "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ SERVER_ QUORUM_ STREAM_ ERLANG_COOKIE";
 
 /// Variables of Bitnami's image, each with RabbitMQ's name for it, both without `RABBITMQ_`.
 const BITNAMI_VARIABLES: &str = "USERNAME=DEFAULT_USER PASSWORD=DEFAULT_PASS NODE_NAME=NODENAME \
@@ -51,11 +51,14 @@ impl Host {
     /// `-setcookie`, or else the contents of the cookie file.
     pub(crate) fn add_cookie(&mut self, file: Option<&str>) {
         let flags = FLAG_VARIABLES.iter().filter_map(|name| self.variable(name));
-        let flag =
-            flags.flat_map(str::split_whitespace).skip_while(|it| *it != "-setcookie").nth(1);
+        let words = flags.flat_map(str::split_whitespace);
+        let value_of = |flag: &str| words.clone().skip_while(|it| *it != flag).nth(1);
+        let flag = value_of("-setcookie");
+        // Certificates have protected such a cluster, so a short cookie alone would weaken it.
+        let had_tls = value_of("-proto_dist").is_some_and(|protocol| protocol.contains("tls"));
         let cookie = self.variable(COOKIE).or(flag).or(file.map(str::trim)).unwrap_or_default();
-        let prefix =
-            if (1..MIN_SECRET_LEN).contains(&cookie.len()) { SHORT_COOKIE_PREFIX } else { "" };
+        let is_short = (1..MIN_SECRET_LEN).contains(&cookie.len());
+        let prefix = if is_short && !had_tls { SHORT_COOKIE_PREFIX } else { "" };
         let secret = format!("{prefix}{cookie}");
         self.variables.insert(COOKIE.to_owned(), secret);
     }
@@ -92,7 +95,10 @@ impl Host {
         }
         for ((_, name), (value, origin)) in assigned {
             let short = name.trim_start_matches("RABBITMQ_");
-            if !USED.split(' ').any(|prefix| short.starts_with(prefix)) {
+            if short.starts_with("MNESIA_") {
+                // Following it would move the data of a node that has been started without it.
+                result.add_notice(&name, &origin, Outcome::Unsupported("set data_dir"));
+            } else if !USED.split(' ').any(|prefix| short.starts_with(prefix)) {
                 result.add_notice(&name, &origin, Outcome::Unnecessary("Leveret does not use it"));
             } else if let Some(variable) = self.set_default(short, &value.replace(UNKNOWN, "")) {
                 result.add_notice(&name, &origin, Outcome::Mapped(variable));
@@ -213,6 +219,14 @@ mod tests {
     }
 
     #[test]
+    fn file_does_not_move_the_data_directory() {
+        let mut host = host(&[]);
+        let result = host.add_environment_file(Path::new("env"), "MNESIA_BASE=/data");
+        assert!(matches!(result.notices[0].outcome, Outcome::Unsupported(_)));
+        assert_eq!(host.variable("RABBITMQ_MNESIA_BASE"), None);
+    }
+
+    #[test]
     fn environment_wins() {
         let variables = [("RABBITMQ_NODENAME", "a")];
         assert_eq!(node_name("RABBITMQ_NODENAME=$(cat b)", &variables), ("a".to_owned(), vec![]));
@@ -244,6 +258,7 @@ mod tests {
         assert_eq!(cookie(&[]), "from-the-long-file");
         assert_eq!(cookie(&[flags]), "from-the-long-flag");
         assert_eq!(cookie(&[flags, (COOKIE, "short")]), format!("{SHORT_COOKIE_PREFIX}short"));
+        assert_eq!(cookie(&[(flags.0, "-proto_dist inet_tls"), (COOKIE, "short")]), "short");
     }
 
     #[test]

@@ -285,7 +285,7 @@ fn variables_of_the_container_image_are_translated() {
 }
 
 #[test]
-fn port_variable_is_only_a_default() {
+fn port_variable_does_not_open_a_closed_listener() {
     for (text, expected) in [("", "\"0.0.0.0:5673\""), ("listeners.tcp = none", "\"none\"")] {
         let host = with_variable("RABBITMQ_NODE_PORT", "5673");
         let Translation { entries, errors, .. } =
