@@ -158,8 +158,8 @@ fn a_new_virtual_host_has_no_discards_of_its_predecessor(cluster: &Cluster) {
     let deleted = || metric().remove("queue_deleted").unwrap_or(0);
     let before = deleted();
     assert_eq!(api.delete("vhosts/shop").status, 204);
-    until_equal("the queues are removed", &(before + 2), deleted);
     create();
+    until_equal("the queues are removed", &(before + 2), deleted);
     assert_eq!(discards(&api, "shop"), json!({}));
 }
 

@@ -86,6 +86,8 @@ pub struct Discards {
     recent: Mutex<RecentDiscards>,
     /// By virtual host and exchange.
     rejected_copies: Mutex<BTreeMap<Name, BTreeMap<Name, RejectedCopies>>>,
+    /// By name, the newest queue that was deleted together with its virtual host.
+    deleted_vhosts: Mutex<BTreeMap<Name, QueueId>>,
     discarded: [AtomicU64; DiscardReason::ALL.len()],
     dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
@@ -201,6 +203,21 @@ impl Discards {
         self.rejected_copies.lock().remove(vhost);
     }
 
+    /// Call for each queue of a deleted virtual host. Its shard may discard its messages only after
+    /// a successor has been created.
+    pub fn on_deleted_with_vhost(&self, queue: &Queue) {
+        let mut deleted = self.deleted_vhosts.lock();
+        let newest = deleted.entry(Name::clone(&queue.vhost)).or_insert(queue.id);
+        *newest = queue.id.max(*newest);
+    }
+
+    /// A queue that has outlasted its virtual host belongs to none, so no user sees its discards.
+    fn origin_of<'a>(&self, queue: &'a QueueSpec) -> Origin<'a> {
+        let newest = self.deleted_vhosts.lock().get(&queue.vhost).copied();
+        let vhost = if newest.is_some_and(|id| queue.id <= id) { "" } else { &*queue.vhost };
+        Origin { vhost, ..Origin::from(queue) }
+    }
+
     /// Waits until the number of messages discarded as unreadable exceeds `known`, and returns that
     /// number. Supports one waiting task.
     pub async fn wait_for_unreadable(&self, known: u64) -> u64 {
@@ -296,7 +313,7 @@ impl ShardContext {
         if count > 0 {
             self.log_discards(queue, reason, count);
         }
-        self.discards.record(queue.into(), reason, count)
+        self.discards.record(self.discards.origin_of(queue), reason, count)
     }
 
     /// Logs discards, unless the log has recently named their queue and reason.
@@ -361,7 +378,8 @@ impl ShardContext {
             let reason = exit.discard_reason().filter(|_| count > 0)?;
             let listed = removals.discarded.iter().filter(|(.., other)| *other == exit).count();
             self.log_discards(queue, reason, count);
-            Some(self.discards.record_some(queue.into(), reason, count, listed as u64))
+            let origin = self.discards.origin_of(queue);
+            Some(self.discards.record_some(origin, reason, count, listed as u64))
         });
         let (mut messages, mut bytes, mut flooded) = (BTreeMap::new(), 0, None);
         for &(seq, size, exit) in &removals.discarded {

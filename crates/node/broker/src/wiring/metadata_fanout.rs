@@ -75,6 +75,10 @@ impl MetadataObserver for MetadataFanout {
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }
+            if state.vhost(&queue.vhost).is_none() || outcome.vhosts_created.contains(&queue.vhost)
+            {
+                self.totals.discards.on_deleted_with_vhost(queue);
+            }
             self.transport.discard_flows(&channel::QUEUE_FLOWS, queue.id.0);
             let remove = || Command::Queue(queue.id, QueueOp::Remove);
             if let Some(owner) = journal_owner(state, queue) {
