@@ -190,7 +190,7 @@ pub fn translate_files(
     host: &Host,
 ) -> Translation {
     let mut translation = Translation::default();
-    let mut assignments: Vec<Assignment> = Vec::new();
+    let mut assignments = host.tls_assignments();
     for (path, text) in files {
         let path = Arc::new(path.clone());
         for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {

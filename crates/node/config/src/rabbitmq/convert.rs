@@ -8,7 +8,7 @@ use metadata::placement::Locator;
 use model::address::short_node_name;
 use runtime::sockets::tls::CIPHER_NAMES;
 
-use super::{Input, SHARED_TLS};
+use super::{Input, SHARED_TLS, discovery};
 use crate::sources::parse_inline_value;
 use crate::value::{DisplaySize, Kind, RawValue};
 
@@ -419,10 +419,14 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
         let mut matching = hosts.iter().filter(has_short_name);
         matching.next().filter(|_| matching.next().is_none())
     });
-    if hosts.iter().all(|host| Some(host) == name || host == "localhost") {
-        return Ok(Vec::new());
+    let is_alone = hosts.iter().all(|host| Some(host) == name || host == "localhost");
+    let has_secret = has_own_secret(input) || cookie(input).is_some();
+    match name.filter(|name| *name != "localhost" && has_secret) {
+        // The other nodes may list only this one. Discovery lets them dial it before it bootstraps.
+        Some(seed) if is_alone => discovery::discover(input, seed, std::slice::from_ref(seed)),
+        _ if is_alone => Ok(Vec::new()),
+        _ => member(input, name.unwrap_or(local), &hosts),
     }
-    member(input, name.unwrap_or(local), &hosts)
 }
 
 pub(super) fn peer_port<'a>(input: &Input<'a>) -> &'a str {
@@ -437,11 +441,18 @@ pub(super) fn member(input: &Input<'_>, name: &str, hosts: &[String]) -> Convert
         ("node.name", name.into()),
         ("listeners.peer", join_address(input.get("distribution.listener.interface"), port).into()),
     ];
-    let has_secret = input.get("cluster.secret").or(input.get("cluster.secret_file")).is_some();
-    if let Some(cookie) = input.host.variable("RABBITMQ_ERLANG_COOKIE").filter(|_| !has_secret) {
+    if let Some(cookie) = cookie(input).filter(|_| !has_own_secret(input)) {
         entries.push(("cluster.secret", cookie.into()));
     }
     Ok(entries)
+}
+
+fn cookie<'a>(input: &Input<'a>) -> Option<&'a str> {
+    input.host.variable("RABBITMQ_ERLANG_COOKIE")
+}
+
+fn has_own_secret(input: &Input<'_>) -> bool {
+    input.get("cluster.secret").or(input.get("cluster.secret_file")).is_some()
 }
 
 /// Leveret has one log output. It gets the console's level, or else that of another output.

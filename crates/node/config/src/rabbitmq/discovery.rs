@@ -27,7 +27,7 @@ fn node_host<'a>(input: &Input<'a>) -> Option<&'a str> {
 }
 
 /// Returns the entries of a node that is named after the first of `hosts`, and resolves `record`.
-fn discover(input: &Input<'_>, record: &str, hosts: &[String]) -> Converted<Entries> {
+pub(super) fn discover(input: &Input<'_>, record: &str, hosts: &[String]) -> Converted<Entries> {
     let mut entries = convert::member(input, &hosts[0], hosts)?;
     let address = convert::join_address(Some(record), convert::peer_port(input));
     entries.push(("cluster.discovery.addresses", address.into()));

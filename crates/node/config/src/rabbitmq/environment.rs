@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::{ConfigError, FLAG_VARIABLES, Host, Origin, Outcome, Translation};
+use super::{Assignment, ConfigError, FLAG_VARIABLES, Host, Origin, Outcome, Translation};
 use crate::{MIN_SECRET_LEN, SHORT_COOKIE_PREFIX};
 
 const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
@@ -18,6 +18,10 @@ const USED: &str =
 /// Variables of Bitnami's image, each with RabbitMQ's name for it, both without `RABBITMQ_`.
 const BITNAMI_VARIABLES: &str = "USERNAME=DEFAULT_USER PASSWORD=DEFAULT_PASS NODE_NAME=NODENAME \
     PASSWORD_FILE=DEFAULT_PASS_FILE ERL_COOKIE=ERLANG_COOKIE PLUGINS=ENABLED_PLUGINS";
+
+/// Variables that only Bitnami's image reads. Its chart always sets the first.
+const BITNAMI_MARKERS: &str = "BITNAMI_DEBUG RABBITMQ_ERL_COOKIE RABBITMQ_NODE_TYPE \
+    RABBITMQ_SECURE_PASSWORD RABBITMQ_MANAGEMENT_ALLOW_WEB_ACCESS RABBITMQ_PLUGINS";
 
 /// Stands for the output of a command, and so marks every value that depends on one.
 const UNKNOWN: &str = "\0";
@@ -35,16 +39,56 @@ impl Host {
         })
     }
 
-    /// Bitnami's chart passes the password only in its own variables. Applications use the same
-    /// names, so they count only beside a variable that the chart always sets.
+    fn is_bitnami(&self) -> bool {
+        BITNAMI_MARKERS.split(' ').any(|name| self.variable(name).is_some())
+    }
+
+    /// Bitnami's image takes the password only from its own variables. Applications use the same
+    /// names, so they count only beside one that no application uses.
     pub(crate) fn add_bitnami_variables(&mut self) {
         for (alias, name) in BITNAMI_VARIABLES.split(' ').filter_map(|pair| pair.split_once('=')) {
-            let value =
-                self.variable("BITNAMI_DEBUG").and(self.variable(&format!("RABBITMQ_{alias}")));
+            let value = self.variable(&format!("RABBITMQ_{alias}")).filter(|_| self.is_bitnami());
             if let Some(value) = value.map(str::to_owned) {
                 self.set_default(name, &value);
             }
         }
+    }
+
+    /// Translates the TLS variables of Bitnami's image, and of the official one before 3.9.
+    pub(super) fn tls_assignments(&self) -> Vec<Assignment> {
+        let verify = if self.is_bitnami() { "verify_none" } else { "verify_peer" };
+        let amqp = [
+            ("NODE_SSL_PORT_NUMBER", "listeners.ssl.default", "5671"),
+            ("SSL_VERIFY", "ssl_options.verify", verify),
+        ];
+        let management = [
+            ("MANAGEMENT_SSL_PORT_NUMBER", "management.ssl.port", "15671"),
+            ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify", "verify_none"),
+        ];
+        let mut assignments = Vec::new();
+        let mut add = |variable: &str, name: String, default: Option<&str>| {
+            let variable = format!("RABBITMQ_{}", variable.to_ascii_uppercase());
+            let value = match self.variable(&variable).or(default) {
+                Some("yes") => "true".to_owned(),
+                Some("no") => "false".to_owned(),
+                Some(value) => value.to_owned(),
+                None => return,
+            };
+            assignments.push(Assignment { name, value, origin: Origin::Environment(variable) });
+        };
+        for (prefix, group, defaults) in
+            [("SSL", "ssl_options", amqp), ("MANAGEMENT_SSL", "management.ssl", management)]
+        {
+            if self.variable(&format!("RABBITMQ_{prefix}_CERTFILE")).is_some() {
+                for (variable, name, default) in defaults {
+                    add(variable, name.to_owned(), Some(default));
+                }
+                for option in ["certfile", "keyfile", "cacertfile", "fail_if_no_peer_cert"] {
+                    add(&format!("{prefix}_{option}"), format!("{group}.{option}"), None);
+                }
+            }
+        }
+        assignments
     }
 
     /// Sets `RABBITMQ_ERLANG_COOKIE` to the cluster secret that results from that variable, the flag
@@ -262,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn bitnami_variables_count_only_in_its_chart() {
+    fn bitnami_variables_count_only_beside_one_that_is_its_own() {
         for (marker, expected) in [("BITNAMI_DEBUG", Some("a")), ("OTHER", None)] {
             let mut host = host(&[(marker, "false"), ("RABBITMQ_PASSWORD", "a")]);
             host.add_bitnami_variables();

@@ -109,11 +109,31 @@ fn derived_values_do_not_replace_explicit_ones() {
 }
 
 #[test]
-fn single_seed_node_is_joined_unless_it_is_this_host() {
+fn single_seed_node_is_joined_or_can_be_joined() {
     for (seed, peers) in [("mq1", 1), ("mq2", 0)] {
         let text = format!("cluster_formation.classic_config.nodes.1 = rabbit@{seed}");
-        assert_eq!(load(&text).unwrap().0.cluster.peers.len(), peers);
+        let cluster = load(&text).unwrap().0.cluster;
+        assert_eq!((cluster.peers.len(), cluster.discovery.addresses.len()), (peers, 1 - peers));
+        assert_eq!(cluster.advertised.unwrap().host, "mq2");
     }
+}
+
+#[test]
+fn tls_variables_of_images_open_listeners_unless_a_file_overrides_them() {
+    let load = |text: &str, variables: &[(&str, &str)]| {
+        let mut host = host();
+        let files = [("SSL_CERTFILE", "c"), ("SSL_KEYFILE", "k"), ("SSL_CACERTFILE", "ca")];
+        let variables = files.iter().chain(variables);
+        host.variables.extend(variables.map(|it| (format!("RABBITMQ_{}", it.0), it.1.to_owned())));
+        let translation = translate_files(&[("rabbitmq.conf".into(), text.to_owned())], &[], &host);
+        let (_, effective) = Config::from_entries(translation.entries, translation.errors).unwrap();
+        ["listeners.amqps", "tls.verify"].map(|key| effective.value(key).to_string()).join(" ")
+    };
+    assert_eq!(load("", &[]), r#""0.0.0.0:5671" "required""#);
+    let optional = [("SSL_FAIL_IF_NO_PEER_CERT", "no"), ("NODE_SSL_PORT_NUMBER", "1")];
+    assert_eq!(load("", &optional), r#""0.0.0.0:1" "optional""#);
+    let file = "listeners.ssl.default = 2\nssl_options.verify = verify_none";
+    assert_eq!(load(file, &[]), r#""0.0.0.0:2" "none""#);
 }
 
 #[test]
