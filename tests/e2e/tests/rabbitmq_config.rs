@@ -52,6 +52,10 @@ fn definitions_are_imported_at_every_start_unless_unchanged() {
     });
     let mut node = NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).spawn();
     assert_startup_fails(&mut node, "the directory has no files");
+    let upstream = json!({"component": "federation-upstream", "name": "east", "vhost": "/"});
+    write(etc.path(), "1-users", json!({"parameters": [upstream]}));
+    node.spawn();
+    assert_startup_fails(&mut node, "needs federation");
     write(etc.path(), "1-users", users);
     write(etc.path(), "2-queues.json", queue_definitions("q"));
     node.start_for("ops", "pw");

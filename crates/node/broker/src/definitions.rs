@@ -58,6 +58,7 @@ impl DefinitionFiles {
                 serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
+            check_federation(&body).map_err(|error| describe(&path, error))?;
             for (key, value) in body {
                 match (joined.get_mut(&key), value) {
                     (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),
@@ -104,6 +105,19 @@ impl DefinitionFiles {
             tracing::warn!(%refusal, "failed to record the import; the next start repeats it");
         }
         Ok(())
+    }
+}
+
+/// An import through the API reports what it skips. At startup nobody would read that, and consumers
+/// would wait for messages that never arrive.
+fn check_federation(body: &JsonObject) -> Result<(), String> {
+    let mut parameters = body.get("parameters").and_then(Value::as_array).into_iter().flatten();
+    match parameters.find(|parameter| parameter["component"] == "federation-upstream") {
+        Some(upstream) => Err(format!(
+            "the upstream {} needs federation, which is not supported; replace it with a shovel",
+            upstream["name"]
+        )),
+        None => Ok(()),
     }
 }
 
