@@ -211,7 +211,9 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
     if unknown.is_empty() {
         return check_retry(definition).and(scheduling::check_policy(definition));
     }
-    Err(format!("[{}] are not recognised policy settings", unknown.join(",")))
+    let is_mirrored = definition.keys().any(|key| key.starts_with("ha-"));
+    let advice = if is_mirrored { "; use quorum queues instead of mirrored ones" } else { "" };
+    Err(format!("[{}] are not recognised policy settings{advice}", unknown.join(",")))
 }
 
 /// Checks the dependencies between the `delayed-retry-*` keys.
