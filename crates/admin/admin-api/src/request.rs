@@ -1,7 +1,7 @@
 //! Management operations that run on a given node, each with the type of its response.
 //!
-//! Requests and responses are JSON. A node fails a request that it cannot decode, and ignores
-//! unknown fields. New fields need `#[serde(default)]`, because older nodes omit them.
+//! Requests and responses are JSON. A node fails a request that has an unknown field. It ignores
+//! those of a response, which only reports. New fields need `#[serde(default)]`.
 
 use std::time::Duration;
 
@@ -273,7 +273,7 @@ impl AdminRequest {
         serde_json::to_vec(self).expect("all map keys are strings").into()
     }
 
-    pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
-        serde_json::from_slice(bytes)
+    pub fn decode(bytes: &[u8]) -> Result<Self, metadata::json::JsonError> {
+        metadata::json::decode(bytes)
     }
 }

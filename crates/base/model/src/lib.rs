@@ -28,6 +28,7 @@ pub mod tap;
 pub mod time;
 pub mod unacknowledged;
 pub mod varint;
+pub mod version;
 
 /// The input is not a valid encoding. The text names the defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -42,8 +42,8 @@ pub struct HandshakeInfo {
     pub boot_nonces: Vec<u64>,
     /// `None` if the node does not belong to a cluster yet.
     pub cluster_id: Option<u64>,
-    /// Highest supported version of the quorum queue state machine.
-    pub machine_version: u8,
+    /// The newest [cluster version](model::version) that the node supports.
+    pub max_version: u8,
     /// The last reports that this node has received; see [`crate::rollback`].
     pub sync_reports: Vec<SyncReport>,
     /// The boot of each member in this node's metadata, with its nonce.
@@ -118,6 +118,9 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
         );
         return Err(Refusal::new(Reason::OtherCluster, detail));
     }
+    if let Err(refusal) = state.check_version(&peer.name, info.max_version) {
+        return Err(Refusal::new(Reason::TooOld, refusal.text));
+    }
     if state.was_forgotten(peer.id) {
         let detail = format!("node {} was forgotten", peer.name);
         return Err(Refusal::new(Reason::Removed, detail));
@@ -170,7 +173,7 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
 /// records the current boot, so a duplicate identity means that the other process is the copy.
 fn is_fatal(reason: Reason, is_registered: bool) -> bool {
     match reason {
-        Reason::StaleBoot | Reason::Removed | Reason::Diverged => true,
+        Reason::StaleBoot | Reason::Removed | Reason::Diverged | Reason::TooOld => true,
         Reason::DuplicateIdentity => !is_registered,
         Reason::WrongVersion
         | Reason::OtherCluster
@@ -202,7 +205,7 @@ impl Cluster {
             sync_reports: self.rollback.peer_reports(&state),
             boot_nonces: self.boot_nonces.clone(),
             cluster_id: *self.cluster_id.lock(),
-            machine_version: self.machine_version,
+            max_version: model::version::LATEST,
         }
     }
 
@@ -371,6 +374,7 @@ impl Cluster {
                 "{message}; this data directory no longer belongs to the cluster: run \
                  `leveretctl reset DIRECTORY` to empty it and join as a new node"
             )),
+            Reason::TooOld => self.fail(&message),
             Reason::Diverged => {
                 runtime::task::spawn(async move { self.fail_as_superseded(&message).await });
             }
@@ -440,7 +444,7 @@ mod tests {
             handshake_info: HandshakeInfo {
                 boot_nonces: boot_nonces.to_vec(),
                 cluster_id,
-                machine_version: 1,
+                max_version: 1,
                 ..HandshakeInfo::default()
             }
             .encode(),
@@ -459,8 +463,15 @@ mod tests {
             boot_nonces,
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         })
+    }
+
+    #[test]
+    fn node_is_refused_once_the_cluster_version_is_beyond_it() {
+        let mut state = State::new();
+        state.apply(Command::RaiseVersion(2)).unwrap();
+        assert_eq!(refusal_reason(&peer(1, &[], None), None, &state), Some(Reason::TooOld));
     }
 
     fn refusal_reason(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Option<Reason> {
@@ -473,7 +484,7 @@ mod tests {
             let info = HandshakeInfo {
                 boot_nonces: vec![7, 8],
                 cluster_id,
-                machine_version: 9,
+                max_version: 9,
                 ..HandshakeInfo::default()
             };
             let bytes = info.encode();
@@ -492,7 +503,7 @@ mod tests {
         let samples = [None, Some(6)].map(|cluster_id| HandshakeInfo {
             boot_nonces: vec![7, 8],
             cluster_id,
-            machine_version: 1,
+            max_version: 1,
             sync_reports: vec![report(7, 6, position(5, 4, 8))],
             registered_boots: vec![(NodeBoot { node: NodeId(1), boot: 2 }, 3)],
             is_current: true,
@@ -614,7 +625,7 @@ mod tests {
         let info = HandshakeInfo {
             boot_nonces: vec![7],
             cluster_id: None,
-            machine_version: 2,
+            max_version: 2,
             ..HandshakeInfo::default()
         };
         let mut extended = info.encode().to_vec();

@@ -101,7 +101,7 @@ impl Cluster {
     }
 
     pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
-        let Ok(report) = model::codec::peek(message) else {
+        let Ok(report) = model::codec::decode(message) else {
             return tracing::warn!(
                 node = %self.peer_name(from),
                 "failed to decode alarm message from peer"
@@ -124,7 +124,7 @@ mod tests {
             marks: memory.then_some((QueueId(7), FlowReason::DiskShortage)).into_iter().collect(),
         });
         golden::assert_values("alarms", &samples, model::codec::encode, |bytes| {
-            model::codec::peek(&bytes).unwrap()
+            model::codec::decode(&bytes).unwrap()
         });
     }
 }

@@ -178,7 +178,7 @@ impl Cluster {
         let requests = peers.into_iter().map(|peer| async move {
             let request =
                 self.transport.request(peer, channel::CLOCKS, Bytes::new(), REQUEST_TIMEOUT);
-            Some((peer, codec::peek::<Reading>(&request.await?).ok()?, Instant::now()))
+            Some((peer, codec::decode::<Reading>(&request.await?).ok()?, Instant::now()))
         });
         let responses = join_all(requests).await;
         let voters = self.host.voters(METADATA_GROUP);

@@ -16,6 +16,7 @@ use model::codec;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
+use model::version;
 use parking_lot::Mutex;
 use raft::change::MembershipChange;
 use raft::host::GroupError;
@@ -153,6 +154,7 @@ impl ClusterController {
         let done = self.register_boot().await
             && self.ensure_voter().await
             && self.create_default_definitions().await
+            && self.store_version().await
             && self.publish_node_number();
         let is_clean = self.clean_up_departed_nodes().await;
         if done {
@@ -227,6 +229,22 @@ impl ClusterController {
         }
     }
 
+    /// Marks the data directory with the cluster version. Returns `false` if that has failed.
+    async fn store_version(&self) -> bool {
+        let version = self.metadata.state().version();
+        if self.cluster.stored_version.load(Ordering::Acquire) >= version {
+            return true;
+        }
+        let identity = &self.cluster.metadata_group.identity;
+        if let Err(error) = identity.update(move |identity| identity.version = version).await {
+            self.log_once(error.to_string(), "failed to update the identity file; retrying");
+            return false;
+        }
+        self.cluster.stored_version.store(version, Ordering::Release);
+        tracing::info!(version, "the upgrade is final; older releases refuse the data directory");
+        true
+    }
+
     /// Returns the command that records the current boot in the metadata.
     pub fn registration(&self) -> Command {
         Command::PutNode(PutNode {
@@ -238,7 +256,7 @@ impl ClusterController {
             boot_nonces: self.cluster.boot_nonces.clone(),
             boot_ends: self.cluster.rollback.boot_ends(),
             zone: self.zone.clone(),
-            feature_level: Some(self.cluster.machine_version),
+            max_version: Some(version::LATEST),
         })
     }
 
@@ -371,6 +389,10 @@ impl ClusterController {
             return true;
         }
         tracing::info!("new cluster; creating default definitions");
+        // A refusal means that an older node has registered, and that the operator must finalise.
+        if self.metadata.state().version() < version::LATEST {
+            drop(self.metadata.submit(Command::RaiseVersion(version::LATEST)).await);
+        }
         // Submitting the commands together keeps their order and usually takes one log entry.
         let submits = self.bootstrap.iter().map(|command| self.metadata.submit(command.clone()));
         if let Err(refusal) = futures_util::future::try_join_all(submits).await {
@@ -472,7 +494,7 @@ impl Cluster {
             let response =
                 self.transport.request(peer.id, channel::FORMATION, request, STATUS_TIMEOUT).await;
             let status =
-                response.and_then(|response| codec::peek::<FormationStatus>(&response).ok());
+                response.and_then(|response| codec::decode::<FormationStatus>(&response).ok());
             if let (Some(status), Some(links)) = (&status, self.transport.links()) {
                 let others = status.nodes.iter().filter(|(name, _)| **name != *self.name);
                 self.discovered_peers.lock().add(links, configured, others.cloned().collect());
@@ -662,7 +684,7 @@ mod tests {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         })
     }
 
@@ -681,7 +703,7 @@ mod tests {
                 zone: None,
                 boot_nonces,
                 boot_ends: Vec::new(),
-                feature_level: None,
+                max_version: None,
             };
             state.apply(Command::PutNode(put)).expect("register node");
         }

@@ -82,7 +82,7 @@ mod tests {
                 boot_nonces: Vec::new(),
                 boot_ends: Vec::new(),
                 zone: None,
-                feature_level: None,
+                max_version: None,
             };
             state.apply(Command::PutNode(put)).unwrap();
         }

@@ -290,7 +290,7 @@ mod tests {
             statuses.push(status);
         }
         golden::assert_values("formation-status", &statuses, codec::encode, |bytes| {
-            codec::peek(&bytes).unwrap()
+            codec::decode(&bytes).unwrap()
         });
     }
 }

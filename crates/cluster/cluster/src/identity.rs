@@ -1,7 +1,7 @@
 //! The node's identity file in the data directory.
 //!
 //! ```text
-//!  leveret identity 5    format version of the whole data directory
+//!  leveret identity 20   format version of the whole data directory
 //!  node 3f0c…            node ID, generated when the directory is created
 //!  boot 17               boot counter, incremented first thing on every boot
 //!  nonce 5b90…           boot nonces, oldest first
@@ -32,8 +32,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use journal::data_dir::{
-    HEADER_PREFIX, IDENTITY_COPY_FILE, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version,
-    parse_version, verify_checksum,
+    HEADER_PREFIX, IDENTITY_COPY_FILE, IDENTITY_FILE, OLDEST_FORMAT, UnsupportedVersion,
+    check_version, parse_version, verify_checksum,
 };
 use journal::{atomic_file, disk};
 use model::id::NodeId;
@@ -72,6 +72,9 @@ pub enum IdentityError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "one for each optional line of the file")]
 pub struct NodeIdentity {
+    /// The newest [cluster version](model::version) whose formats the directory may contain, or 0
+    /// if release 0.3.0 can still read it.
+    pub version: u8,
     /// Node ID and current boot number.
     pub local: NodeBoot,
     /// One random value per boot, oldest first; see [`PutNode`](metadata::command::PutNode).
@@ -107,6 +110,7 @@ impl NodeIdentity {
     /// Creates an identity with a random node ID and no boots.
     pub(crate) fn generate() -> Self {
         Self {
+            version: model::version::INITIAL,
             local: NodeBoot { node: NodeId(random_nonzero()), boot: 0 },
             boot_nonces: Vec::new(),
             registered_index: 0,
@@ -273,7 +277,9 @@ impl IdentityStore {
 
 /// Replaces the identity with a new one and returns the new node ID.
 pub fn regenerate(directory: &Path) -> Result<NodeId, IdentityError> {
-    let identity = NodeIdentity::generate();
+    let mut identity = NodeIdentity::generate();
+    // The named journals stay.
+    identity.version = read(directory)?.map_or(identity.version, |previous| previous.version);
     write(directory, &identity)?;
     Ok(identity.local.node)
 }
@@ -285,8 +291,9 @@ fn random_nonzero() -> u64 {
 
 fn serialize(identity: &NodeIdentity) -> String {
     let NodeBoot { node, boot } = identity.local;
+    let format = OLDEST_FORMAT + u32::from(identity.version);
     let mut lines =
-        vec![format!("{HEADER_PREFIX}{VERSION}"), format!("node {node}"), format!("boot {boot}")];
+        vec![format!("{HEADER_PREFIX}{format}"), format!("node {node}"), format!("boot {boot}")];
     for (index, nonce) in identity.boot_nonces.iter().enumerate() {
         let key = if index == identity.registered_index { "registered" } else { "nonce" };
         lines.push(format!("{key} {nonce:016x}"));
@@ -309,7 +316,7 @@ fn serialize(identity: &NodeIdentity) -> String {
 }
 
 fn parse(text: &str) -> Option<NodeIdentity> {
-    parse_version(text)?;
+    let version = u8::try_from(parse_version(text)?.checked_sub(OLDEST_FORMAT)?).ok()?;
     let mut lines = verify_checksum(text)?.trim_end().lines().skip(1).peekable();
     let node = u64::from_str_radix(lines.next()?.strip_prefix("node ")?, 16).ok()?;
     let boot = lines.next()?.strip_prefix("boot ")?.parse().ok()?;
@@ -342,6 +349,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
     let is_valid = lines.next().is_none() && node != 0;
     let local = NodeBoot { node: NodeId(node), boot };
     is_valid.then_some(NodeIdentity {
+        version,
         local,
         boot_nonces,
         registered_index,
@@ -419,6 +427,7 @@ mod tests {
     #[test]
     fn file_has_a_fixed_length() {
         let largest = NodeIdentity {
+            version: model::version::LATEST,
             local: NodeBoot { node: NodeId(u64::MAX), boot: u64::MAX },
             boot_nonces: vec![u64::MAX; MAX_BOOT_NONCES],
             registered_index: 1,
@@ -512,10 +521,20 @@ mod tests {
     }
 
     #[test]
+    fn boot_keeps_the_format_so_that_an_upgrade_can_be_undone() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        begin_boot(dir.path()).expect("first boot");
+        update(dir.path(), |identity| identity.version = 0).expect("update identity");
+        begin_boot(dir.path()).expect("boot");
+        let text = fs::read_to_string(dir.path().join(IDENTITY_FILE)).expect("read file");
+        assert!(text.starts_with("leveret identity 19\n"));
+    }
+
+    #[test]
     fn other_versions_are_reported_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let path = dir.path().join(IDENTITY_FILE);
-        for version in [1, 2, VERSION + 1] {
+        for version in [1, OLDEST_FORMAT - 1, journal::data_dir::NEWEST_FORMAT + 1] {
             let body = format!("leveret identity {version}\nnode aa\nboot 1\nnoted bb\nset cc\n");
             let text = format!("{body}checksum {:08x}\n", crc32fast::hash(body.as_bytes()));
             fs::write(&path, &text).expect("write file");

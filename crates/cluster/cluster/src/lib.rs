@@ -36,7 +36,6 @@ mod departures;
 pub mod discovered_peers;
 pub mod dns_discovery;
 mod downtime;
-pub mod feature_levels;
 mod formation;
 pub mod holds;
 pub mod identity;
@@ -58,7 +57,7 @@ pub mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -81,7 +80,6 @@ use raft::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::admission::HandshakeInfo;
 use crate::channel::ChannelHandler;
 use crate::clock::ClusterClock;
 use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
@@ -131,8 +129,8 @@ pub struct Cluster {
     absences: Mutex<BTreeMap<NodeId, Absence>>,
     discovered_peers: Mutex<DiscoveredPeers>,
     journal: Arc<Journal>,
-    /// Highest version of the quorum queue state machine that this node supports.
-    machine_version: u8,
+    /// See [`NodeIdentity::version`](identity::NodeIdentity::version).
+    stored_version: AtomicU8,
     /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
     handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
     observer: OnceLock<Weak<dyn PeerObserver>>,
@@ -171,8 +169,8 @@ pub struct ClusterDeps {
     pub boot_nonces: Vec<u64>,
     /// `None` if the node has not yet bootstrapped or joined a cluster.
     pub cluster_id: Option<u64>,
-    /// Highest supported version of the quorum queue state machine, advertised to peers.
-    pub machine_version: u8,
+    /// See [`NodeIdentity::version`](identity::NodeIdentity::version).
+    pub stored_version: u8,
 }
 
 /// Local state of the metadata Raft group.
@@ -237,7 +235,7 @@ impl Cluster {
             absences: Mutex::default(),
             discovered_peers: Mutex::default(),
             journal: deps.journal,
-            machine_version: deps.machine_version,
+            stored_version: AtomicU8::new(deps.stored_version),
             handlers: Default::default(),
             observer: OnceLock::new(),
         }
@@ -401,15 +399,11 @@ impl Cluster {
         self.peers.lock().values().cloned().collect()
     }
 
-    /// The highest version of the quorum queue state machine that `node` last announced or
-    /// registered. It is remembered while the node is down, so that queues can still upgrade.
-    pub fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        let registered = || self.metadata_group.replica.metadata.state().node(node)?.feature_level;
-        self.feature_levels().announced(node).or_else(registered)
-    }
-
-    fn feature_levels(&self) -> &feature_levels::FeatureLevels {
-        &self.metadata_group.replica.metadata.local_node.feature_levels
+    /// The [cluster version](model::version), which says what this node may store and send. It
+    /// follows the metadata once the data directory is marked, so that older releases refuse it.
+    pub fn version(&self) -> u8 {
+        let agreed = self.metadata_group.replica.metadata.state().version();
+        self.stored_version.load(Ordering::Acquire).clamp(model::version::INITIAL, agreed)
     }
 
     /// Returns the boot of `node` if it is connected or is the local node.
@@ -449,9 +443,6 @@ impl Cluster {
 
     fn on_up(&self, peer: &Identity) {
         tracing::info!(node = %peer.name, boot = peer.boot, "peer connected");
-        if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
-            self.feature_levels().on_announced(peer.id, info.machine_version);
-        }
         self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);
         self.host.on_up(peer.id);
@@ -590,7 +581,7 @@ impl Handler for PeerDispatcher {
     }
 
     fn on_status(&self, _from: NodeId, status: &[u8]) {
-        if let (Some(cluster), Ok(report)) = (self.0.upgrade(), codec::peek(status)) {
+        if let (Some(cluster), Ok(report)) = (self.0.upgrade(), codec::decode(status)) {
             cluster.rollback.on_report(report, &cluster.metadata_group.replica.metadata.state());
         }
     }

@@ -36,6 +36,7 @@ use metadata::vhost_defaults::VhostDefaults;
 use model::id::{NodeId, QueueId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
+use model::version;
 use parking_lot::Mutex;
 use raft::api::CommittedEntry;
 use raft::offline::LogEnd;
@@ -43,7 +44,6 @@ use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
 
 use crate::declaration_allowance::DeclarationAllowance;
-use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
@@ -91,7 +91,6 @@ pub struct LocalNode {
     pub capacity: AtomicUsize,
     pub allowance: Arc<DeclarationAllowance>,
     pub proposer: Arc<Proposer>,
-    pub feature_levels: Arc<FeatureLevels>,
 }
 
 /// The result of processing one command from the Raft log.
@@ -369,8 +368,16 @@ impl MetadataStore {
             let default = self.local_node.default_queue_type.as_str();
             vhost.default_queue_type.get_or_insert_with(|| default.to_owned());
         }
-        if let Some(feature) = command.required_feature() {
-            self.local_node.feature_levels.check(state, feature)?;
+        state.check_features(&command)?;
+        if let Command::RaiseVersion(version) = command
+            && version > state.version()
+            && let Some((node, _)) = state.supported_versions().find(|it| !self.is_up(it.0.id))
+        {
+            // The node may be down because its upgrade is being undone.
+            return Err(Refusal::precondition(format!(
+                "cannot finalise the upgrade, because node '{}' is down; start or forget that node",
+                node.name
+            )));
         }
         self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
@@ -412,9 +419,13 @@ impl MetadataStore {
         }
     }
 
+    fn is_up(&self, node: NodeId) -> bool {
+        node == self.local_id() || self.local_node.proposer.is_connected(node)
+    }
+
     fn place_queue(&self, state: &State, declare: &mut DeclareQueue) {
         let local_id = self.local_id();
-        let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
+        let is_reachable = |node| self.is_up(node);
         let kind = state.resolve_queue_kind(declare);
         let defaults = placement::Defaults {
             group_size: self.local_node.default_group_size,
@@ -494,11 +505,15 @@ impl MetadataStore {
                             self.apply_command(&mut inner, command)
                         }
                         Err(CommandDecodeError::Malformed(reason)) => Err(reject(&reason)),
-                        Err(error @ CommandDecodeError::UnknownVersion(_)) => {
+                        Err(error @ CommandDecodeError::Unsupported(_)) => {
                             return Err(unreadable(&error));
                         }
                     }
                 };
+                // This node was downgraded at the moment when the upgrade was finalised.
+                if inner.applied.state.version() > version::LATEST {
+                    return Err(unreadable(&version::too_new(inner.applied.state.version())));
+                }
                 if let Ok(outcome) = &mut result {
                     access_changed |= outcome.access_changed;
                     records.append(&mut outcome.records);

@@ -50,7 +50,7 @@ impl Cluster {
             let request = codec::encode(&FormationRequest::Status);
             let response =
                 self.transport.request(peer.id, channel::FORMATION, request, PROBE_TIMEOUT).await?;
-            Some((peer.id, codec::peek::<FormationStatus>(&response).ok()?.leader?))
+            Some((peer.id, codec::decode::<FormationStatus>(&response).ok()?.leader?))
         });
         let leaders: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
         if leaders.iter().any(|(peer, leader)| leader == peer || *leader == self.local.node) {

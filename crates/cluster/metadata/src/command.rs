@@ -11,11 +11,13 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::position::JournalPosition;
+use model::version::{self, INITIAL, LATEST};
 use serde::{Deserialize, Serialize};
 
 use crate::boot::Bootstrap;
 use crate::coordination::CoordinationCommand;
 use crate::ids;
+use crate::json::{self, JsonError};
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::client_claim::ClientClaim;
@@ -234,6 +236,9 @@ pub enum Command {
     /// Changes a lock or register.
     Coordinate(CoordinationCommand),
     ChangeJournal(JournalChange),
+    /// Raises the [cluster version](model::version). Refused unless every node has registered with
+    /// support for it. A no-op for a version that is not higher.
+    RaiseVersion(u8),
 }
 
 /// A change to a named journal.
@@ -314,9 +319,9 @@ pub struct PutNode {
     /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
-    /// See [`Node::feature_level`](crate::objects::node::Node::feature_level).
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feature_level: Option<u8>,
+    /// See [`Node::max_version`](crate::objects::node::Node::max_version).
+    #[serde(default, rename = "feature_level", skip_serializing_if = "Option::is_none")]
+    pub max_version: Option<u8>,
 }
 
 /// The parameters of `exchange.declare`.
@@ -404,9 +409,9 @@ impl MemberRef {
 /// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandDecodeError {
-    /// Written by another release. Other replicas may have applied it, so it must not be skipped.
-    #[error("unsupported version {0} (expected at most {expected})", expected = Command::VERSION)]
-    UnknownVersion(u8),
+    /// Written by a newer release. Other replicas may have applied it, so it must not be skipped.
+    #[error("{0}")]
+    Unsupported(String),
     /// Invalid in a known version. Every replica rejects it.
     #[error("{0}")]
     Malformed(String),
@@ -447,13 +452,9 @@ impl DeclareQueue {
 }
 
 impl Command {
-    /// The highest version that this release applies. A release that adds a command or changes a
-    /// limit must increment it, or older replicas would reject commands that newer replicas apply.
-    pub const VERSION: u8 = 1;
-
-    /// The lowest version that can express the command.
+    /// The lowest cluster version that can express the command.
     fn version(&self) -> u8 {
-        self.required_feature().map_or(1, |feature| feature.command_version)
+        self.required_feature().map_or(INITIAL, |feature| feature.version)
     }
 
     /// Encodes the command for the journal.
@@ -472,9 +473,13 @@ impl Command {
     /// Decodes the output of [`Command::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {
-            Some((&version @ 1..=Self::VERSION, json)) => {
-                let command: Self = serde_json::from_slice(json)
-                    .map_err(|error| CommandDecodeError::Malformed(error.to_string()))?;
+            Some((&version @ INITIAL..=LATEST, bytes)) => {
+                let command: Self = json::decode(bytes).map_err(|error| match error {
+                    JsonError::Malformed(_) => CommandDecodeError::Malformed(error.to_string()),
+                    JsonError::UnknownField(_) => {
+                        CommandDecodeError::Unsupported(error.to_string())
+                    }
+                })?;
                 // An older release proposed this command, and its replicas have refused it.
                 if command.version() > version {
                     let reason = format!("the command is not valid in version {version}");
@@ -482,7 +487,7 @@ impl Command {
                 }
                 Ok(command)
             }
-            Some((version, _)) => Err(CommandDecodeError::UnknownVersion(*version)),
+            Some((version, _)) => Err(CommandDecodeError::Unsupported(version::too_new(*version))),
             None => Err(CommandDecodeError::Malformed("empty command".into())),
         }
     }

@@ -1,35 +1,51 @@
-//! Features that every node must support before any node may use them.
+//! The commands that need a newer [cluster version](model::version).
 //!
-//! A release has a *feature level*, which equals its highest queue state machine version. Nodes
-//! announce it when they connect. The node that proposes a command checks the levels; applying a
-//! command never depends on them.
+//! The node that proposes a command checks the version. That suffices, because it never decreases.
 
 use crate::command::Command;
+use crate::refusal::{Refusal, Result};
+use crate::state::State;
 
-/// A feature that nodes of a lower feature level lack.
+/// A command, field or value that older releases do not know.
 #[derive(Debug, Clone, Copy)]
-pub struct Feature {
+pub(crate) struct Feature {
     /// A plural noun for error messages.
-    pub name: &'static str,
-    /// The lowest feature level that includes the feature.
-    pub level: u8,
-    /// The version of the commands that use the feature.
-    pub command_version: u8,
-    pub is_used_by: fn(&Command) -> bool,
+    name: &'static str,
+    /// The lowest cluster version that includes the feature.
+    pub(crate) version: u8,
+    is_used_by: fn(&Command) -> bool,
 }
 
-/// The features above level 1, newest first. Level 1 includes everything up to the first release.
+/// The features above the initial version, newest first.
 const FEATURES: &[Feature] = &[];
 
 impl Command {
     /// The newest feature that the command uses, if any.
-    pub fn required_feature(&self) -> Option<Feature> {
+    pub(crate) fn required_feature(&self) -> Option<Feature> {
         match self {
             Self::Fenced { command, .. } => command.required_feature(),
             Self::Atomic(parts) => {
-                parts.iter().filter_map(Self::required_feature).max_by_key(|feature| feature.level)
+                parts.iter().filter_map(Self::required_feature).max_by_key(|it| it.version)
             }
             _ => FEATURES.iter().copied().find(|feature| (feature.is_used_by)(self)),
+        }
+    }
+}
+
+impl State {
+    /// Checks that the cluster version includes everything that `command` uses.
+    ///
+    /// # Errors
+    /// 406 (HTTP 400), naming the feature.
+    pub fn check_features(&self, command: &Command) -> Result {
+        match command.required_feature() {
+            Some(Feature { name, version, .. }) if version > self.version() => {
+                Err(Refusal::precondition(format!(
+                    "{name} are not available until the upgrade is finalised; upgrade all nodes, \
+                     and run `leveretctl enable_feature_flag all`"
+                )))
+            }
+            _ => Ok(()),
         }
     }
 }

@@ -216,6 +216,6 @@ pub(crate) fn put_node(id: u64, name: &str, boot: u64) -> Command {
         boot_nonces: Vec::new(),
         boot_ends: Vec::new(),
         zone: None,
-        feature_level: None,
+        max_version: None,
     })
 }

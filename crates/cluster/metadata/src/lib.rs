@@ -25,8 +25,8 @@ pub mod arguments;
 pub mod checks;
 pub mod deduplication;
 pub mod effective;
-pub mod features;
 pub mod interval;
+pub mod json;
 pub mod limits;
 pub mod pattern;
 pub mod scheduling;
@@ -43,6 +43,7 @@ pub mod store;
 pub mod vhost_defaults;
 
 mod compact_map;
+mod features;
 
 pub use model::refusal;
 #[cfg(test)]

@@ -35,6 +35,8 @@ pub(crate) use binding_order::{ByDestination, BySource};
 /// The complete state of the metadata state machine.
 #[derive(Debug, Clone, Default)]
 pub struct State {
+    /// 0 until it is first raised; see [`State::version`].
+    pub(crate) version: u8,
     pub(crate) vhosts: OrdMap<Name, Arc<VhostState>>,
     pub(crate) users: OrdMap<Name, Arc<User>>,
     /// The last incarnation assigned to a user or vhost.
@@ -121,6 +123,17 @@ impl State {
     /// Creates an empty state without any vhost.
     pub fn new() -> Self {
         Self { last_queue_id: Self::FIRST_QUEUE_ID.0 - 1, ..Self::default() }
+    }
+
+    /// Returns the [cluster version](model::version).
+    pub fn version(&self) -> u8 {
+        self.version.max(model::version::INITIAL)
+    }
+
+    /// Returns each node that can still run, with the newest cluster version that it supports.
+    pub fn supported_versions(&self) -> impl Iterator<Item = (&Arc<Node>, u8)> {
+        let nodes = self.nodes().filter(|node| !node.lost);
+        nodes.map(|node| (node, node.max_version.unwrap_or(model::version::INITIAL)))
     }
 
     /// Returns the cluster ID that registers are scoped to. It is 0 until the cluster is first

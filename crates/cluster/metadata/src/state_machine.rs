@@ -113,6 +113,7 @@ impl State {
             Command::PutNode(put) => self.put_node(put, out)?,
             Command::BootEnded { id, boot } => self.on_boot_ended(NodeId(id), boot, out),
             Command::EndCleanSessions { node } => self.end_clean_sessions(NodeId(node), out),
+            Command::RaiseVersion(version) => self.raise_version(version, out)?,
             Command::ForgetNode { id } => self.forget_node(NodeId(id), out)?,
             Command::SetMaintenance { id, enabled } => {
                 self.set_maintenance(NodeId(id), enabled, out)?;

@@ -42,6 +42,48 @@ fn commands_match_golden() {
 }
 
 #[test]
+fn command_with_an_unknown_field_is_unsupported_rather_than_shortened() {
+    let bytes = b"\x01{\"Atomic\":[{\"DeleteVhost\":{\"name\":\"a\",\"if_empty\":true}}]}";
+    let error = Command::decode(bytes).unwrap_err();
+    assert!(matches!(error, crate::command::CommandDecodeError::Unsupported(_)));
+    assert!(error.to_string().contains("if_empty"), "{error}");
+}
+
+#[test]
+fn version_is_raised_only_if_every_node_supports_it_and_then_excludes_older_nodes() {
+    use model::version::{INITIAL, LATEST};
+
+    use crate::command::PutNode;
+    use crate::store::dump;
+
+    let next = LATEST + 1;
+    let put = |id: u64, boot, max_version| {
+        let (name, max_version) = (format!("n{id}").into(), Some(max_version));
+        let example: PutNode = examples().remove(0);
+        Command::PutNode(PutNode { id, name, boot, max_version, boot_nonces: vec![], ..example })
+    };
+    let mut state = crate::state::State::new();
+    // The second node is upgraded, and then downgraded again.
+    for command in [put(1, 1, next), put(2, 1, next), put(2, 2, LATEST)] {
+        state.apply(command).unwrap();
+    }
+    let refusal = state.apply(Command::RaiseVersion(next)).unwrap_err();
+    assert!(refusal.text.contains("'n2' runs an older release"), "{refusal}");
+    assert_eq!(state.version(), INITIAL);
+
+    for command in [put(2, 3, next), Command::RaiseVersion(next), Command::RaiseVersion(INITIAL)] {
+        state.apply(command).unwrap();
+    }
+    assert_eq!(state.version(), next);
+    for older in [put(2, 4, LATEST), put(3, 1, LATEST)] {
+        assert!(state.apply(older).unwrap_err().text.contains("has been finalised"));
+    }
+    let mut snapshot = bytes::BytesMut::new();
+    dump::write(&state, &mut snapshot);
+    assert!(dump::read(&snapshot).unwrap_err().reason.contains("use the newer release"));
+}
+
+#[test]
 fn declarations_format_is_unchanged() {
     assert_golden("declarations", [examples::<Declarations>()[0].encode()]);
 }
@@ -56,7 +98,7 @@ fn record_format_is_unchanged() {
     macro_rules! add_all {
         ($value:ident: $($variant:ident $fields:tt)*) => {
             // Fails to compile if a variant is missing.
-            const _: fn(Record<'_>) = |record| match record { $(Record::$variant(..))|* => {} };
+            const _: fn(Record<'_>) = |record| match record { Record::Version(_) $(| Record::$variant(..))* => {} };
             $(for $value in examples() { add(Record::$variant $fields); })*
         };
     }
@@ -69,5 +111,6 @@ fn record_format_is_unchanged() {
         ClientClaim(&value) SessionState("vhost", "queue", &[value])
     }
     add(Record::Policy(&examples().remove(0), true));
+    add(Record::Version(1));
     assert_golden("records", lines);
 }

@@ -37,12 +37,12 @@ use crate::secret::{PROOF_LEN, Role, Secret};
 mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
-/// The peer protocol version, covering everything sent on a connection.
+/// The version of the peer protocol of development builds. From 0.4.0 on it stays the same, and the
+/// [cluster version](model::version) says what may be sent.
 ///
-/// Each side announces its highest version, and the connection uses the lower of the two. A newer
-/// peer is therefore accepted: that peer either falls back or refuses the connection. `Hello` is
-/// sent before the peer's version is known, so its layout must never change.
-pub(crate) const VERSION: u16 = 32;
+/// A newer peer is accepted, and refuses the connection itself. `Hello` is sent before the peer's
+/// version is known, so its layout must never change.
+pub(crate) const VERSION: u16 = 33;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
 

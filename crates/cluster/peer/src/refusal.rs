@@ -42,6 +42,9 @@ pub enum Reason {
     /// The cluster has continued from an earlier state than the node has seen.
     #[error("diverged from the cluster")]
     Diverged = 12,
+    /// The node does not support the cluster version.
+    #[error("release too old")]
+    TooOld = 13,
     /// A code that this version does not recognize.
     #[error("unknown reason")]
     Unknown = 255,
@@ -62,6 +65,7 @@ impl Reason {
             10 => Self::StaleBoot,
             11 => Self::Removed,
             12 => Self::Diverged,
+            13 => Self::TooOld,
             _ => Self::Unknown,
         }
     }

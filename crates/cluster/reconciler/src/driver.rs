@@ -442,7 +442,7 @@ mod tests {
             role,
             boot: 1,
             zone: None,
-            feature_level: None,
+            max_version: None,
             boot_nonces,
             boot_ends: Vec::new(),
         };

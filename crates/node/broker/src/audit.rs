@@ -137,6 +137,7 @@ fn describe(state: &State, command: &Command) -> Option<String> {
         }
         Command::PutGlobalParameter(new) => format!("set global parameter {:?}", new.name),
         Command::DeleteGlobalParameter { name } => format!("delete global parameter {name:?}"),
+        Command::RaiseVersion(version) => format!("raise the cluster version to {version}"),
         _ => return None,
     })
 }

@@ -26,7 +26,6 @@ use client_api::status::ClientProtocol;
 use cluster::alarms::Alarms;
 use cluster::clock::ClusterClock;
 use cluster::declaration_allowance::DeclarationAllowance;
-use cluster::feature_levels::FeatureLevels;
 use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
@@ -58,7 +57,6 @@ use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command as ShardCommand};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::router::Router;
-use queue_shard::rpc::version;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use queue_shard::storage::ShardStorage;
@@ -424,7 +422,6 @@ impl OpenedStorage {
                     self.config.journal.segment_size,
                 )),
                 proposer: Arc::new(Proposer::new(self.local)),
-                feature_levels: Arc::new(FeatureLevels::new(self.local.node, version::LATEST)),
             },
         };
         (Arc::new(MetadataStore::new(deps, stored)), router)
@@ -453,7 +450,7 @@ impl OpenedStorage {
             rollback: Arc::clone(&self.rollback),
             boot_nonces: self.identity.boot_nonces.clone(),
             cluster_id: self.cluster_id,
-            machine_version: version::LATEST,
+            stored_version: self.identity.version,
         };
         let data_dir = self.config.data_dir.clone();
         Subsystems::connect(

@@ -177,8 +177,8 @@ impl ReplicaHost for NodeClusterHandle {
         &self.send_budget
     }
 
-    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        self.cluster.max_machine_version(node)
+    fn cluster_version(&self) -> u8 {
+        self.cluster.version()
     }
 
     fn halt_replica(&self, queue: QueueId) {

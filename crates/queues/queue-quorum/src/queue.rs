@@ -230,7 +230,6 @@ impl QuorumQueue {
         self.reconnect_deadlines.remove(&node.node);
         if let Some(replica) = &mut self.replica {
             replica.on_node_up(node);
-            replica.upgrade_to_common_version(&*self.host);
         }
     }
 
@@ -267,7 +266,6 @@ impl QuorumQueue {
                 }
             }
         }
-        replica.upgrade_to_common_version(&*self.host);
         self.host.announce_leader(self.proxy.spec.id, leader);
     }
 
@@ -316,7 +314,6 @@ impl QuorumQueue {
             }
             RaftEvent::Members { voters, learners } => {
                 (replica.group.voters, replica.group.learners) = (voters, learners);
-                replica.upgrade_to_common_version(host);
             }
             RaftEvent::Failed(error) => {
                 tracing::error!(queue = %spec.name, vhost = %spec.vhost, error,
@@ -351,6 +348,7 @@ impl QuorumQueue {
         if replica.withholds_settings() && cx.cluster.has_current_metadata() {
             replica.release_settings(&self.proxy.spec);
         }
+        replica.follow_cluster_version(|| self.host.cluster_version());
         while let Some(entry) = replica.next_proposal(cx.now) {
             if !self.host.propose(self.proxy.spec.id, entry.clone()) {
                 replica.on_proposal_rejected(entry);

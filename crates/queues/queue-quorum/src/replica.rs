@@ -425,23 +425,13 @@ impl Replica {
         self.configure(spec);
     }
 
-    /// On the leader, upgrades to the newest state machine version that all members support.
-    pub(crate) fn upgrade_to_common_version(&mut self, host: &dyn ReplicaHost) {
-        if self.leader.is_some() {
-            let members = self.group.voters.iter().chain(&self.group.learners);
-            // `None`, for a member that has not announced a version, is the minimum.
-            let lowest = members.map(|node| host.max_machine_version(*node)).min();
-            self.upgrade_machine_version(lowest.flatten().unwrap_or_default());
-        }
-    }
-
-    /// On the leader, schedules an upgrade to `common_version`, which all members support. Replaces
-    /// an upgrade that is not proposed yet, since a member may have been added or downgraded.
-    pub(crate) fn upgrade_machine_version(&mut self, common_version: u8) {
-        let next = common_version.min(self.machine.max_version());
+    /// On the leader, lets the next entry raise the effective version to `cluster_version`.
+    pub(crate) fn follow_cluster_version(&mut self, cluster_version: impl FnOnce() -> u8) {
         let Some(leader) = &mut self.leader else { return };
         let current = self.machine.version().max(leader.proposed_version);
-        leader.pending_version = (next > current).then_some(next);
+        if current < self.machine.max_version() {
+            leader.pending_version = Some(cluster_version()).filter(|next| *next > current);
+        }
     }
 
     /// When the state machine needs its next tick.

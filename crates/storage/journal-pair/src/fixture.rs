@@ -53,7 +53,6 @@ pub(super) fn isolated_pair_context(
             1 << 20,
         )),
         proposer: Arc::new(Proposer::new(local)),
-        feature_levels: Arc::new(cluster::feature_levels::FeatureLevels::new(local.node, 1)),
     };
     let parts = MetadataStoreDeps {
         published: Arc::clone(&router.state),
@@ -109,7 +108,7 @@ pub(super) fn state_with_pair(primary: NodeId, backup: NodeId) -> State {
             role: NodeRole::Full,
             boot: 1,
             zone: None,
-            feature_level: None,
+            max_version: None,
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
         };

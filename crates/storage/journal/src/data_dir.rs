@@ -14,8 +14,10 @@ pub const IDENTITY_FILE: &str = "identity";
 pub const IDENTITY_COPY_FILE: &str = "identity.copy";
 /// The text before the version in the first line of the identity file.
 pub const HEADER_PREFIX: &str = "leveret identity ";
-/// Format version of the data directory. Increment it when any stored format changes.
-pub const VERSION: u32 = 19;
+/// The format version of release 0.3.0. Each [cluster version](model::version) adds one.
+pub const OLDEST_FORMAT: u32 = 19;
+/// The newest format version that this build reads.
+pub const NEWEST_FORMAT: u32 = OLDEST_FORMAT + model::version::LATEST as u32;
 
 /// Returns the [position file](crate::options::Options::position_file) of the journal that is stored
 /// under a directory called `name` in `data_dir`.
@@ -23,13 +25,16 @@ pub fn position_file(data_dir: &Path, name: impl AsRef<Path>) -> PathBuf {
     data_dir.join("positions").join(name)
 }
 
+const FINALISED: &str = "The upgrade to a newer release has been finalised; start that release";
+const UNRELEASED: &str = "To keep the data, start the build that wrote it and run `leveretctl \
+    backup FILE`, then start this build on an empty directory and run `leveretctl restore FILE`";
+
 /// The data directory was written in another format version.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "data_dir {directory} has format version {found}, and this build reads only version \
-     {VERSION}; nothing was changed. To keep the data, start the build that wrote it and run \
-     `leveretctl backup FILE`, then start this build on an empty directory and run \
-     `leveretctl restore FILE`"
+    "data_dir {directory} has format version {found}, and this build reads only versions \
+     {OLDEST_FORMAT} to {NEWEST_FORMAT}; nothing was changed. {}",
+    if *found > NEWEST_FORMAT { FINALISED } else { UNRELEASED }
 )]
 pub struct UnsupportedVersion {
     directory: PathBuf,
@@ -49,10 +54,10 @@ pub fn select_identity_file(disk: &dyn Disk, directory: &Path) -> &'static str {
 /// Checks the version in `text`, the contents of the identity file of `directory`.
 ///
 /// # Errors
-/// Fails if the file is intact and has a version other than [`VERSION`].
+/// Fails if the file is intact and has a version that this build does not read.
 pub fn check_version(directory: &Path, text: &str) -> Result<(), UnsupportedVersion> {
     match parse_version(text) {
-        Some(found) if found != VERSION => {
+        Some(found) if !(OLDEST_FORMAT..=NEWEST_FORMAT).contains(&found) => {
             Err(UnsupportedVersion { directory: directory.to_owned(), found })
         }
         _ => Ok(()),

@@ -51,7 +51,7 @@ impl Plan {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         });
         let mut target = State::new();
         target.apply(node).expect("an empty state accepts a node");

@@ -26,12 +26,12 @@ pub enum StatusCommand {
     Version,
     /// Prints the version of the node.
     ServerVersion,
-    /// Lists feature flags. All flags are always enabled.
+    /// Lists feature flags. One that is not enabled stands for an upgrade that is not final.
     ListFeatureFlags {
         #[arg(help = columns::FEATURE_FLAGS.help())]
         columns: Vec<String>,
     },
-    /// Fails if a feature flag is unknown. All others are always enabled.
+    /// Enables a feature flag. `all` finalises an upgrade, which cannot be undone.
     EnableFeatureFlag {
         /// Name of the flag, or `all`.
         name: String,

@@ -220,7 +220,7 @@ fn set_leaves_other_format_versions_unchanged() {
         assert!(err.contains(expected), "{err}");
         assert_eq!(data.files(), before);
     }
-    let header = format!("leveret identity {}\n", journal::data_dir::VERSION);
+    let header = format!("leveret identity {}\n", journal::data_dir::NEWEST_FORMAT);
     let checksum = crc32fast::hash(header.as_bytes());
     fs::write(&identity, format!("{header}checksum {checksum:08x}\n")).unwrap();
     assert_eq!(data.run("set", &args).0, Exit::Success);

@@ -1,7 +1,9 @@
-//! Endpoints that exist for compatibility with RabbitMQ's tools: feature flags (always enabled),
-//! deprecated features and unsupported plugins.
+//! Feature flags, which present the [cluster version](model::version) as RabbitMQ's tools expect it,
+//! and the endpoints for deprecated features and unsupported plugins.
 
 use admin_api::response;
+use metadata::command::Command;
+use model::version::{FEATURE_FLAGS, INITIAL};
 use serde_json::json;
 
 use super::access::Access;
@@ -21,6 +23,9 @@ const FLAGS: &str = "classic_mirrored_queue_version classic_queue_type_delivery_
     rabbit_exchange_type_local_random rabbitmq_4.0.0 rabbitmq_4.1.0 rabbitmq_4.2.0 rabbitmq_4.3.0 \
     restart_streams stream_queue stream_update_config_command tracking_records_in_ets user_limits \
     virtual_host_metadata";
+
+/// The state of a deprecated feature.
+const PERMITTED: &str = "permitted";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
@@ -50,46 +55,66 @@ pub(super) fn routes() -> Vec<Route> {
 
 response! {
     /// A feature flag or deprecated feature.
-    struct Feature<'a>(name: &'a str, desc: &'a str, is_flag: bool) {
+    struct Feature<'a>(name: &'a str, desc: &'a str, state: &'a str) {
         name: &'a str = name,
         desc: &'a str = desc,
-        state: &'a str = if is_flag { "enabled" } else { "permitted" },
+        state: &'a str = state,
         doc_url: &'a str = "",
         provided_by: &'a str = "leveret",
     } optional {
-        stability: &'a str = is_flag.then_some(stability(name)),
-        deprecation_phase: &'a str = (!is_flag).then_some("permitted_by_default"),
+        stability: &'a str = (state != PERMITTED).then_some(stability(name)),
+        deprecation_phase: &'a str = (state == PERMITTED).then_some("permitted_by_default"),
     }
 }
 
 /// As in RabbitMQ, whose clients only offer to enable flags that are not `required`.
 fn stability(flag: &str) -> &'static str {
-    if flag.starts_with("rabbitmq_4.") { "stable" } else { "required" }
+    if flag.contains('.') { "stable" } else { "required" }
 }
 
 /// Lists feature flags.
 #[utoipa::path(get, path = "/feature-flags", params(list::ListParams),
     responses((status = 200, body = Vec<Feature<'_>>)))]
 async fn list_flags(cx: RequestContext) -> ApiResult {
-    let flags = FLAGS.split(' ').map(|name| Feature::new(name, "Always enabled", true));
-    list::respond(flags, &cx.query)
+    let own = FEATURE_FLAGS.iter().zip(INITIAL..).map(|(name, version)| {
+        let state = if version <= cx.state.version() {
+            "enabled"
+        } else if cx.state.supported_versions().all(|(_, max)| max >= version) {
+            "disabled"
+        } else {
+            "unavailable"
+        };
+        Feature::new(name, "Finalises the upgrade to this release", state)
+    });
+    let others = FLAGS.split(' ').map(|name| Feature::new(name, "Always enabled", "enabled"));
+    list::respond(own.chain(others), &cx.query)
 }
 
-/// Enables a feature flag; a no-op for supported flags.
+/// Enables a feature flag, or `all`.
+///
+/// Leveret's own flags finalise an upgrade, which cannot be undone. That needs every node to run,
+/// with the new release. RabbitMQ's flags are always enabled.
 #[utoipa::path(put, path = "/feature-flags/{name}/enable", responses((status = 204)))]
 async fn enable(cx: RequestContext) -> ApiResult {
     let [name] = cx.params();
-    if name == "all" || FLAGS.split(' ').any(|flag| flag == name) {
-        return Ok(ApiResponse::NoContent);
+    let version = match FEATURE_FLAGS.iter().zip(INITIAL..).find(|(flag, _)| **flag == name) {
+        Some((_, version)) => version,
+        // An older node must not report success while others are newer.
+        None if name == "all" => cx.state.supported_versions().fold(INITIAL, |a, (_, b)| a.max(b)),
+        None if FLAGS.split(' ').any(|flag| flag == name) => INITIAL,
+        None => return Err(ApiError::bad_request(format!("unsupported feature flag: {name}"))),
+    };
+    if version > cx.state.version() {
+        cx.submit(Command::RaiseVersion(version)).await?;
     }
-    Err(ApiError::bad_request(format!("unsupported feature flag: {name}")))
+    Ok(ApiResponse::NoContent)
 }
 
 /// Lists the features that RabbitMQ has deprecated and Leveret continues to support.
 #[utoipa::path(get, path = "/deprecated-features", params(list::ListParams),
     responses((status = 200, body = Vec<Feature<'_>>)))]
 async fn list_deprecated(cx: RequestContext) -> ApiResult {
-    let global_qos = Feature::new("global_qos", "Prefetch limits per channel", false);
+    let global_qos = Feature::new("global_qos", "Prefetch limits per channel", PERMITTED);
     list::respond([global_qos, transient_queues()], &cx.query)
 }
 
@@ -117,5 +142,5 @@ async fn reset_statistics() -> ApiResponse {
 }
 
 fn transient_queues() -> Feature<'static> {
-    Feature::new("transient_nonexcl_queues", "Transient queues that are not exclusive", false)
+    Feature::new("transient_nonexcl_queues", "Transient queues that are not exclusive", PERMITTED)
 }

@@ -28,6 +28,7 @@ pub(super) enum ProblemKind {
     ClockChanged,
     MetadataNoMajority,
     MetadataOutdated,
+    UpgradeNotFinalised,
     JournalDamaged,
     JournalNotServed,
     JournalCopyBlocked,
@@ -148,6 +149,7 @@ impl ProblemKind {
                 "shovels.html#check-restart-or-delete-a-shovel"
             }
             Self::CertificateExpired | Self::CertificateExpiring => "tls.html#renew-a-certificate",
+            Self::UpgradeNotFinalised => "runbooks/upgrade.html#5-finalise-the-upgrade",
             Self::NodeDrained
             | Self::StopNotAssessed
             | Self::StopLosesMetadataMajority
@@ -262,6 +264,13 @@ impl ProblemKind {
                 "Start the missing nodes or repair the network. If they are permanently lost, \
                  recover the metadata from a remaining node.",
                 "cluster_status",
+            ),
+            Self::UpgradeNotFinalised => (
+                Warning,
+                Cluster,
+                "An upgrade is not finalised in",
+                "Finalise it once you no longer need to undo it.",
+                "enable_feature_flag all",
             ),
             Self::ClockSkew => (
                 Warning,

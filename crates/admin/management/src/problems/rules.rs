@@ -347,6 +347,10 @@ fn check_metadata(facts: &Facts, findings: &mut Findings) {
         findings.add_consequence(root, ProblemKind::MetadataNoMajority, cause, object);
         return;
     }
+    if facts.state.supported_versions().map(|(_, max)| max).min() > Some(facts.state.version()) {
+        let cause = "Every node runs a newer release, whose features are not enabled yet.";
+        findings.add(ProblemKind::UpgradeNotFinalised, cause, ProblemExample::default());
+    }
     let nodes = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());
     for NodeStats { name, .. } in nodes.filter(|stats| !stats.metadata_current) {
         let cause = format!(

@@ -205,7 +205,7 @@ impl FakeNode {
             role: NodeRole::Full,
             boot: 1,
             zone: None,
-            feature_level: None,
+            max_version: None,
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
         };

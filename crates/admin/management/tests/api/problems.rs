@@ -30,7 +30,7 @@ fn setup_cluster() -> TestApi {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         };
         api.node.apply(Command::PutNode(put)).unwrap();
     }

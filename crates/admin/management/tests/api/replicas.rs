@@ -24,7 +24,7 @@ fn register_node(api: &TestApi, node: NodeId, name: &str) {
         boot_nonces: Vec::new(),
         boot_ends: Vec::new(),
         zone: None,
-        feature_level: None,
+        max_version: None,
     };
     api.node.apply(Command::PutNode(put)).unwrap();
 }

@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn encodings_round_trip_and_damage_is_detected() {
         for reading in [running(NOW, FAST), starting(SLOW, NOW)] {
-            assert_eq!(model::codec::peek(&model::codec::encode(&reading)), Ok(reading));
+            assert_eq!(model::codec::decode(&model::codec::encode(&reading)), Ok(reading));
         }
         let record = Record { time: NOW, system: FAST };
         let mut bytes = record.encode();

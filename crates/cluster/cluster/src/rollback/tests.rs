@@ -33,7 +33,7 @@ pub(crate) fn state_with_boots(nonces: &[u64]) -> State {
             boot_nonces: nonces.to_vec(),
             boot_ends: nonces.iter().map(|nonce| (*nonce, vec![position(1, 1, 8)])).collect(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         };
         state.apply(Command::PutNode(put)).unwrap();
     }
@@ -62,7 +62,7 @@ fn a_resynchronising_peer_reveals_a_journal_that_was_not_synced_last() {
     for synced in [position(1, 1, 16), position(2, 1, 8), position(2, 1, 16)] {
         node.sync_tracker.on_sync(synced);
         let report = node.next_report(NodeId(2), &mut last_sent).unwrap();
-        peer.on_report(codec::peek(&report).unwrap(), &State::new());
+        peer.on_report(codec::decode(&report).unwrap(), &State::new());
         assert_eq!(node.next_report(NodeId(2), &mut last_sent), None);
     }
     let reports = peer.peer_reports(&State::new());
@@ -210,6 +210,6 @@ fn a_damaged_file_yields_no_other_report() {
 fn reports_match_golden() {
     let samples = [report(7, 6, position(5, 4, 8))];
     golden::assert_values("sync-report", &samples, codec::encode, |bytes| {
-        codec::peek(&bytes).unwrap()
+        codec::decode(&bytes).unwrap()
     });
 }

@@ -198,7 +198,7 @@ fn new_boot_releases_locks_of_previous_boot() {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         })
     };
     run_with_round_trips(|state| {

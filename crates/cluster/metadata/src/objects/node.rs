@@ -35,10 +35,9 @@ pub struct Node {
     /// In maintenance mode a node avoids leadership and gets no new queues. Cleared by a restart.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
-    /// The [feature level](crate::features) of the registered boot, so that it is known while the
-    /// node is down.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub feature_level: Option<u8>,
+    /// The newest [cluster version](model::version) that the registered boot supports.
+    #[serde(default, rename = "feature_level", skip_serializing_if = "Option::is_none")]
+    pub max_version: Option<u8>,
 }
 
 /// A registered boot that has ended.

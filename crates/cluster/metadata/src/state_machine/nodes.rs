@@ -18,12 +18,13 @@ impl State {
     pub const MAX_NODES: u16 = 4095;
 
     pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result {
-        let PutNode { id, name, address, role, boot, boot_nonces, boot_ends, zone, feature_level } =
+        let PutNode { id, name, address, role, boot, boot_nonces, boot_ends, zone, max_version } =
             put;
         let id = NodeId(id);
         if self.was_forgotten(id) {
             return Err(Refusal::not_allowed(format!("node '{name}' was forgotten")));
         }
+        self.check_version(&name, max_version.unwrap_or(model::version::INITIAL))?;
         let number = match self.node(id).cloned() {
             Some(existing) if existing.lost => {
                 return Err(Refusal::not_allowed(format!(
@@ -86,11 +87,41 @@ impl State {
             zone,
             lost,
             maintenance,
-            feature_level,
+            max_version,
         };
         let (can_host, name) = (node.can_host_queues(), Arc::clone(&node.name));
         self.insert_node(node, out);
         self.inherit_copies(&name, id, can_host, out);
+        Ok(())
+    }
+
+    /// Checks that a node which supports cluster versions up to `max_version` may be a member.
+    ///
+    /// # Errors
+    /// 530, with instructions for the operator.
+    pub fn check_version(&self, name: &str, max_version: u8) -> Result {
+        if max_version >= self.version() {
+            return Ok(());
+        }
+        Err(Refusal::not_allowed(format!(
+            "node '{name}' supports cluster version {max_version}, but the upgrade to version {} \
+             has been finalised; install the release that the other nodes run",
+            self.version()
+        )))
+    }
+
+    pub(super) fn raise_version(&mut self, version: u8, out: &mut Outcome) -> Result {
+        if let Some((node, _)) = self.supported_versions().find(|(_, max)| *max < version) {
+            return Err(Refusal::precondition(format!(
+                "cannot finalise the upgrade, because node '{}' runs an older release; upgrade or \
+                 forget that node",
+                node.name
+            )));
+        }
+        if version > self.version() {
+            self.version = version;
+            out.put_record(Record::Version(version));
+        }
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use model::version;
 use serde::de::DeserializeOwned;
 
 use crate::checks;
@@ -29,6 +30,13 @@ use crate::store::record::{self, VERSION};
 pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     let tag = key.first().copied().unwrap_or_default();
     match tag {
+        record::CLUSTER_VERSION => match decode(key, value)? {
+            found @ ..=version::LATEST => state.version = found,
+            found => {
+                let reason = format!("cannot read the metadata: {}", version::too_new(found));
+                return Err(StoreError { reason });
+            }
+        },
         record::APPLIED => {}
         record::LAST_INCARNATION => state.last_incarnation = decode(key, value)?,
         record::LAST_NODE => state.last_node_number = decode(key, value)?,
@@ -147,7 +155,7 @@ fn require_vhost(state: &State, key: &[u8], vhost: &str) -> Result<(), StoreErro
 fn decode<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     match value.split_first() {
         Some((&VERSION, json)) => {
-            serde_json::from_slice(json).map_err(|error| corrupt_record(key, &error))
+            crate::json::decode(json).map_err(|error| corrupt_record(key, &error))
         }
         Some((version, _)) => Err(corrupt_record(
             key,

@@ -32,6 +32,8 @@ use crate::store::WriteOp;
 /// The format version, stored as the first byte of each value.
 pub(super) const VERSION: u8 = 1;
 
+/// Sorts first, so that an older release says why it cannot read the other records.
+pub(super) const CLUSTER_VERSION: u8 = b'@';
 pub(super) const APPLIED: u8 = b'A';
 pub(super) const LAST_QUEUE: u8 = b'B';
 pub(super) const GLOBAL_PARAMETER: u8 = b'C';
@@ -64,6 +66,7 @@ pub(super) const LOST_SESSION: u8 = b'a';
 /// An object about to be written or deleted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Record<'o> {
+    Version(u8),
     LastQueue(QueueId),
     LastNode(u16),
     LastIncarnation(u64),
@@ -102,6 +105,7 @@ pub(crate) fn delete(record: &Record<'_>) -> WriteOp {
 
 fn encode_key(record: &Record<'_>) -> Vec<u8> {
     match record {
+        Record::Version(_) => build_key(CLUSTER_VERSION, &[]),
         Record::LastQueue(_) => build_key(LAST_QUEUE, &[]),
         Record::LastIncarnation(_) => build_key(LAST_INCARNATION, &[]),
         Record::LastNode(_) => build_key(LAST_NODE, &[]),
@@ -161,6 +165,7 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
     let mut out = vec![VERSION];
     let writer = &mut out;
     let result = match record {
+        Record::Version(version) => to_writer(writer, version),
         Record::LastQueue(id) => to_writer(writer, &id.0),
         Record::LastIncarnation(number) => to_writer(writer, number),
         Record::LastNode(number) => to_writer(writer, number),
@@ -191,6 +196,9 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
 
 /// Visits every record of a state.
 pub(crate) fn visit_all(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
+    if state.version > 0 {
+        visit(Record::Version(state.version));
+    }
     visit(Record::LastQueue(QueueId(state.last_queue_id)));
     for parameter in state.global_parameters.values() {
         visit(Record::GlobalParameter(parameter));

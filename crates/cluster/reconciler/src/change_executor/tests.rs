@@ -359,7 +359,7 @@ fn put_node(state: &mut State, id: u64, name: &str) {
         role,
         boot: 1,
         zone: None,
-        feature_level: None,
+        max_version: None,
         boot_nonces,
         boot_ends: Vec::new(),
     };

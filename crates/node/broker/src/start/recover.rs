@@ -147,7 +147,7 @@ pub(crate) fn recover(
         boot_nonces,
         boot_ends: Vec::new(),
         zone: local_record.zone.clone(),
-        feature_level: Some(queue_shard::rpc::version::LATEST),
+        max_version: Some(model::version::LATEST),
     };
     let commands = plan.commands(put, cluster_id);
     let mut after = State::clone(&state);
@@ -403,7 +403,7 @@ mod tests {
             boot_nonces: boot_nonces.to_vec(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         }
     }
 

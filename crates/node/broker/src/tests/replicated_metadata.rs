@@ -72,7 +72,7 @@ async fn commands_apply_exactly_once_and_in_order() {
         role: NodeRole::Full,
         boot: 2,
         zone: None,
-        feature_level: None,
+        max_version: None,
     });
     assert_eq!(apply(&fixture, entry(6, next_boot, 1, &[put])), ["1 created"]);
     let state = fixture.running.node.router.state();
@@ -116,7 +116,7 @@ async fn entry_with_unknown_version_is_an_error() {
 #[tokio::test]
 async fn malformed_commands_and_entries_of_a_known_version_are_rejected() {
     let fixture = Fixture::start().await;
-    let commands = vec![vec![Command::VERSION, b'{'].into(), vhost("a").encode()];
+    let commands = vec![vec![model::version::LATEST, b'{'].into(), vhost("a").encode()];
     let payload = Proposal { sender: SENDER, first_seq: 1, commands }.encode();
     let truncated = CommittedEntry { payload: payload.slice(..27), ..entry(1, SENDER, 1, &[]) };
     assert!(apply(&fixture, truncated).is_empty());
@@ -124,7 +124,7 @@ async fn malformed_commands_and_entries_of_a_known_version_are_rejected() {
     let intact = CommittedEntry { payload, ..entry(3, SENDER, 1, &[]) };
     assert_eq!(apply(&fixture, intact), ["1 406", "2 created"]);
 
-    let commands = vec![vec![Command::VERSION + 1].into()];
+    let commands = vec![vec![model::version::LATEST + 1].into()];
     let payload = Proposal { sender: SENDER, first_seq: 3, commands }.encode();
     let newer = CommittedEntry { payload, ..entry(4, SENDER, 3, &[]) };
     assert!(fixture.running.node.metadata_store.apply_committed(&[newer]).is_err());

@@ -225,14 +225,14 @@ fn new_leader_takes_over_pending_dead_letters() {
 }
 
 #[test]
-fn leader_proposes_common_version_once() {
+fn leader_proposes_cluster_version_once() {
     let mut replica = Replica::new(KeyspaceId(1), Arc::default());
     replica.machine = QueueStateMachine::new(3);
-    replica.upgrade_machine_version(3);
+    replica.follow_cluster_version(|| 3);
     replica.leader = Some(leader_state());
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "a follower schedules no upgrade");
-    for common_version in [1, 2, 2] {
-        replica.upgrade_machine_version(common_version);
+    for cluster_version in [1, 2, 2] {
+        replica.follow_cluster_version(|| cluster_version);
     }
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the upgrade waits for the next command");
     replica.submit_internal(QueueCommand::Touch);
@@ -241,31 +241,14 @@ fn leader_proposes_common_version_once() {
     replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 2);
     replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
-    replica.upgrade_machine_version(2);
+    replica.follow_cluster_version(|| 2);
     assert_eq!(replica.next_proposal(Timestamp(1)), None);
-    // The upgrade is capped at the version that the leader supports.
-    replica.upgrade_machine_version(9);
+    replica.follow_cluster_version(|| 3);
     replica.submit_internal(QueueCommand::Touch);
     let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
     assert_eq!(entry[0], 2);
     replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 3);
-}
-
-#[test]
-fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
-    let mut replica = Replica::new(KeyspaceId(1), Arc::default());
-    replica.machine = QueueStateMachine::new(2);
-    replica.leader = Some(leader_state());
-    for common_version in [1, 2] {
-        replica.upgrade_machine_version(2);
-        replica.upgrade_machine_version(common_version);
-        replica.submit_internal(QueueCommand::Touch);
-        let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
-        replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-        assert_eq!(replica.machine.version(), common_version);
-        replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
-    }
 }
 
 #[test]

@@ -1,27 +1,14 @@
 //! Versions of the quorum queue state machine, which define the meaning of entries and snapshots.
 //!
-//! ```text
-//!   version supported by each node       2      2      1
-//!   effective version of the group       1 ───────────────────────▶ 1
-//!   after the third node is upgraded     2      2      2
-//!   the leader commits Version(2)        1 ────────┤ 2 ───────────▶ 2
-//! ```
+//! A group follows the [cluster version](model::version) through its own log, so that all replicas
+//! change behaviour at the same index. Its *effective version* starts at [`INITIAL`], and the leader
+//! raises it with the first entry after the cluster version has changed.
 //!
-//! The effective version is part of the replicated state. It starts at [`INITIAL`] and is increased
-//! by a log entry, so that all replicas change behaviour at the same index. The leader proposes the
-//! upgrade once every member has announced that it supports it.
-//!
-//! Entries and snapshots start with their version. A replica that encounters an unsupported one
-//! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
-//! snapshots. It resumes after its node is upgraded.
+//! Entries and snapshots start with their version. A replica that encounters an unsupported one logs
+//! an error, stops and produces no snapshots. It resumes after its node is upgraded.
 
 use model::DecodeError;
-
-/// The version of a new group.
-pub const INITIAL: u8 = 1;
-
-/// The newest version that this node supports.
-pub const LATEST: u8 = 1;
+pub use model::version::{INITIAL, LATEST};
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

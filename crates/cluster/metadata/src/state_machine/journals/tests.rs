@@ -23,7 +23,7 @@ fn three_node_state() -> State {
             role,
             boot: 1,
             zone: None,
-            feature_level: None,
+            max_version: None,
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
         };
@@ -335,7 +335,7 @@ fn put_node(id: u64, name: &str, role: NodeRole) -> Command {
         role,
         boot: 1,
         zone: None,
-        feature_level: None,
+        max_version: None,
         boot_nonces: Vec::new(),
         boot_ends: Vec::new(),
     })

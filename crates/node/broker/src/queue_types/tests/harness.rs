@@ -236,8 +236,8 @@ impl ReplicaHost for TestClusterHandle {
         &self.send_budget
     }
 
-    fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        self.boot_of(node).map(|_| LATEST)
+    fn cluster_version(&self) -> u8 {
+        LATEST
     }
 
     fn halt_replica(&self, queue: QueueId) {

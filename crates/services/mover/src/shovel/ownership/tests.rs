@@ -55,7 +55,7 @@ impl TestCluster {
             boot_nonces: Vec::new(),
             boot_ends: Vec::new(),
             zone: None,
-            feature_level: None,
+            max_version: None,
         }));
         self.nodes.push(TestNode {
             ownership: Ownership::new(NodeBoot { node: NodeId(id), boot: 1 }),
