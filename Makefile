@@ -59,6 +59,7 @@ build: build-deps console ## build fully optimised, self-contained binaries in t
 check: build-deps $(console_packages) $(console_test_packages) ## check formatting, lints and API documentation
 	cargo fmt --all --check
 	$(scripts)/mutations.sh --check
+	git apply --check tests/next-version.patch
 	cd $(console) && npm run check
 	cd $(console_tests) && npm run check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
@@ -101,8 +102,12 @@ acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-
 chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
 	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'
 
-upgrade-test: ## upgrade three nodes under load from a release: make upgrade-test FROM=TAG, or OLD_BIN=path
-	old="$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(FROM)))"; $(MAKE) acceptance SCENARIO=upgrade OLD_BIN="$$old"
+upgrade-test: build-deps console ## upgrade three nodes under load, from a release and to a trial version: make upgrade-test FROM=TAG
+	cargo build --locked --workspace --bin leveret --bin leveretctl --bin acceptance
+	old=$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(or $(FROM),2abfc716))); \
+		LEVERET_BIN=$(target)/debug/leveret OLD_BIN=$$old $(target)/debug/acceptance upgrade
+	new=$$($(scripts)/build-release.sh next); \
+		LEVERET_BIN=$(target)/debug/leveret NEW_BIN=$$new $(target)/debug/acceptance upgrade
 
 golden: build-deps ## write the golden archives of a new release into tests/golden
 	cargo build --locked --workspace --bin leveret --bin leveretctl --bin write-golden

@@ -1,25 +1,38 @@
 #!/usr/bin/env bash
-# Builds the broker of a Git tag or other revision, once per machine, and prints its path.
+# Builds the broker of another version in the development profile, and prints its path.
+#
+#   build-release.sh REVISION   a Git tag or commit
+#   build-release.sh next       the work tree with tests/next-version.patch
+#
+# All versions share one source and build directory in the cache, so dependencies are compiled once.
 set -euo pipefail
 cd "$(dirname "$0")/../../../.."
-tag=${1:?name a release with FROM=TAG, or its binary with OLD_BIN=PATH}
-commit=$(git rev-parse --quiet --verify "$tag^{commit}") ||
-  { echo "cannot find release $tag; run 'git fetch --tags', or pass OLD_BIN" >&2; exit 1; }
-
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/releases/$commit
-mkdir -p "$cache"
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/releases
+mkdir -p "$cache/source"
 exec 9>"$cache/lock"
-flock 9 # a concurrent build waits here and then reuses the binary
-if [ ! -x "$cache/leveret" ]; then
-  echo "building release $tag from commit $commit" >&2
-  mkdir -p "$cache/source"
-  git archive "$commit" | tar -x -C "$cache/source"
-  (
-    cd "$cache/source"
-    make build-deps
-    cargo build --release --locked --bin leveret --target-dir target
-  ) >&2 9>&-
-  mv "$cache/source/target/release/leveret" "$cache/leveret"
-  rm -rf "$cache/source"
+flock 9
+command -v rsync >/dev/null || crates/tools/xtask/scripts/apt-install.sh rsync >&2
+tree=$(mktemp -d)
+trap 'rm -rf "$tree"' EXIT
+
+if [ "$1" = next ]; then
+  name=next
+  rsync --archive --exclude=/.git --filter=':- .gitignore' ./ "$tree"
+  git -C "$tree" apply "$PWD/tests/next-version.patch"
+else
+  name=$(git rev-parse --quiet --verify "$1^{commit}") ||
+    { echo "cannot find release $1; run 'git fetch --tags', or pass OLD_BIN" >&2; exit 1; }
+  [ ! -x "$cache/$name/leveret" ] || { echo "$cache/$name/leveret" && exit; }
+  git archive "$name" | tar -x -C "$tree"
 fi
-echo "$cache/leveret"
+
+echo "building version $1" >&2
+# Cargo compares modification times, so exactly the files that differ must get a new one.
+rsync --recursive --links --perms --checksum --delete "$tree/" "$cache/source"
+(
+  cd "$cache/source"
+  make build-deps
+  cargo build --locked --workspace --bin leveret --target-dir "$cache/target"
+) >&2 9>&-
+install -D "$cache/target/debug/leveret" "$cache/$name/leveret"
+echo "$cache/$name/leveret"

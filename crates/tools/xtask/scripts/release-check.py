@@ -30,7 +30,6 @@ DOCKER = ("docker version", "needs a Docker engine")
 REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
 DENY = ("cargo deny --version", "needs cargo-deny")
 ADVISORIES = ("cargo deny --locked fetch db", "cannot fetch the advisory database")
-OLD_RELEASE = ('[ -n "$FROM$OLD_BIN" ]', "needs FROM or OLD_BIN")
 
 
 def checks(revision):
@@ -60,7 +59,7 @@ def checks(revision):
             [f"make acceptance SCENARIO=ordinary-failures ARGS={args}" for args in ("", "--quarter-core")],
         ),
         "soak": ([], ["make acceptance SCENARIO=soak ARGS=60"]),
-        "upgrade": ([OLD_RELEASE], ["make upgrade-test"]),
+        "upgrade": ([], ["make upgrade-test"]),
     }
     for name in names("tests/e2e/src/bin/acceptance/main.rs", r'^ +"([a-z-]+)" =>'):
         needs = [AS_ROOT] if name in ("resource-limits", "fill-disks", "pair-failover", "containment") else []

@@ -1,7 +1,9 @@
-//! `upgrade`: follows the upgrade runbook from the binary in `OLD_BIN`, under confirmed load.
+//! `upgrade`: follows the upgrade runbook under confirmed load.
+//!
+//! `OLD_BIN` and `NEW_BIN` name the two brokers, and default to the one under test.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
@@ -11,18 +13,22 @@ use e2e::recovery_fixture::{QUORUM_QUEUES, check_health, start_load};
 use e2e::runbook::Runbook;
 use e2e::table;
 use e2e::wait::{until, until_ok_within};
-use e2e::workload::{Workload, WorkloadReport};
+use e2e::workload::{Workload, WorkloadReport, WorkloadSpec};
 use serde_json::json;
 
 use crate::Measurement;
 
-const NEW_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// The feature flag of `tests/next-version.patch`, and what its nodes log for the new queue command
+/// and the new peer message.
+const REHEARSAL_FLAG: &str = "leveret_0.0.next";
+const REHEARSAL_LOGS: [&str; 2] = ["rehearsal: queue command", "rehearsal: peer message"];
 
 pub(crate) fn measure(backlog: usize) -> Measurement {
-    let old = std::env::var_os("OLD_BIN").expect("set OLD_BIN, or run `make upgrade-test`");
-    let old = fs::canonicalize(old).expect("find the old binary");
-    let new = fs::canonicalize(e2e::node::binary()).expect("find the new binary");
-    assert_ne!(old, new, "OLD_BIN is the binary under test");
+    let [old, new] = ["OLD_BIN", "NEW_BIN"].map(|name| {
+        let path = std::env::var_os(name).map_or_else(e2e::node::binary, PathBuf::from);
+        fs::canonicalize(path).expect(name)
+    });
+    assert_ne!(old, new, "set OLD_BIN or NEW_BIN, or run `make upgrade-test`");
 
     let mut cluster = ClusterBuilder::new().prepare();
     for node in &mut cluster.nodes {
@@ -30,15 +36,23 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         node.spawn();
     }
     cluster.await_formed();
-    assert_binaries(&cluster, 0, &old, &new);
-    let overview = cluster.api(0).get_json("overview");
-    let old_version = overview["product_version"].as_str().expect("version");
+    let old_version = cluster.api(0).get_json("overview")["product_version"].clone();
     let loads = start_load(&cluster, backlog, 50);
-    let mut names = exercise(&cluster, &loads, 0);
+    fill_other_queue_types(&cluster);
+    let names = exercise(&cluster, &loads, 0);
 
-    let upgrade = if old_version == "0.3.0" { restart_all } else { restart_in_turn };
-    names.extend(upgrade(&mut cluster, &loads, &old, &new));
+    let runbook = Runbook::open("upgrade.md");
+    let mut upgrade = Upgrade { cluster, runbook, loads, names, witnessed: 0 };
+    if old_version == "0.3.0" {
+        upgrade.restart_all(&old, &new);
+    } else {
+        upgrade.roll_forward_and_back(&old, &new);
+        upgrade.finalise(&new);
+    }
+    upgrade.assert_refused(&old, &new);
 
+    let Upgrade { cluster, loads, names, witnessed, .. } = upgrade;
+    verify_other_queue_types(&cluster);
     for name in &names {
         await_metadata(&cluster, name);
         assert_eq!(cluster.channel(0).await_get(1, name).text(), *name);
@@ -49,81 +63,216 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         cluster.save_logs();
     }
     let details: Vec<_> = reports.iter().map(ToString::to_string).collect();
-    Measurement {
-        summary: format!("from {old_version} to {NEW_VERSION}\n  {}", details.join("\n  ")),
-        passed,
-    }
+    let summary = format!(
+        "from {old_version}; clients of running nodes got {witnessed} confirms during restarts, \
+         and no error\n  {}",
+        details.join("\n  ")
+    );
+    Measurement { summary, passed }
 }
 
-/// Upgrades from a version with another peer protocol. Returns the names from [`exercise`].
-fn restart_all(cluster: &mut Cluster, loads: &[Workload], old: &Path, new: &Path) -> Vec<String> {
-    let mut runbook = Runbook::open("upgrade.md");
-    runbook.target(cluster, 0);
-    runbook.run("Prepare the cluster");
-
-    // An attempt at a rolling upgrade must tell the operator what to do, and harm nothing.
-    assert!(cluster.node(2).stop().success(), "the node did not stop cleanly");
-    cluster.node(2).binary = new.into();
-    cluster.spawn(2);
-    for node in [0, 2] {
-        cluster.node(node).await_log("Stop all nodes, and start them with the same version");
-    }
-
-    for node in &mut cluster.nodes {
-        assert!(node.stop().success(), "the node did not stop cleanly");
-        node.binary = new.into();
-    }
-    (0..3).for_each(|node| cluster.spawn(node));
-    for node in 0..3 {
-        runbook.target(cluster, node);
-        assert!(runbook.run("Restart all nodes").contains(NEW_VERSION), "wrong version");
-    }
-    assert_binaries(cluster, 3, old, new);
-    exercise(cluster, loads, 1)
+struct Upgrade {
+    cluster: Cluster,
+    runbook: Runbook,
+    loads: Vec<Workload>,
+    /// The results of [`exercise`].
+    names: Vec<String>,
+    /// The confirms that [`Self::without_errors`] has seen.
+    witnessed: usize,
 }
 
-/// Performs a rolling upgrade. Returns the names from [`exercise`].
-fn restart_in_turn(
-    cluster: &mut Cluster,
-    loads: &[Workload],
-    old: &Path,
-    new: &Path,
-) -> Vec<String> {
-    let mut runbook = Runbook::open("upgrade.md");
-    let mut names = Vec::new();
-    for node in 0..3 {
-        eprintln!("upgrading {}", node_name(node));
-        runbook.target(cluster, node);
-        runbook.set("NODE", node_name(node));
-        runbook.run("Check that the node can stop");
-        runbook.run("Drain the node");
-        assert!(cluster.node(node).stop().success(), "the node did not stop cleanly");
-        await_progress(loads);
-        cluster.node(node).binary = new.into();
-        cluster.start(node);
-        assert!(runbook.run("Restart the node").contains(NEW_VERSION), "wrong version");
-        assert_binaries(cluster, node + 1, old, new);
-        names.extend(exercise(cluster, loads, node + 1));
-        if node == 0 {
-            // The old version has replicated the pair to the new version. Reverse the direction.
-            run_until_success(cluster, 1, &["drain", "leveret@n1"]);
-            await_active(cluster, 0);
-            cluster.node(1).stop();
-            cluster.start(1);
-            await_in_sync(cluster, 0);
-            await_progress(loads);
+impl Upgrade {
+    fn exercise(&mut self) {
+        let stage = self.names.len();
+        self.names.extend(exercise(&self.cluster, &self.loads, stage));
+    }
+
+    /// Stops `node`, and starts `binary` on its data without waiting for it.
+    fn replace(&mut self, node: usize, binary: &Path) {
+        let node = self.cluster.node(node);
+        assert!(!node.is_running() || node.stop().success(), "the node did not stop cleanly");
+        node.binary = binary.into();
+        node.spawn();
+    }
+
+    /// Upgrades from a version with another peer protocol.
+    fn restart_all(&mut self, old: &Path, new: &Path) {
+        // An attempt at a rolling upgrade must tell the operator what to do, and can be undone.
+        self.replace(2, new);
+        for node in [0, 2] {
+            let advice = "Stop all nodes, and start them with the same version";
+            self.cluster.node(node).await_log(advice);
+        }
+        self.replace(2, old);
+        self.cluster.await_formed();
+        self.exercise();
+
+        self.runbook.target(&self.cluster, 0);
+        self.runbook.run("Prepare the cluster");
+        self.cluster.nodes.iter_mut().for_each(|node| assert!(node.stop().success()));
+        (0..3).for_each(|node| self.replace(node, new));
+        for node in 0..3 {
+            self.runbook.target(&self.cluster, node);
+            assert!(!self.runbook.run("Restart all nodes").contains("0.3.0"), "wrong version");
+        }
+        self.exercise();
+    }
+
+    /// Runs `change`, which interrupts `node`, beside clients of the other two nodes.
+    fn without_errors(&mut self, node: usize, change: impl FnOnce(&mut Self)) {
+        let [publisher, consumer] = [1, 2].map(|offset| [self.cluster.amqp((node + offset) % 3)]);
+        let queues = [("quorum", quorum_arguments()), ("pair", table! { "x-journal" => "j" })];
+        let witnesses = queues.map(|(kind, arguments)| {
+            let name = format!("witness-{kind}-{}", self.witnessed);
+            let mut client = self.cluster.channel(node);
+            client.declare_queue(1, &name, DURABLE, &arguments).expect("declare");
+            WorkloadSpec { rate: 50, ..WorkloadSpec::new(&name, &publisher, &consumer) }.start()
+        });
+        await_progress(&witnesses);
+        change(self);
+        await_progress(&witnesses);
+        for witness in witnesses {
+            let report = witness.finish(SYNC_TIMEOUT);
+            assert!(
+                report.is_valid() && (report.nacked, report.sessions) == (0, (1, 1)),
+                "{report}"
+            );
+            self.witnessed += report.confirmed;
         }
     }
-    runbook.run("Rebalance the leaders");
-    names
+
+    /// Follows the runbook to restart `node` with `binary`.
+    fn roll(&mut self, node: usize, binary: &Path) {
+        eprintln!("restarting {} with {}", node_name(node), binary.display());
+        self.without_errors(node, |this| {
+            this.runbook.target(&this.cluster, node);
+            this.runbook.set("NODE", node_name(node));
+            this.runbook.run("Check that the node can stop");
+            this.runbook.run("Drain the node");
+            this.replace(node, binary);
+            this.runbook.run("Restart the node");
+        });
+        // Two builds can report the same version.
+        let running = fs::read_link(format!("/proc/{}/exe", self.cluster.node(node).pid()));
+        assert_eq!(running.expect("read executable"), binary);
+        self.exercise();
+    }
+
+    /// Upgrades all nodes, undoes that, and upgrades two of them again.
+    fn roll_forward_and_back(&mut self, old: &Path, new: &Path) {
+        self.roll(0, new);
+        // The old version has replicated the pair to the new version. Reverse the direction.
+        await_active(&self.cluster, 1);
+        self.roll(1, old);
+        await_active(&self.cluster, 0);
+        await_in_sync(&self.cluster, 0);
+        for (node, binary) in [(1, new), (2, new), (0, old), (1, old), (2, old), (2, new)] {
+            self.roll(node, binary);
+        }
+        // An old and a new node crash while they lead a queue.
+        for node in [0, 2] {
+            transfer_leadership(&self.cluster, QUORUM_QUEUES[1], node);
+            self.without_errors(node, |this| {
+                this.cluster.node(node).kill();
+                await_progress(&this.loads);
+                this.cluster.start(node);
+            });
+            self.exercise();
+        }
+        self.roll(1, new);
+    }
+
+    /// Upgrades the last node, and enables the new version.
+    fn finalise(&mut self, new: &Path) {
+        let flags = self.cluster.api(1).get_json("feature-flags");
+        let is_rehearsal = flags.to_string().contains(REHEARSAL_FLAG);
+        let enable = |cluster: &Cluster, node| {
+            leveretctl(&cluster.api(node), &["enable_feature_flag", "all"]).code == 0
+        };
+        let set_field = |cluster: &Cluster| {
+            cluster.api(1).put("vhosts/rehearsal", &json!({ "rehearsal": 7 })).status
+        };
+        if is_rehearsal {
+            assert!(!enable(&self.cluster, 0) && !enable(&self.cluster, 1), "n0 is not upgraded");
+        }
+        self.roll(0, new);
+        self.runbook.run("Rebalance the leaders");
+        if is_rehearsal {
+            assert_eq!(set_field(&self.cluster), 400, "the new field is refused");
+            let problems = self.cluster.api(0).get_json("problems").to_string();
+            assert!(problems.contains("upgrade_not_finalised"), "{problems}");
+            for node in &self.cluster.nodes {
+                assert!(!node.log().contains("rehearsal: "), "a new format was used too early");
+            }
+        }
+        self.without_errors(0, |this| drop(this.runbook.run("Finalise the upgrade")));
+        self.exercise();
+        if is_rehearsal {
+            assert_eq!(set_field(&self.cluster), 201);
+            for node in 0..3 {
+                REHEARSAL_LOGS
+                    .iter()
+                    .for_each(|text| drop(self.cluster.node(node).await_log(text)));
+                self.roll(node, new);
+                assert_eq!(self.cluster.api(node).get_json("vhosts/rehearsal")["rehearsal"], 7);
+            }
+            self.assert_empty_old_node_is_refused();
+        }
+    }
+
+    /// Starts the broker under test, which is the old one in a rehearsal, in place of node 2.
+    fn assert_empty_old_node_is_refused(&mut self) {
+        assert!(self.cluster.node(2).stop().success());
+        let mut old = self.cluster.node(2).clone_config();
+        old.spawn();
+        assert!(!old.await_exit().success());
+        old.await_log("install the release that the other nodes run");
+        self.cluster.start(2);
+    }
+
+    /// After the upgrade is final, the old release must refuse the data without harming it.
+    fn assert_refused(&mut self, old: &Path, new: &Path) {
+        self.replace(2, old);
+        assert!(!self.cluster.node(2).await_exit().success());
+        self.cluster.node(2).await_log("nothing was changed");
+        self.replace(2, new);
+        self.cluster.await_formed();
+        self.exercise();
+    }
 }
 
-/// Checks the executable of each process, because two builds can report the same version.
-fn assert_binaries(cluster: &Cluster, upgraded: usize, old: &Path, new: &Path) {
-    for (index, node) in cluster.nodes.iter().enumerate() {
-        let running = fs::read_link(format!("/proc/{}/exe", node.pid())).expect("read executable");
-        assert_eq!(running.as_path(), if index < upgraded { new } else { old }, "n{index}");
+/// Stores one message in each kind of queue that [`start_load`] leaves out.
+fn fill_other_queue_types(cluster: &Cluster) {
+    let mut client = cluster.channel(2);
+    client.confirm_select(1).expect("enable confirms");
+    for (queue, arguments) in [
+        ("classic", table! {}),
+        ("priority", table! { "x-max-priority" => 5 }),
+        ("stream", table! { "x-queue-type" => "stream" }),
+    ] {
+        client.declare_queue(1, queue, DURABLE, &arguments).expect("declare");
+        client.publish_to_queue(1, queue, queue).expect("publish");
     }
+    let delayed =
+        json!({ "type": "x-delayed-message", "arguments": { "x-delayed-type": "fanout" } });
+    assert_eq!(cluster.api(2).put("exchanges/%2F/later", &delayed).status, 201);
+    let properties = e2e::content::Properties::with_headers(table! { "x-delay" => 86_400_000 });
+    client.publish(1, "later", "", &properties, "delayed").expect("publish");
+    assert_eq!(client.collect_confirms(1, 4).expect("confirms").acked().len(), 4);
+}
+
+fn verify_other_queue_types(cluster: &Cluster) {
+    let mut client = cluster.channel(0);
+    for queue in ["classic", "priority"] {
+        assert_eq!(client.await_get(1, queue).text(), queue);
+    }
+    client.qos(1, 10, false).expect("set the prefetch count");
+    let first = table! { "x-stream-offset" => "first" };
+    client.consume_with(1, "stream", "reader", 0, &first).expect("consume");
+    assert_eq!(client.await_delivery(1).expect("delivery").text(), "stream");
+    until("the delayed message is pending", || {
+        cluster.api(0).get_json("exchanges/%2F/later")["messages_delayed"] == 1
+    });
 }
 
 /// Makes each node lead the quorum queues and change the metadata. Each returned name identifies a
