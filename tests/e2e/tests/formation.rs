@@ -248,6 +248,27 @@ fn a_wrong_secret_is_refused() {
 }
 
 #[test]
+fn secret_is_rotated_with_two_rolling_restarts() {
+    let mut cluster = ClusterBuilder::new().start();
+    for (round, accepted) in [SECRET, ""].into_iter().enumerate() {
+        for node in 0..3 {
+            cluster.kill(node);
+            cluster.node(node).set("cluster.secret", "the-secret-after-the-rotation");
+            cluster.node(node).set("cluster.accepted_secret", accepted);
+            cluster.start(node);
+            cluster.await_formed();
+            let queue = format!("q{round}{node}");
+            cluster.channel(node).declare_queue(1, &queue, DURABLE, &quorum_arguments()).unwrap();
+        }
+    }
+    assert!((0..3).all(|node| !cluster.node(node).log().contains("wrong secret")));
+    cluster.kill(2);
+    cluster.node(2).set("cluster.secret", SECRET);
+    cluster.spawn(2);
+    cluster.node(0).await_log("wrong secret");
+}
+
+#[test]
 fn minority_refuses_metadata_changes_after_one_timeout_and_keeps_routing() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     let mut client = cluster.channel(0);

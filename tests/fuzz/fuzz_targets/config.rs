@@ -37,5 +37,6 @@ fn check(text: &str) {
         Config::from_entries(reparsed, Vec::new()).expect("effective values are valid");
     round_tripped.first_boot.password.clone_from(&config.first_boot.password);
     round_tripped.cluster.secret.clone_from(&config.cluster.secret);
+    round_tripped.cluster.accepted_secret.clone_from(&config.cluster.accepted_secret);
     assert_eq!(round_tripped, config);
 }

@@ -30,6 +30,8 @@ const SEALING_INFO: &[&[u8]] = &[b"sealing"];
 pub struct SessionKey {
     signing: hmac::Key,
     sealing: aead::LessSafeKey,
+    /// Verifies sessions, but issues none.
+    accepted: Option<Box<Self>>,
 }
 
 /// A valid login session.
@@ -54,7 +56,13 @@ impl SessionKey {
         let sealing =
             material.expand(SEALING_INFO, &aead::AES_256_GCM).expect("HKDF can produce one block");
         let sealing = aead::LessSafeKey::new(aead::UnboundKey::from(sealing));
-        Self { signing: hmac::Key::from(signing), sealing }
+        Self { signing: hmac::Key::from(signing), sealing, accepted: None }
+    }
+
+    /// Also accepts the sessions of `cluster.accepted_secret`, unless that is empty.
+    #[must_use]
+    pub fn with_accepted(self, secret: &str) -> Self {
+        Self { accepted: (!secret.is_empty()).then(|| Box::new(Self::new(secret))), ..self }
     }
 
     /// Creates the token of an external user's session that starts at `now_ms`.
@@ -117,8 +125,9 @@ impl SessionKey {
         let mut tokens =
             cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(prefix.as_str()));
         tokens.find_map(|token| {
+            let mut keys = std::iter::once(self).chain(self.accepted.as_deref());
             let (session, issued_at_ms) =
-                self.verify_signed(state, token).or_else(|| self.open(token))?;
+                keys.find_map(|key| key.verify_signed(state, token).or_else(|| key.open(token)))?;
             // The clock of the issuing node may be ahead.
             let age = Duration::from_millis(now_ms.saturating_sub(issued_at_ms));
             (age < lifetime).then_some(session)

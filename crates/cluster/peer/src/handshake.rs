@@ -11,7 +11,8 @@
 //!
 //! Each proof is an HMAC over the transcript so far, including both nonces and the sender's
 //! identity, so it cannot be replayed. The dialer authenticates first, so a client without the
-//! secret obtains nothing to use in an offline guessing attack.
+//! secret obtains nothing to use in an offline guessing attack. A dialer with two secrets sends a
+//! proof for each, and the acceptor answers with the secret that matched.
 //!
 //! The acceptor may send `Refused { reason, detail }` in place of either of its messages, and
 //! appends a proof if it has authenticated the dialer. Anyone can send a refusal without a valid
@@ -51,6 +52,8 @@ const CHALLENGE: u8 = 2;
 const DIALER_PROOF: u8 = 3;
 const WELCOME: u8 = 4;
 const REFUSED: u8 = 5;
+/// Like [`DIALER_PROOF`], with a second proof for the accepted secret.
+const DIALER_PROOFS: u8 = 6;
 
 /// Size limit of `Hello`, `Challenge` and `Refused`.
 const MAX_SMALL_MESSAGE_BYTES: usize = 1024;
@@ -63,7 +66,7 @@ const _: () = {
     assert!(MAX_SMALL_MESSAGE_BYTES > NONCE_LEN + MAX_NAME_BYTES + 16);
     assert!(MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + PROOF_LEN + 16);
     let identity = MAX_HANDSHAKE_INFO_BYTES + MAX_ADDRESS_BYTES + MAX_NAME_BYTES + 32;
-    assert!(MAX_LARGE_MESSAGE_BYTES > identity + MAX_NAME_BYTES + PROOF_LEN + 64);
+    assert!(MAX_LARGE_MESSAGE_BYTES > identity + MAX_NAME_BYTES + 2 * PROOF_LEN + 64);
 };
 
 /// A random value that makes each transcript unique.
@@ -127,7 +130,7 @@ impl HandshakeCodec {
 
     /// Writes a message, followed by a proof if `role` is given.
     fn write_message(&mut self, out: &mut BytesMut, code: u8, body: &[u8], role: Option<Role>) {
-        let proof_len = if role.is_some() { PROOF_LEN } else { 0 };
+        let proof_len = if role.is_some() { self.credentials.secret.proof_len() } else { 0 };
         let length =
             u32::try_from(1 + body.len() + proof_len).expect("handshake messages are bounded");
         let start = out.len();
@@ -173,16 +176,19 @@ impl HandshakeCodec {
         Ok(Some(u16::from_be_bytes([preamble[8], preamble[9]])))
     }
 
-    /// Appends `message` to the transcript and verifies its trailing proof.
+    /// Appends `message` to the transcript and verifies its trailing proof. Later proofs use only
+    /// the secret that matched.
     fn verify_proof(&mut self, message: &RawMessage, role: Role) -> Result<bool, HandshakeError> {
         let signed_len =
-            message.0.len().checked_sub(PROOF_LEN).filter(|signed_len| *signed_len >= 5);
+            message.0.len().checked_sub(message.proof_len()).filter(|signed_len| *signed_len >= 5);
         let (signed, proof) =
             message.0.split_at(signed_len.ok_or(HandshakeError::Malformed("proof"))?);
         self.transcript.extend_from_slice(signed);
-        let is_valid = self.credentials.secret.verify(role, &self.transcript, proof);
+        let shared = self.credentials.secret.verify(role, &self.transcript, proof);
         self.transcript.extend_from_slice(proof);
-        Ok(is_valid)
+        let Some(shared) = shared else { return Ok(false) };
+        self.credentials.secret = shared;
+        Ok(true)
     }
 
     fn append_to_transcript(&mut self, message: &RawMessage) {
@@ -233,7 +239,11 @@ impl RawMessage {
     }
 
     fn body_before_proof(&self) -> &[u8] {
-        &self.0[5..self.0.len() - PROOF_LEN]
+        &self.0[5..self.0.len() - self.proof_len()]
+    }
+
+    fn proof_len(&self) -> usize {
+        if self.0[4] == DIALER_PROOFS { 2 * PROOF_LEN } else { PROOF_LEN }
     }
 }
 
@@ -299,7 +309,9 @@ impl Dialer {
             self.codec.credentials.local.encode(&mut body);
             body.put_u64(self.session);
             put_bytes(&mut body, self.expected_name.as_deref().unwrap_or_default().as_bytes());
-            self.codec.write_message(out, DIALER_PROOF, &body, Some(Role::Dialer));
+            let has_two = self.codec.credentials.secret.proof_len() > PROOF_LEN;
+            let code = if has_two { DIALER_PROOFS } else { DIALER_PROOF };
+            self.codec.write_message(out, code, &body, Some(Role::Dialer));
             self.state = DialerState::AwaitingWelcome;
         }
         let message = RawMessage::read(input, &[WELCOME, REFUSED], MAX_LARGE_MESSAGE_BYTES)?;
@@ -382,7 +394,8 @@ impl Acceptor {
             self.codec.write_message(out, CHALLENGE, &nonce, None);
             self.state = AcceptorState::AwaitingProof;
         }
-        let Some(message) = RawMessage::read(input, &[DIALER_PROOF], MAX_LARGE_MESSAGE_BYTES)?
+        let Some(message) =
+            RawMessage::read(input, &[DIALER_PROOF, DIALER_PROOFS], MAX_LARGE_MESSAGE_BYTES)?
         else {
             return Ok(None);
         };

@@ -130,7 +130,8 @@ pub(crate) async fn open_admin_listeners(
     if !http.is_empty() || control.is_some() {
         let stop = Box::pin(wait_for_stop(stopped.clone()));
         let config = node.config.management.clone();
-        let key = SessionKey::new(node.config.cluster.session_secret());
+        let [secret, accepted] = node.config.cluster.session_secrets();
+        let key = SessionKey::new(secret).with_accepted(accepted);
         let sockets = node.sockets.clone();
         let serve = server::serve(Arc::clone(&backend), config, key, http, control, sockets, stop);
         tasks.push(runtime::task::spawn(async move {

@@ -301,7 +301,7 @@ mod tests {
             crate::Config::from_entries(result.entries, result.errors).unwrap();
         assert_eq!((config.node.name.as_str(), config.cluster.peers.len()), ("b", 1));
         assert!(config.cluster.secret.ends_with(":short"));
-        assert_eq!((config.cluster.session_secret(), effective.notices.len()), ("", 1));
+        assert_eq!((config.cluster.session_secrets()[0], effective.notices.len()), ("", 1));
     }
 
     #[test]

@@ -192,6 +192,9 @@ settings! {
         /// the same random value of at least 16 characters on all nodes, such as the output of
         /// `openssl rand -hex 32`. The key that signs login sessions is derived from it.
         secret: String = "", ANY_TEXT, secret;
+        /// A second secret that is accepted for links and login sessions while cluster.secret is
+        /// rotated. Set it to the old secret, and remove it when all nodes have the new one.
+        accepted_secret: String = "", ANY_TEXT, secret;
         /// A node is considered down if nothing is received from it for this long; the Raft
         /// groups that it led then elect new leaders. The exit of a node's process is detected
         /// immediately.

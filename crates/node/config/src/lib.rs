@@ -115,6 +115,8 @@ pub struct Cluster {
     pub discovery: Discovery,
     /// Shared secret that authenticates nodes. If empty, the peer listener is not opened.
     pub secret: String,
+    /// Also accepted from peers and in login sessions; empty if there is none.
+    pub accepted_secret: String,
     /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
     /// `cluster.tls.*`; with `None`, links use TLS without certificates.
@@ -122,16 +124,18 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Returns the secret that signs login sessions. It is empty for a short Erlang cookie: anyone
-    /// who guessed that could forge a session, without access to the peer listener.
-    pub fn session_secret(&self) -> &str {
-        if self.secret.starts_with(SHORT_COOKIE_PREFIX) { "" } else { &self.secret }
+    /// Returns the secret that signs login sessions, and the accepted one. Each is empty for a short
+    /// Erlang cookie: anyone who guessed that could forge a session, without access to the peer
+    /// listener.
+    pub fn session_secrets(&self) -> [&str; 2] {
+        [self.secret.as_str(), self.accepted_secret.as_str()]
+            .map(|secret| if secret.starts_with(SHORT_COOKIE_PREFIX) { "" } else { secret })
     }
 }
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, advertised: _, peers, discovery, secret: _, silence_timeout, tls } = self;
+        let Self { name, peers, discovery, silence_timeout, tls, .. } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
@@ -255,7 +259,7 @@ impl Config {
         let (mut effective, invalid) = EffectiveConfig::resolve(entries);
         errors.extend(invalid);
         let config = effective.build(errors);
-        if config.cluster.session_secret() != config.cluster.secret {
+        if config.cluster.secret.starts_with(SHORT_COOKIE_PREFIX) {
             let outcome = rabbitmq::Outcome::Warning(
                 "is an Erlang cookie of fewer than 16 characters, so a console session is valid \
                  on one node only; set a longer one on all nodes",
@@ -433,7 +437,8 @@ type Reject<'a> = &'a mut dyn FnMut(&str, &str);
 
 impl Settings {
     fn cluster(&self, reject: Reject<'_>) -> Cluster {
-        let keys::Cluster { name, peers: entries, secret, silence_timeout } = self.cluster.clone();
+        let keys::Cluster { name, peers: entries, secret, accepted_secret, silence_timeout } =
+            self.cluster.clone();
         let mut peers: Vec<Peer> = Vec::new();
         for entry in entries {
             match Peer::parse(&entry) {
@@ -447,15 +452,16 @@ impl Settings {
         let own_entry = peers.extract_if(.., |peer| peer.name == self.node.name).last();
         let tls = self.cluster_tls(reject);
         let listener = self.listeners.peer.as_ref();
-        if EXAMPLE_SECRETS.contains(&secret.as_str())
-            && listener.is_some_and(|address| !address.is_loopback())
-        {
-            reject(
-                "cluster.secret",
-                "a published example is allowed only if listeners.peer is a loopback address; \
-                 generate a secret with `openssl rand -hex 32`",
-            );
+        let is_exposed = listener.is_some_and(|address| !address.is_loopback());
+        let secrets = [("cluster.secret", &secret), ("cluster.accepted_secret", &accepted_secret)];
+        for (key, value) in secrets {
+            if is_exposed && EXAMPLE_SECRETS.contains(&value.as_str()) {
+                let problem = "a published example is allowed only if listeners.peer is a loopback \
+                    address; generate a secret with `openssl rand -hex 32`";
+                reject(key, problem);
+            }
         }
+        let too_short = format!("must have at least {MIN_SECRET_LEN} characters");
         if !peers.is_empty() {
             if secret.len() < MIN_SECRET_LEN {
                 let problem = format!(
@@ -468,7 +474,12 @@ impl Settings {
                 reject("listeners.peer", "required when cluster.peers is set");
             }
         } else if (1..MIN_SECRET_LEN).contains(&secret.len()) {
-            reject("cluster.secret", &format!("must have at least {MIN_SECRET_LEN} characters"));
+            reject("cluster.secret", &too_short);
+        }
+        if (1..MIN_SECRET_LEN).contains(&accepted_secret.len()) {
+            reject("cluster.accepted_secret", &too_short);
+        } else if secret.is_empty() && !accepted_secret.is_empty() {
+            reject("cluster.accepted_secret", "requires cluster.secret");
         }
         if listener.is_none() && !self.discovery.addresses.is_empty() {
             reject("listeners.peer", "required when cluster.discovery.addresses is set");
@@ -479,6 +490,7 @@ impl Settings {
             peers,
             discovery: self.discovery.clone(),
             secret,
+            accepted_secret,
             silence_timeout,
             tls,
         }

@@ -339,6 +339,28 @@ fn example_secrets_are_allowed_only_on_loopback() {
 }
 
 #[test]
+fn accepted_secret_is_validated_and_redacted() {
+    let text = |accepted: &str| {
+        format!("cluster.accepted_secret = {accepted:?}\ncluster.secret = \"0123456789abcdef\"\n")
+    };
+    let (config, effective) = from_file(&text("the-previous-secret")).unwrap();
+    assert_eq!(config.cluster.session_secrets(), ["0123456789abcdef", "the-previous-secret"]);
+    assert!(!format!("{config:?}{effective}").contains("the-previous-secret"));
+    let (config, _) = from_file(&text("short-erlang-cookie:a")).unwrap();
+    assert_eq!(config.cluster.session_secrets()[1], "");
+    assert_errors(
+        &text("short"),
+        &["node.toml:1: cluster.accepted_secret: must have at least 16 characters"],
+    );
+    assert_errors(
+        "cluster.accepted_secret = \"the-previous-secret\"",
+        &["node.toml:1: cluster.accepted_secret: requires cluster.secret"],
+    );
+    let example = text("change-me-before-production-use") + "listeners.peer = \"0.0.0.0:25672\"";
+    assert!(from_file(&example).is_err());
+}
+
+#[test]
 fn path_prefix_and_cors_origins_are_validated() {
     let prefix = |text: &str| {
         let loaded = from_file(&format!("management.path_prefix = {text:?}"));

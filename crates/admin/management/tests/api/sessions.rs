@@ -186,3 +186,19 @@ async fn clusters_have_different_cookie_names() {
     }
     assert_ne!(cookies[0].split('=').next(), cookies[1].split('=').next());
 }
+
+#[tokio::test]
+async fn accepted_secret_keeps_sessions_but_issues_none() {
+    let node = test_api().node;
+    let start = |secret: &str, accepted: &str| {
+        let mut api = crate::support::api_state(Arc::clone(&node), test_config(), "");
+        let key = management::session::SessionKey::new(secret).with_accepted(accepted);
+        api.session_key = Arc::new(key);
+        TestApi::with_state(Arc::clone(&node), api)
+    };
+    let before = log_in(&start("old", ""), "guest", "guest").await;
+    let during = log_in(&start("new", "old"), "guest", "guest").await;
+    assert!(session_user(&start("new", "old"), &before).await.is_some());
+    assert!(session_user(&start("new", ""), &during).await.is_some());
+    assert_eq!(session_user(&start("new", ""), &before).await, None);
+}

@@ -218,6 +218,38 @@ fn wrong_secret_is_refused() {
     );
 }
 
+fn rotating(name: &str, (secret, accepted): (&str, &str)) -> Credentials {
+    let own = credentials(name, secret);
+    Credentials { secret: own.secret.with_accepted(accepted.as_bytes()), ..own }
+}
+
+#[test]
+fn link_forms_exactly_if_the_secret_of_one_node_is_known_to_the_other() {
+    let all = [("old", ""), ("old", "new"), ("new", "old"), ("new", ""), ("typo", "old"), ("", "")];
+    let knows = |node: (&str, &str), it: &str| node.0 == it || (!it.is_empty() && node.1 == it);
+    for (dialer, acceptor) in all.into_iter().flat_map(|one| all.map(|two| (one, two))) {
+        let (one, two) = (rotating("one", dialer), rotating("two", acceptor));
+        if knows(dialer, acceptor.0) || knows(acceptor, dialer.0) {
+            let (accepted, dialed) = Fixture::new(one.clone(), "two", two.clone()).run(7);
+            assert_eq!(accepted, Ok(Some(remote_peer(&one, DIALER_SESSION))));
+            assert_eq!(dialed, Ok(Some(remote_peer(&two, ACCEPTOR_SESSION))));
+            // Refusals stay authenticated.
+            assert_refused(one, "three", two, Reason::WrongName);
+        } else {
+            assert_refused(one, "two", two, Reason::WrongSecret);
+        }
+    }
+}
+
+#[test]
+fn proof_of_the_accepted_secret_is_bound_to_the_tls_session() {
+    let two = credentials("two", "old");
+    let mut fixture = Fixture::new(rotating("one", ("new", "old")), "two", two.clone());
+    fixture.acceptor = Some(Acceptor::new(two, [8; 32], [2; 32]));
+    let refusal = Refusal::new(Reason::WrongSecret, "");
+    assert_eq!(fixture.run(1000).0, Err(HandshakeError::RefusedLocally(refusal)));
+}
+
 #[test]
 fn dialer_rejects_acceptor_without_secret() {
     // The impostor skips verification and signs its welcome with the wrong secret.

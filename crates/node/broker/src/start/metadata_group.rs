@@ -240,7 +240,8 @@ async fn bind_peer_listener(
             handshake_info: info.encode(),
         },
         cluster: config.cluster.name.as_str().into(),
-        secret: Secret::new(config.cluster.secret.as_bytes()),
+        secret: Secret::new(config.cluster.secret.as_bytes())
+            .with_accepted(config.cluster.accepted_secret.as_bytes()),
         listen: resolve(listener).await?,
         peers: peers.map(|peer| (peer.name.as_str().into(), peer.address.to_string())).collect(),
         silence_timeout: config.cluster.silence_timeout,
