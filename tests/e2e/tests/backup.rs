@@ -157,6 +157,38 @@ fn cluster_under_load_is_restored_into_one_node() {
 }
 
 #[test]
+fn backup_passes_through_pipes_and_a_truncated_one_leaves_the_restore_unfinished() {
+    let (source, target) = (start_source(), NodeBuilder::new().start());
+    let (directory, api) = (tempfile::tempdir().unwrap(), Api::new(target.http));
+    let run = |api: &Api, script: &str| {
+        let output = Command::new("bash")
+            .args(["-o", "pipefail", "-c", script])
+            .current_dir(directory.path())
+            .env("CTL", node::binary().with_file_name("leveretctl"))
+            .env("LEVERET_URL", format!("http://{}", api.address))
+            .output()
+            .unwrap();
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let (code, text) =
+        run(&source.api(0), "$CTL backup - | tee saved | $CTL restore --verify-only -");
+    assert!(code == Some(0) && text.matches("checksum\t").count() == 2, "{text}");
+    let (code, text) = run(&source.api(0), "$CTL backup - | true");
+    assert!(code == Some(65) && text.contains("Broken pipe"), "{text}");
+
+    // Every message arrives, but the last frame does not.
+    let (code, text) = run(&api, "head -c -1 saved | $CTL restore -");
+    assert!(code == Some(65) && text.contains("The restore is unfinished"), "{text}");
+    assert_fails(&api, &["backup"], &directory.path().join("other"), "a restore is unfinished");
+    let (code, text) = run(&api, "cat saved | $CTL restore --restart /dev/stdin");
+    assert_eq!(code, Some(0), "{text}");
+    for queue in QUEUES {
+        let restored = channel(target.amqp).unwrap().consume_ready(1, queue).unwrap();
+        assert!(restored.iter().map(Delivery::text).eq((0..BACKLOG).map(body)), "{queue}");
+    }
+}
+
+#[test]
 fn cursor_survives_failover_and_unavailable_queue_fails_backup_unless_skipped() {
     let mut cluster = start_source();
     let api = cluster.api(2);

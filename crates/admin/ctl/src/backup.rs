@@ -14,6 +14,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::{self, IsTerminal};
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER};
@@ -30,6 +32,7 @@ use ureq::http::Method;
 use self::file::{Kind, Writer};
 use crate::cli::{BackupCommand, BackupOptions};
 use crate::client::{Response, error_for_status};
+use crate::definitions::STDIO;
 use crate::exit::{CommandError, Exit, Result};
 use crate::run::CommandContext;
 use crate::{definitions, migrate};
@@ -52,16 +55,24 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &BackupCommand) -> R
     }
 }
 
+/// Opens standard input or output without its buffer, and without ignoring a broken pipe.
+fn open_stdio(stream: &(impl AsFd + IsTerminal)) -> Result<File> {
+    if stream.is_terminal() {
+        let reason = "`-` is a terminal, but a backup is binary; use a pipe or a file";
+        return Err(CommandError::new(Exit::Usage, reason));
+    }
+    Ok(stream.as_fd().try_clone_to_owned()?.into())
+}
+
 fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
     let path = &options.path;
+    if path.as_os_str() == STDIO {
+        let file = open_stdio(&io::stdout())?;
+        let (progress, checksum) = write_backup(cx, options, &file)?;
+        return progress.print_summary(cx, checksum);
+    }
     if path.exists() {
         return Err(CommandError::data(format!("{} exists; choose another path", path.display())));
-    }
-    let (snapshot, state) = fetch_definitions(cx)?;
-    if state.global_parameter(RESTORE_PARAMETER).is_some() {
-        return Err(CommandError::data(
-            "a restore is unfinished; finish it before taking a backup",
-        ));
     }
     let io_error = |error| CommandError::io(path, &error);
     let directory = std::path::absolute(path).map_err(io_error)?.with_file_name("");
@@ -69,7 +80,27 @@ fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("leveret-backup-").suffix(".partial");
     let partial = builder.tempfile_in(&directory).map_err(io_error)?;
-    let mut writer = Writer::new(partial.as_file()).map_err(io_error)?;
+    let (progress, checksum) = write_backup(cx, options, partial.as_file())?;
+    partial.persist_noclobber(path).map_err(|error| io_error(error.error))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
+    progress.print_summary(cx, checksum)
+}
+
+/// Returns the counts and the checksum. The frame that completes the backup is written last, so the
+/// output of a failed attempt does not verify.
+fn write_backup(
+    cx: &mut CommandContext<'_>,
+    options: &BackupOptions,
+    file: &File,
+) -> Result<(Progress, u32)> {
+    let (snapshot, state) = fetch_definitions(cx)?;
+    if state.global_parameter(RESTORE_PARAMETER).is_some() {
+        return Err(CommandError::data(
+            "a restore is unfinished; finish it before taking a backup",
+        ));
+    }
+    let io_error = |error| CommandError::io(&options.path, &error);
+    let mut writer = Writer::new(file).map_err(io_error)?;
     writer.write(Kind::Definitions, &snapshot).map_err(io_error)?;
 
     // A message that moves during the backup is found if its target is read later.
@@ -102,7 +133,7 @@ fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
             {
                 let (queue, reason) = (&names[0], error.reason);
                 let reason = format!(
-                    "failed to back up {queue}: {reason}. No backup was written; to leave the \
+                    "failed to back up {queue}: {reason}. The backup is abandoned; to leave the \
                      queue out, use --skip or --skip-unavailable"
                 );
                 return Err(CommandError::new(error.exit, reason));
@@ -117,10 +148,10 @@ fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
         eprintln!("Warning: --skip \"{name}\" matches no durable queue");
     }
     let checksum = writer.finish().map_err(io_error)?;
-    partial.as_file().sync_all().map_err(io_error)?;
-    partial.persist_noclobber(path).map_err(|error| io_error(error.error))?;
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error)?;
-    progress.print_summary(cx, checksum)
+    if file.metadata().map_err(io_error)?.is_file() {
+        file.sync_all().map_err(io_error)?;
+    }
+    Ok((progress, checksum))
 }
 
 /// Passes the frames with the content of a queue to `write`.

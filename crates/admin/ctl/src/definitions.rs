@@ -12,7 +12,7 @@ use crate::output::{escape_controls, parse_json};
 use crate::run::CommandContext;
 
 /// The file name that stands for standard input or output.
-const STDIO: &str = "-";
+pub(crate) const STDIO: &str = "-";
 
 pub(crate) fn export(cx: &mut CommandContext<'_>, file: &Path) -> Result<()> {
     let text = format!("{:#}\n", cx.client.get::<Value>("definitions")?);

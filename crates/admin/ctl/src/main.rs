@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use ctl::cli::{Arguments, Command, Formatter, QueueCommand};
+use ctl::cli::{Arguments, BackupCommand, Command, Formatter, QueueCommand};
 use ctl::exit::Exit;
 use rustix::fs::Mode;
 
@@ -29,6 +29,11 @@ fn main() -> ExitCode {
     // It never completes, so it must notice a broken pipe, and cannot align its columns.
     if matches!(arguments.command, Command::Queue(QueueCommand::Tail(_))) {
         return ctl::run::run(&arguments, &mut out.0, &mut io::stderr()).into();
+    }
+    // The backup itself takes standard output.
+    if matches!(&arguments.command, Command::Backup(BackupCommand::Backup(it)) if it.path.as_os_str() == "-")
+    {
+        return ctl::run::run(&arguments, &mut io::stderr(), &mut io::stderr()).into();
     }
     if arguments.formatter == Formatter::Table && io::stdout().is_terminal() {
         arguments.formatter = Formatter::PrettyTable;

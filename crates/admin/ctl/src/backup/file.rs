@@ -10,11 +10,13 @@
 //! far, so it also reveals missing and reordered frames. The inverted length reveals a damaged
 //! length before memory is allocated for it.
 
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, Write};
 
 const MAGIC: &[u8; 8] = b"LVBACKUP";
 /// Version 1 has no time, next offset and skipped frames.
 const VERSION: u8 = 2;
+/// The size of a frame without its payload.
+const FRAME_OVERHEAD: u64 = 13;
 
 /// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,13 +85,26 @@ pub(super) struct Position {
 /// Reads and verifies frames.
 pub(super) struct Reader<R> {
     input: R,
-    /// The next frame. May be set back to an earlier value.
+    /// The next frame of `input`.
     pub(super) position: Position,
+    /// A frame that was put back, to be returned by the next read.
+    pub(super) unread: Option<(Kind, Vec<u8>)>,
 }
 
-impl<R: Read + Seek> Reader<R> {
+impl<R: Seek> Reader<R> {
+    /// Continues at a `position` that the reader had earlier.
+    pub(super) fn seek(&mut self, position: Position) -> io::Result<()> {
+        // Standard input need not start at the beginning of its file.
+        self.input
+            .seek_relative(position.offset.wrapping_sub(self.position.offset).cast_signed())?;
+        (self.position, self.unread) = (position, None);
+        Ok(())
+    }
+}
+
+impl<R: Read> Reader<R> {
     pub(super) fn new(input: R) -> io::Result<Self> {
-        let mut reader = Self { input, position: Position::default() };
+        let mut reader = Self { input, position: Position::default(), unread: None };
         if reader.read_array::<8>()? != *MAGIC {
             return Err(io::Error::other("not a Leveret backup"));
         }
@@ -99,12 +114,14 @@ impl<R: Read + Seek> Reader<R> {
                 format!("unsupported backup version {version} (expected at most {VERSION})");
             return Err(io::Error::other(reason));
         }
-        reader.position.offset = reader.input.stream_position()?;
+        reader.position.offset = MAGIC.len() as u64 + 1;
         Ok(reader)
     }
 
     pub(super) fn read(&mut self) -> io::Result<(Kind, Vec<u8>)> {
-        self.input.seek(SeekFrom::Start(self.position.offset))?;
+        if let Some(frame) = self.unread.take() {
+            return Ok(frame);
+        }
         let [code] = self.read_array()?;
         let length = u32::from_le_bytes(self.read_array()?);
         if u32::from_le_bytes(self.read_array()?) != !length {
@@ -122,7 +139,8 @@ impl<R: Read + Seek> Reader<R> {
         {
             return Err(self.damage_error());
         }
-        self.position = Position { offset: self.input.stream_position()?, checksum };
+        let offset = self.position.offset + FRAME_OVERHEAD + u64::from(length);
+        self.position = Position { offset, checksum };
         Ok((kind, payload))
     }
 
@@ -147,7 +165,7 @@ mod tests {
     use super::*;
 
     fn verify(bytes: &[u8]) -> io::Result<u32> {
-        let mut reader = Reader::new(io::Cursor::new(bytes))?;
+        let mut reader = Reader::new(bytes)?;
         while reader.read()?.0 != Kind::End {}
         Ok(reader.position.checksum)
     }

@@ -1,4 +1,7 @@
-//! Verifies a backup file and restores it.
+//! Verifies a backup and restores it.
+//!
+//! A file is verified before anything changes. A pipe can be read only once, so each frame is sent
+//! as soon as it is verified. The restore is then unfinished until the last check has passed.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,10 +30,12 @@ use super::offsets::StreamEnd;
 use super::plan::Plan;
 use super::routes::find_targets;
 use super::{
-    Progress, Totals, decode_page, describe, fetch_definitions, is_saved, offsets, request,
+    Progress, Totals, decode_page, describe, fetch_definitions, is_saved, offsets, open_stdio,
+    request,
 };
 use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};
+use crate::definitions::STDIO;
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::to_text;
 use crate::run::CommandContext;
@@ -42,9 +47,12 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How far the clock of a backup may be ahead of that of its restore.
 const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
-/// A verified backup file.
+/// An open backup. Its queues are known after [`Backup::verify`].
 pub(super) struct Backup {
     reader: Reader<File>,
+    is_pipe: bool,
+    /// The checksum of the definitions, which identifies the backup before its end is read.
+    id: u32,
     /// The definitions in the file.
     pub(super) source: State,
     /// The definitions that a restore creates, which lack the skipped objects.
@@ -53,6 +61,7 @@ pub(super) struct Backup {
     pub(super) queues: Vec<SavedQueue>,
     /// The messages that each queue gets, including pending dead letters that may reach it, by ID.
     incoming: BTreeMap<u64, Totals>,
+    /// The checksum of the frames that have been verified.
     checksum: u32,
 }
 
@@ -72,9 +81,23 @@ pub(super) struct SavedQueue {
 
 pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Result<()> {
     let &RestoreOptions { ref path, ref skip, restart, accept_message_loss, .. } = options;
-    let (mut backup, verified) = verify(cx, options)
-        .map_err(|error| CommandError::data(format!("{}: {}", path.display(), error.reason)))?;
-    if options.verify_only {
+    let name_file =
+        |error: CommandError| CommandError::data(format!("{}: {}", path.display(), error.reason));
+    let file = if path.as_os_str() != STDIO {
+        File::open(path).map_err(|error| CommandError::io(path, &error))?
+    } else if cx.arguments.connection.password_stdin {
+        return Err(CommandError::new(Exit::Usage, "--password-stdin cannot be used with `-`"));
+    } else {
+        open_stdio(&std::io::stdin())?
+    };
+    let mut backup = Backup::open(file, skip).map_err(name_file)?;
+    let verified = if backup.is_pipe && !options.verify_only {
+        check_single_pass(&backup.definitions, accept_message_loss)?;
+        None
+    } else {
+        Some(backup.verify(cx, accept_message_loss, None).map_err(name_file)?)
+    };
+    if let Some(verified) = verified.as_ref().filter(|_| options.verify_only) {
         cx.print_info(
             "Not checked: that the target is empty, is running and has enough memory and disk \
              space, and that no queue expires during the restore",
@@ -82,12 +105,12 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
         return verified.print_summary(cx, backup.checksum);
     }
     let (_, target) = fetch_definitions(cx)?;
-    let run_id = check_target(cx, &target, backup.checksum, restart)?;
+    let run_id = check_target(cx, &target, &backup, restart)?;
     let plan = Plan::new(&backup.source, &target, cx.client.user()?, skip)?;
     for warning in &plan.warnings {
         eprintln!("Warning: {warning}");
     }
-    let expiring = backup.queues.iter().filter_map(|SavedQueue { queue, .. }| {
+    let expiring = backup.definitions.all_queues().filter_map(|queue| {
         let expires = backup.definitions.effective_queue(queue).expires?;
         let interval = Duration::from_millis(expires.0 / 4);
         Some(ExpiringQueue {
@@ -96,16 +119,21 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
             touched_at: Cell::new(Instant::now()),
         })
     });
-    let mut restore = Restore { run_id, expiring: expiring.collect(), accept_message_loss };
-    let (totals, is_complete) = restore.execute(cx, &mut backup, &plan).map_err(|error| {
+    let (expiring, sent) = (expiring.collect(), ByQueue::new());
+    let mut restore = Restore { run_id, expiring, sent, accept_message_loss };
+    let result = restore.execute(cx, &mut backup, &plan, verified);
+    let (progress, is_complete) = result.map_err(|error| {
         let advice = if restore.run_id.is_empty() {
             "Fix the cause, then repeat the restore"
+        } else if backup.is_pipe {
+            "The restore is unfinished, and the target has a part of the backup. Fix the cause, \
+             then repeat it with --restart; another backup needs a new node or cluster"
         } else {
             "The restore is unfinished. Fix the cause, then repeat it with --restart"
         };
         CommandError::new(error.exit, format!("{}. {advice}", error.reason))
     })?;
-    Progress { totals, ..verified }.print_summary(cx, backup.checksum)?;
+    progress.print_summary(cx, backup.checksum)?;
     if is_complete || accept_message_loss {
         return Ok(());
     }
@@ -114,68 +142,27 @@ pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Resu
     Err(CommandError::new(Exit::Incomplete, reason))
 }
 
-/// Runs all checks that do not depend on the target.
-pub(super) fn verify(
-    cx: &mut CommandContext<'_>,
-    options: &RestoreOptions,
-) -> Result<(Backup, Progress)> {
-    let mut reader = Reader::new(File::open(&options.path)?)?;
-    let (Kind::Definitions, snapshot) = reader.read()? else {
-        return Err(reader.damage_error().into());
-    };
-    let source = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
-    let definitions = Plan::without_target(&source, &options.skip)?.result;
-    for name in &options.skip {
-        eprintln!("Warning: {name} is not restored, and neither is what depends on it");
-    }
-    let durable = source.all_queues().filter(|queue| is_saved(&source, queue));
-    let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
-        durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
-    let mut progress = Progress::new("Verifying", definitions.all_queues().count());
-    let mut queues = Vec::new();
-    let mut frame = reader.read()?;
-    while frame.0 == Kind::Queue
-        && let Some(queue) = unseen.remove(&frame.1)
-    {
-        let name_queue = |error: CommandError| {
-            CommandError::data(format!("{}: {}", describe(&queue), error.reason))
-        };
-        if let Some(restored) = definitions.queue(&queue.vhost, &queue.name) {
-            progress.begin_queue();
-            queues
-                .push(verify_queue(cx, &mut reader, restored, &mut progress).map_err(name_queue)?);
-        } else {
-            while read_content(&mut reader).map_err(name_queue)?.is_some() {}
-        }
-        frame = reader.read()?;
-    }
-    if frame.0 != Kind::End || !unseen.is_empty() {
-        return Err(reader.damage_error().into());
-    }
-    let (incoming, is_lossy) = predict_losses(&definitions, &queues);
-    if is_lossy && !options.accept_message_loss {
-        return Err(CommandError::data(
-            "a restore would lose messages of the queues named above; nothing was changed. Use \
-             --accept-message-loss, or fix the cause. New settings need a new backup",
-        ));
-    }
-    let checksum = reader.position.checksum;
-    Ok((Backup { reader, source, definitions, queues, incoming, checksum }, progress))
-}
-
 /// Returns the next frame of the current queue, or `None` at its end.
 fn read_content(reader: &mut Reader<File>) -> Result<Option<(Kind, Vec<u8>)>> {
-    let position = reader.position;
-    let frame = reader.read()?;
+    let frame = reader.read().map_err(invalid)?;
     if matches!(frame.0, Kind::Definitions | Kind::Queue | Kind::End) {
-        reader.position = position;
+        reader.unread = Some(frame);
         return Ok(None);
     }
     Ok(Some(frame))
 }
 
+fn invalid(error: impl std::fmt::Display) -> CommandError {
+    CommandError::data(error.to_string())
+}
+
+fn queue_ttl(definitions: &State, queue: &Queue) -> Option<Millis> {
+    let settings = definitions.effective_queue(queue);
+    settings.max_age.or(settings.ttl)
+}
+
 fn parse_number(payload: &[u8]) -> Result<u64> {
-    serde_json::from_slice(payload).map_err(|error| CommandError::data(error.to_string()))
+    serde_json::from_slice(payload).map_err(invalid)
 }
 
 fn verify_queue(
@@ -183,6 +170,7 @@ fn verify_queue(
     reader: &mut Reader<File>,
     queue: &Arc<Queue>,
     progress: &mut Progress,
+    mut send: impl FnMut(&CommandContext<'_>, &Page) -> Result<bool>,
 ) -> Result<SavedQueue> {
     let (position, mut ready, mut dead) = (reader.position, Totals::default(), Totals::default());
     let (mut tracked, mut end, mut stream_bytes) = (b"{}".to_vec(), StreamEnd::default(), 0);
@@ -190,13 +178,15 @@ fn verify_queue(
     while let Some((kind, payload)) = read_content(reader)? {
         match kind {
             Kind::Page => {
-                let page = Page::decode_checked(payload.into()).map_err(CommandError::data)?;
+                let mut page = Page::decode_checked(payload.into()).map_err(CommandError::data)?;
                 ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
                 dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
                 for entry in page.messages.iter().filter(|_| is_stream) {
                     end.next_offset = end.next_offset.max(entry.seq.0.saturating_add(1));
                     stream_bytes += restored_len(&entry.message) as u64;
                 }
+                keep_due_times(queue, &mut page, end.read_at_ms);
+                send(cx, &page)?;
                 progress.add(cx, queue, &page)?;
             }
             Kind::Offsets => tracked = payload,
@@ -238,31 +228,119 @@ fn predict_losses(definitions: &State, queues: &[SavedQueue]) -> (BTreeMap<u64, 
 }
 
 impl Backup {
-    /// Passes the pages of `self.queues[index]` to `send`, until it returns `false`. The delays and
-    /// lifetimes in an internal queue are shortened by the time since they were read.
+    /// Reads and checks the definitions.
+    pub(super) fn open(file: File, skip: &[String]) -> Result<Self> {
+        let is_pipe = !file.metadata()?.is_file();
+        let mut reader = Reader::new(file)?;
+        let (Kind::Definitions, snapshot) = reader.read()? else {
+            return Err(reader.damage_error().into());
+        };
+        let source = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
+        let definitions = Plan::without_target(&source, skip)?.result;
+        for name in skip {
+            eprintln!("Warning: {name} is not restored, and neither is what depends on it");
+        }
+        let (id, queues, incoming) = (reader.position.checksum, Vec::new(), BTreeMap::new());
+        Ok(Self { reader, is_pipe, id, source, definitions, queues, incoming, checksum: id })
+    }
+
+    /// Reads the queues, and runs the remaining checks that do not depend on the target. With
+    /// `restore`, also sends their content.
+    pub(super) fn verify(
+        &mut self,
+        cx: &mut CommandContext<'_>,
+        accept_message_loss: bool,
+        mut restore: Option<&mut Restore>,
+    ) -> Result<Progress> {
+        let (reader, source, definitions) = (&mut self.reader, &self.source, &self.definitions);
+        let durable = source.all_queues().filter(|queue| is_saved(source, queue));
+        let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
+            durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
+        let action = if restore.is_some() { "Restoring" } else { "Verifying" };
+        let mut progress = Progress::new(action, definitions.all_queues().count());
+        let mut frame = reader.read().map_err(invalid)?;
+        while frame.0 == Kind::Queue
+            && let Some(queue) = unseen.remove(&frame.1)
+        {
+            let name_queue = |error: CommandError| {
+                CommandError::new(error.exit, format!("{}: {}", describe(&queue), error.reason))
+            };
+            if let Some(restored) = definitions.queue(&queue.vhost, &queue.name) {
+                progress.begin_queue();
+                let ttl = queue_ttl(definitions, restored);
+                let send = |cx: &CommandContext<'_>, page: &Page| match &mut restore {
+                    Some(restore) => restore.send_page(cx, restored, ttl, page),
+                    None => Ok(true),
+                };
+                let saved =
+                    verify_queue(cx, reader, restored, &mut progress, send).map_err(name_queue)?;
+                if let Some(restore) = &restore {
+                    restore.send_offsets(cx, &saved)?;
+                }
+                self.queues.push(saved);
+            } else {
+                while read_content(reader).map_err(name_queue)?.is_some() {}
+            }
+            frame = reader.read().map_err(invalid)?;
+        }
+        if frame.0 != Kind::End || !unseen.is_empty() {
+            return Err(invalid(reader.damage_error()));
+        }
+        let (incoming, is_lossy) = predict_losses(definitions, &self.queues);
+        if is_lossy && !accept_message_loss {
+            let outcome = if restore.is_some() { "" } else { "; nothing was changed" };
+            return Err(CommandError::data(format!(
+                "a restore would lose messages of the queues named above{outcome}. Use \
+                 --accept-message-loss, or fix the cause. New settings need a new backup"
+            )));
+        }
+        (self.incoming, self.checksum) = (incoming, reader.position.checksum);
+        Ok(progress)
+    }
+
+    /// Passes the pages of `self.queues[index]` to `send`, until it returns `false`.
     pub(super) fn read_pages(
         &mut self,
         index: usize,
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
-        self.reader.position = self.queues[index].position;
-        let has_due_times = self.queues[index].queue.is_internal();
+        self.reader.seek(self.queues[index].position)?;
         let mut read_at_ms = None;
         while let Some((kind, payload)) = read_content(&mut self.reader)? {
-            if kind == Kind::Time && has_due_times {
+            if kind == Kind::Time {
                 read_at_ms = Some(parse_number(&payload)?);
             } else if kind == Kind::Page {
                 let mut page = decode_page(payload)?;
-                let age_ms = read_at_ms.map_or(0, |time| system_time_ms().saturating_sub(time));
-                for entry in &mut page.messages {
-                    entry.ttl = entry.ttl.map(|ttl| Millis(ttl.0.saturating_sub(age_ms)));
-                }
+                keep_due_times(&self.queues[index].queue, &mut page, read_at_ms);
                 if !send(&page)? {
                     break;
                 }
             }
         }
         Ok(())
+    }
+}
+
+/// Shortens the delays and lifetimes in an internal queue by the time since they were read.
+fn keep_due_times(queue: &Queue, page: &mut Page, read_at_ms: Option<u64>) {
+    let Some(read_at_ms) = read_at_ms.filter(|_| queue.is_internal()) else { return };
+    let age_ms = system_time_ms().saturating_sub(read_at_ms);
+    for entry in &mut page.messages {
+        entry.ttl = entry.ttl.map(|ttl| Millis(ttl.0.saturating_sub(age_ms)));
+    }
+}
+
+/// Refuses a stream that may get dead letters. A pipe delivers their source first, so they could
+/// take the offsets of the stream's own messages.
+fn check_single_pass(definitions: &State, accept_message_loss: bool) -> Result<()> {
+    let mut targets = definitions.all_queues().flat_map(|queue| find_targets(definitions, queue));
+    match targets.find(|target| !target.kind.capabilities().destructive_reads) {
+        Some(stream) if !accept_message_loss => Err(CommandError::data(format!(
+            "{} is a stream that may get dead letters or delayed messages, so a restore from a pipe \
+             could change its offsets; nothing was changed. Use a file, or --accept-message-loss",
+            describe(stream)
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -341,7 +419,7 @@ fn check_counts(counts: &ByQueue<u64>, sent: &ByQueue<SentCount>, elapsed: Durat
 fn check_target(
     cx: &CommandContext<'_>,
     target: &State,
-    checksum: u32,
+    backup: &Backup,
     restart: bool,
 ) -> Result<String> {
     let nodes: Vec<Node> = cx.client.get("nodes")?;
@@ -349,12 +427,14 @@ fn check_target(
         return Err(CommandError::unavailable(format!("node {name} is down; start it first")));
     }
     let run_id = target.global_parameter(RESTORE_PARAMETER).map(|marker| to_text(&marker.value));
+    // Version 0.3.0 marked a restore with the checksum of the whole file.
+    let prefixes = [backup.id, backup.checksum].map(|checksum| format!("{checksum:08x}-"));
     match (run_id, find_existing_object(target)) {
         (None, None) => Ok(String::new()),
         (None, Some(object)) => Err(CommandError::data(format!(
             "the target is not empty: it has {object}. Restore into a new node or cluster"
         ))),
-        (Some(run_id), _) if !run_id.starts_with(&format!("{checksum:08x}-")) => {
+        (Some(run_id), _) if !prefixes.iter().any(|prefix| run_id.starts_with(prefix)) => {
             Err(CommandError::data(
                 "the target has an unfinished restore of another backup. Restore into a new node \
                  or cluster",
@@ -376,23 +456,25 @@ struct ExpiringQueue {
 }
 
 /// One run of a restore.
-struct Restore {
+pub(super) struct Restore {
     /// The value of [`RESTORE_PARAMETER`], which the node compares for every request.
     run_id: String,
     expiring: Vec<ExpiringQueue>,
+    sent: ByQueue<SentCount>,
     accept_message_loss: bool,
 }
 
 impl Restore {
-    /// Returns what was sent, and the result of [`check_counts`].
+    /// Returns what was sent, and the result of [`check_counts`]. `verified` is `None` for a pipe.
     fn execute(
         &mut self,
         cx: &mut CommandContext<'_>,
         backup: &mut Backup,
         plan: &Plan,
-    ) -> Result<(Totals, bool)> {
+        verified: Option<Progress>,
+    ) -> Result<(Progress, bool)> {
         cx.print_info("Restoring definitions ...")?;
-        let run_id = format!("{:08x}-{:016x}", backup.checksum, rand::random::<u64>());
+        let run_id = format!("{:08x}-{:016x}", backup.id, rand::random::<u64>());
         let marker =
             GlobalParameter { name: RESTORE_PARAMETER.into(), value: run_id.clone().into() };
         self.send_commands(cx, &[Command::PutGlobalParameter(marker)])?;
@@ -400,8 +482,31 @@ impl Restore {
         self.apply(cx, &plan.objects)?;
         let (_, created) = fetch_definitions(cx)?;
 
+        let started = Instant::now();
+        let progress = match verified {
+            Some(verified) => Progress { totals: self.send_queues(cx, backup)?, ..verified },
+            None => backup.verify(cx, self.accept_message_loss, Some(&mut *self))?,
+        };
+        if backup.queues.iter().any(|saved| !saved.queue.kind.capabilities().destructive_reads) {
+            // Another restore in the same second would choose the same offsets.
+            thread::sleep(Duration::from_millis(1000 - system_time_ms() % 1000));
+        }
+        self.check_queues(cx, backup, &created)?;
+        // A shortfall does not stop the restore, because a repetition could have the same result.
+        let is_complete = check_counts(&self.count_messages(cx)?, &self.sent, started.elapsed());
+        cx.print_info("Restoring users and permissions ...")?;
+        self.apply(cx, &plan.access)?;
+        // A queue can also expire while the users are restored.
+        for queue in self.check_queues(cx, backup, &created)? {
+            eprintln!("Warning: {queue} has expired, along with any messages");
+        }
+        self.send_commands(cx, &plan.finish)?;
+        Ok((progress, is_complete))
+    }
+
+    /// Sends the content of a verified file.
+    fn send_queues(&mut self, cx: &mut CommandContext<'_>, backup: &mut Backup) -> Result<Totals> {
         let mut progress = Progress::new("Restoring", backup.queues.len());
-        let (mut sent, started) = (ByQueue::<SentCount>::new(), Instant::now());
         // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
         let mut order: Vec<usize> = (0..backup.queues.len()).rev().collect();
         // That order is not always known, and an early message would take a stream's offset.
@@ -410,64 +515,59 @@ impl Restore {
         for index in order {
             progress.begin_queue();
             let queue = Arc::clone(&backup.queues[index].queue);
-            let send = |cx: &CommandContext<'_>, suffix: &str, body: &[u8]| {
-                self.touch_expiring(cx)?;
-                self.send_to_queue(cx, &queue, suffix, body, &|| {
-                    self.touch_expiring(cx).map(|()| true)
-                })
-            };
-            let settings = backup.definitions.effective_queue(&queue);
-            let queue_ttl = settings.max_age.or(settings.ttl);
+            let ttl = queue_ttl(&backup.definitions, &queue);
             backup.read_pages(index, |page| {
-                if !send(cx, "", &page.encode())? {
+                if !self.send_page(cx, &queue, ttl, page)? {
                     return Ok(false);
-                }
-                // Messages of internal queues become due or replace each other, so a count proves
-                // nothing.
-                if !queue.is_internal() {
-                    let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
-                    let count =
-                        sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default();
-                    for entry in ready {
-                        let ttl = entry.ttl.into_iter().chain(queue_ttl).min();
-                        *count.entry(ttl.map_or(u64::MAX, |ttl| ttl.0 / 1000)).or_default() += 1;
-                    }
                 }
                 progress.add(cx, &queue, page).map(|()| true)
             })?;
-            let saved = &backup.queues[index];
-            if !queue.kind.capabilities().destructive_reads {
-                let offset = saved.end.unused_offset(system_time_ms());
-                send(cx, "/next-offset", offset.to_string().as_bytes())?;
+            self.send_offsets(cx, &backup.queues[index])?;
+        }
+        Ok(progress.totals)
+    }
+
+    /// Sends and counts a page. Returns `false` if the queue does not exist.
+    fn send_page(
+        &mut self,
+        cx: &CommandContext<'_>,
+        queue: &Queue,
+        queue_ttl: Option<Millis>,
+        page: &Page,
+    ) -> Result<bool> {
+        let exists = self.send(cx, queue, "", &page.encode())?;
+        // Messages of internal queues become due or replace each other, so a count proves nothing.
+        if exists && !queue.is_internal() {
+            let key = (queue.vhost.to_string(), queue.name.to_string());
+            let count = self.sent.entry(key).or_default();
+            for entry in page.messages.iter().filter(|entry| !entry.state.is_dead_letter()) {
+                let ttl = entry.ttl.into_iter().chain(queue_ttl).min();
+                *count.entry(ttl.map_or(u64::MAX, |ttl| ttl.0 / 1000)).or_default() += 1;
             }
-            for body in &saved.offsets {
-                send(cx, "/offsets", body.as_bytes())?;
-            }
         }
-        if backup.queues.iter().any(|saved| !saved.queue.kind.capabilities().destructive_reads) {
-            // Another restore in the same second would choose the same offsets.
-            thread::sleep(Duration::from_millis(1000 - system_time_ms() % 1000));
+        Ok(exists)
+    }
+
+    fn send_offsets(&self, cx: &CommandContext<'_>, saved: &SavedQueue) -> Result<()> {
+        if !saved.queue.kind.capabilities().destructive_reads {
+            let offset = saved.end.unused_offset(system_time_ms());
+            self.send(cx, &saved.queue, "/next-offset", offset.to_string().as_bytes())?;
         }
-        self.check_queues(cx, backup, &created)?;
-        // A shortfall does not stop the restore, because a repetition could have the same result.
-        let is_complete = check_counts(&self.count_messages(cx, &sent)?, &sent, started.elapsed());
-        cx.print_info("Restoring users and permissions ...")?;
-        self.apply(cx, &plan.access)?;
-        // A queue can also expire while the users are restored.
-        for queue in self.check_queues(cx, backup, &created)? {
-            eprintln!("Warning: {queue} has expired, along with any messages");
+        for body in &saved.offsets {
+            self.send(cx, &saved.queue, "/offsets", body.as_bytes())?;
         }
-        self.send_commands(cx, &plan.finish)?;
-        Ok((progress.totals, is_complete))
+        Ok(())
+    }
+
+    /// Like [`Self::send_to_queue`], and keeps the expiring queues alive.
+    fn send(&self, cx: &CommandContext<'_>, to: &Queue, suffix: &str, body: &[u8]) -> Result<bool> {
+        self.touch_expiring(cx)?;
+        self.send_to_queue(cx, to, suffix, body, &|| self.touch_expiring(cx).map(|()| true))
     }
 
     /// Returns the lengths of the queues, after waiting briefly for those in `sent`. A queue that is
     /// still unavailable is left out.
-    fn count_messages(
-        &self,
-        cx: &CommandContext<'_>,
-        sent: &ByQueue<SentCount>,
-    ) -> Result<ByQueue<u64>> {
+    fn count_messages(&self, cx: &CommandContext<'_>) -> Result<ByQueue<u64>> {
         let (mut counts, deadline) = (ByQueue::new(), Instant::now() + COUNT_TIMEOUT);
         loop {
             let rows: Value =
@@ -475,7 +575,7 @@ impl Restore {
             counts.extend(elements(&rows).iter().filter_map(|row| {
                 Some(((to_text(&row["vhost"]), to_text(&row["name"])), row["messages"].as_u64()?))
             }));
-            if sent.keys().all(|queue| counts.contains_key(queue)) || Instant::now() >= deadline {
+            if self.sent.keys().all(|key| counts.contains_key(key)) || Instant::now() >= deadline {
                 return Ok(counts);
             }
             self.touch_expiring(cx)?;

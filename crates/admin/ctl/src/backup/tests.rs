@@ -23,7 +23,7 @@ use tempfile::NamedTempFile;
 
 use super::file::{Kind, Writer};
 use super::plan::Plan;
-use super::restore::{self, Backup};
+use super::restore::Backup;
 use super::routes::{find_targets, sort_queues};
 use super::strategies;
 use crate::cli::{self, Arguments, BackupCommand};
@@ -333,7 +333,9 @@ fn open(file: &NamedTempFile, skip: &[&str]) -> Backup {
     };
     let client = Client::new(arguments.connection.clone(), arguments.request_timeout());
     let mut cx = CommandContext { client, arguments: &arguments, out: &mut Vec::new() };
-    restore::verify(&mut cx, options).unwrap().0
+    let mut backup = Backup::open(file.reopen().unwrap(), &options.skip).unwrap();
+    backup.verify(&mut cx, false, None).unwrap();
+    backup
 }
 
 fn read_pages(backup: &mut Backup, index: usize) -> Vec<Page> {
@@ -405,6 +407,51 @@ proptest! {
             strategies::assert_copied(&commands, &source, &target, false);
         }
     }
+}
+
+/// Runs `restore` with `options` on a pipe that holds `bytes`, which must fit into its buffer.
+fn restore_pipe(bytes: &[u8], options: &[&str]) -> (Exit, String) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    std::io::Write::write_all(&mut writer, bytes).unwrap();
+    drop(writer);
+    let path = format!("/dev/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&reader));
+    let words = [&["leveretctl", "restore", path.as_str()][..], options].concat();
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let exit = run(&Arguments::parse_from(words), &mut out, &mut err);
+    (exit, String::from_utf8([out, err].concat()).unwrap())
+}
+
+#[test]
+fn pipe_is_verified_like_a_file() {
+    let file = write_backup(&delayed_state(None), |_| vec![page_frame(1, None, &[0, 0])]);
+    let bytes = std::fs::read(file.path()).unwrap();
+    let (exit, output) = restore_pipe(&bytes, &["--verify-only"]);
+    assert_eq!(exit, Exit::Success, "{output}");
+    assert_eq!(output.lines().last(), verify_only(&file, &[]).1.lines().last());
+    let (exit, output) = restore_pipe(&bytes[..bytes.len() - 1], &["--verify-only"]);
+    assert!(exit == Exit::Data && output.contains("the backup is incomplete"), "{output}");
+}
+
+#[test]
+fn pipe_is_refused_if_a_stream_may_get_dead_letters() {
+    let Command::DeclareQueue(mut stream) = declare_queue("s", None) else { unreachable!() };
+    stream.arguments = table(Some(("x-queue-type", "stream")));
+    stream.members = vec![NodeId(0)];
+    let binding = Command::Bind(Binding {
+        vhost: "/".into(),
+        source: "amq.fanout".into(),
+        destination: Destination::Queue("s".into()),
+        routing_key: "".into(),
+        arguments: FieldTable::default(),
+    });
+    let mut state = empty_state();
+    apply(
+        &mut state,
+        [Command::DeclareQueue(stream), declare_queue("q", Some("amq.fanout")), binding],
+    );
+    let file = write_backup(&state, |_| Vec::new());
+    let (exit, output) = restore_pipe(&std::fs::read(file.path()).unwrap(), &[]);
+    assert!(exit == Exit::Data && output.contains("could change its offsets"), "{output}");
 }
 
 #[test]

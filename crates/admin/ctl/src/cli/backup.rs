@@ -59,7 +59,8 @@ pub enum BackupCommand {
 /// The arguments of `backup`.
 #[derive(Debug, Args)]
 pub struct BackupOptions {
-    /// File to create. It contains password hashes and gets mode 0600.
+    /// File to create, or `-` for standard output. A file gets mode 0600, because a backup contains
+    /// password hashes.
     pub path: PathBuf,
     /// Leave out the messages of "queue 'NAME' in vhost 'VHOST'" or "vhost 'NAME'". Can be repeated.
     #[arg(long, value_name = "OBJECT")]
@@ -72,7 +73,7 @@ pub struct BackupOptions {
 /// The arguments of `restore`.
 #[derive(Debug, Args)]
 pub struct RestoreOptions {
-    /// File written by `backup`.
+    /// File written by `backup`, or `-` for standard input. A pipe is verified while it is restored.
     pub path: PathBuf,
     /// Only run the checks that need no node.
     #[arg(long = "verify-only")]
