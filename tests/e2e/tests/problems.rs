@@ -74,6 +74,28 @@ fn doctor_and_stop_check_follow_node_failures_without_waking_queues() {
 }
 
 #[test]
+fn doctor_recognises_wiped_nodes_from_both_sides() {
+    let mut cluster = ClusterBuilder::new().start();
+    for node in [1, 2] {
+        cluster.kill(node);
+        cluster.node(node).wipe();
+    }
+    cluster.spawn(1);
+    cluster.spawn(2);
+    assert_eq!(await_problems(&cluster, &["node_wiped", "metadata_no_majority"]), 69);
+
+    // A wiped node has no users, so only its control socket answers.
+    let socket = std::path::Path::new(cluster.node(1).setting("data_dir")).join("control.sock");
+    let mut doctor = std::process::Command::new(e2e::node::binary().with_file_name("leveretctl"));
+    doctor.arg("--socket").arg(socket).arg("doctor");
+    until("the wiped node refers to the survivor", || {
+        let output = doctor.output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        output.status.code() == Some(69) && text.contains("`leveretctl doctor` on leveret@n0")
+    });
+}
+
+#[test]
 fn redelivery_loop_is_reported_until_its_message_is_settled() {
     let cluster = ClusterBuilder::new().start();
     let mut client = cluster.channel(1);

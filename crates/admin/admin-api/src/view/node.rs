@@ -131,6 +131,10 @@ pub struct RemoteNodeStatus {
     pub running: bool,
     /// Whether its process is known to have ended. Otherwise it may still serve clients.
     pub has_stopped: bool,
+    /// Whether it is connected under the name of a member, but without that member's data.
+    pub is_wiped: bool,
+    /// Whether it belonged to a cluster when it connected.
+    pub has_cluster: bool,
     /// The reason for the disconnection, if known.
     pub error: Option<String>,
     /// As last reported by the node.

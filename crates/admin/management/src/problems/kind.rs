@@ -20,8 +20,12 @@ pub(super) enum ProblemKind {
     FileDescriptorsExhausted,
     FileDescriptorsLow,
     CapacityLow,
+    NodeWiped,
     NodeUnreachable,
     NodeUnresponsive,
+    /// A wiped node that is not known to have cost the metadata its majority.
+    #[serde(rename = "node_wiped")]
+    NodeRejoining,
     LinkBroken,
     NodeDrained,
     ClockSkew,
@@ -115,6 +119,8 @@ impl ProblemKind {
                 "input-limits.html#sockets-and-file-descriptors"
             }
             Self::CapacityLow => "problems.html#find-a-leak",
+            Self::NodeWiped => "runbooks/lost-majority.html#recover-the-cluster",
+            Self::NodeRejoining => "clustering.html#add-a-node",
             Self::NodeUnreachable => "runbooks/replace-node.html",
             Self::NodeUnresponsive
             | Self::LinkBroken
@@ -234,6 +240,22 @@ impl ProblemKind {
                 "If the holder has a leak, fix it, and run `leveretctl close_all_user_connections` \
                  or delete its unused queues and bindings. Otherwise raise memory.limit, or the \
                  open file limit if descriptors are running out too.",
+                "",
+            ),
+            Self::NodeWiped => (
+                Critical,
+                Node,
+                "Empty data directory on",
+                "A restart does not help. If the data directories still exist, start the nodes with \
+                 them. Otherwise follow 'Recover the cluster' in the runbook for a lost majority, \
+                 on a node that has kept its data.",
+                "",
+            ),
+            Self::NodeRejoining => (
+                Warning,
+                Node,
+                "Empty data directory on",
+                "Wait: the node joins by itself while a majority of the nodes runs with its data.",
                 "",
             ),
             Self::NodeUnreachable => (

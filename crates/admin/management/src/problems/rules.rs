@@ -80,11 +80,25 @@ impl Facts {
         self.report(node)?.stats.as_ref()
     }
 
+    /// Whether so many metadata voters have lost their data that the rest is no majority.
+    fn is_majority_wiped(&self) -> bool {
+        let is_wiped = |node| {
+            let name = self.names.name_of(node);
+            self.state.node(node).is_some_and(|record| record.lost)
+                || self.others.iter().any(|other| other.is_wiped && other.name == name)
+        };
+        let wiped = self.health.voters(None).filter(|(node, _)| is_wiped(*node)).count();
+        wiped > 0 && wiped * 2 >= self.health.voters(None).count()
+    }
+
     /// The problem of one of `nodes` that explains why it does not do its work.
     fn failure_of<'a>(&self, nodes: impl IntoIterator<Item = &'a str>) -> Option<ProblemKind> {
         let failure = |node: &str| {
             let other = self.others.iter().find(|other| other.name == node)?;
-            if other.running {
+            if other.is_wiped {
+                // A warning must not hide critical problems among its consequences.
+                self.is_majority_wiped().then_some(ProblemKind::NodeWiped)
+            } else if other.running {
                 self.report(node).is_none().then_some(ProblemKind::NodeUnresponsive)
             } else {
                 Some(ProblemKind::NodeUnreachable)
@@ -215,12 +229,28 @@ fn check_nodes(facts: &Facts, findings: &mut Findings) {
         let cause = format!("{local} did not collect statistics in time; this list is incomplete.");
         findings.add(ProblemKind::NodeUnresponsive, cause, ProblemExample::named(local));
     }
-    for RemoteNodeStatus { name, running, error, .. } in &facts.others {
+    // Without metadata, this node cannot tell which of the others are wiped and which are new.
+    let is_empty = facts.state.nodes().next().is_none();
+    let member = facts.others.iter().find(|other| is_empty && other.has_cluster);
+    if let Some(RemoteNodeStatus { name, .. }) = member {
+        let cause = format!(
+            "{local} is wiped or new, and has not joined yet. To see whether the cluster has lost \
+             its majority, run `leveretctl doctor` on {name}."
+        );
+        findings.add(ProblemKind::NodeRejoining, cause, ProblemExample::named(local));
+    }
+    for RemoteNodeStatus { name, running, is_wiped, error, .. } in &facts.others {
         if !running {
             let cause = format!("Down, or cut off from {local}.");
             let object = ProblemExample { detail: error.clone(), ..ProblemExample::named(name) };
             findings.add(ProblemKind::NodeUnreachable, cause, object);
-        } else if has_reports && facts.report(name).is_none() {
+        } else if *is_wiped && facts.is_majority_wiped() {
+            let cause = "Cannot rejoin: half or more of the metadata voters have lost their data.";
+            findings.add(ProblemKind::NodeWiped, cause, ProblemExample::named(name));
+        } else if *is_wiped {
+            let cause = "Connected without its previous data, and has not rejoined yet.";
+            findings.add(ProblemKind::NodeRejoining, cause, ProblemExample::named(name));
+        } else if has_reports && member.is_none() && facts.report(name).is_none() {
             let cause = "Connected, but did not send statistics in time.";
             findings.add(ProblemKind::NodeUnresponsive, cause, ProblemExample::named(name));
         }

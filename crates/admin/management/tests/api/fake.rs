@@ -123,6 +123,8 @@ struct Inner {
     alarm: bool,
     /// Names of the peers with an active disk alarm.
     remote_alarms: Vec<String>,
+    /// The nodes of `unreachable` whose names are in use by nodes without data.
+    wiped: Vec<String>,
     /// Number of peers that are not yet voters in the metadata group.
     metadata_learners: usize,
     /// Nodes whose queue members do not vote.
@@ -193,6 +195,11 @@ impl FakeNode {
     /// Adds a peer that does not respond.
     pub(crate) fn add_unreachable(&self, id: NodeId, name: &str) {
         self.inner.lock().unreachable.insert(id, name.to_owned());
+    }
+
+    pub(crate) fn add_wiped(&self, id: NodeId, name: &str) {
+        self.add_unreachable(id, name);
+        self.inner.lock().wiped.push(name.to_owned());
     }
 
     /// Registers a node in the metadata so that it can host journal copies.
@@ -1000,9 +1007,12 @@ impl AdminApi for FakeNode {
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {
         let inner = self.inner.lock();
-        let node = |name: &str, running| RemoteNodeStatus {
+        let is_wiped = |name: &str| inner.wiped.iter().any(|wiped| wiped == name);
+        let node = |name: &str, running: bool| RemoteNodeStatus {
             name: name.into(),
-            running,
+            running: running || is_wiped(name),
+            is_wiped: is_wiped(name),
+            has_cluster: running,
             has_stopped: false,
             error: None,
             memory_alarm: false,

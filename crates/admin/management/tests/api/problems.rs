@@ -116,6 +116,30 @@ async fn dead_node_with_many_queues_gives_a_short_list_that_is_reused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn recovery_is_advised_only_if_wiped_nodes_leave_no_majority() {
+    let api = setup_cluster();
+    api.node.add_node("leveret@b", peer_report(B, &[]));
+    api.node.add_wiped(C, "leveret@c");
+    let list = problems(&api).await;
+    assert_eq!(kinds(&list), ["node_wiped"]);
+    assert_eq!(list[0]["severity"], "warning");
+
+    // The stopped node still has its data.
+    let api = setup_cluster();
+    api.node.add_unreachable(B, "leveret@b");
+    api.node.add_wiped(C, "leveret@c");
+    let list = problems(&api).await;
+    assert_eq!(kinds(&list), ["node_unreachable", "metadata_no_majority", "node_wiped"]);
+    assert_eq!(list[1]["severity"], "warning");
+
+    api.node.add_wiped(B, "leveret@b");
+    let list = api.get("problems?fresh=true").await.json["problems"].take();
+    assert_eq!(kinds(&list), ["node_wiped", "metadata_no_majority"]);
+    assert_eq!((&list[0]["severity"], &list[0]["count"]), (&json!("critical"), &json!(2)));
+    assert_eq!(list[0]["manual"], "docs/runbooks/lost-majority.html#recover-the-cluster");
+}
+
+#[tokio::test(start_paused = true)]
 async fn fresh_request_does_not_share_a_round_that_started_earlier() {
     let api = setup_cluster();
     let later = async {

@@ -13,6 +13,7 @@ use admin_api::view::node::{
 use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
 use client_api::status::ConnectionStatus;
+use cluster::admission::HandshakeInfo;
 use gateway::connections::ConnectionRecord;
 use metadata::objects::Name;
 use metadata::objects::exchange::ExchangeKind;
@@ -496,7 +497,11 @@ pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
         let up = link.and_then(|link| link.up.as_ref());
         let alarms = up.map(|up| node.resource_alarms.remote_alarms(up.id)).unwrap_or_default();
         let mut incarnations = state.nodes().filter(|known| !known.lost && *known.name == *name);
+        let is_unknown = up.is_some_and(|up| state.node(up.id).is_none());
+        let info = up.and_then(|up| HandshakeInfo::decode(&up.handshake_info));
         RemoteNodeStatus {
+            is_wiped: is_unknown && is_member(&name),
+            has_cluster: info.is_some_and(|info| info.cluster_id.is_some()),
             has_stopped: up.is_none() && incarnations.all(|it| !node.cluster.is_silent(it.id)),
             memory_alarm: alarms.memory,
             disk_alarm: alarms.disk,
