@@ -210,9 +210,9 @@ impl Upgrade {
         if is_rehearsal {
             assert_eq!(set_field(&self.cluster), 201);
             for node in 0..3 {
-                REHEARSAL_LOGS
-                    .iter()
-                    .for_each(|text| drop(self.cluster.node(node).await_log(text)));
+                for text in REHEARSAL_LOGS {
+                    self.cluster.node(node).await_log(text);
+                }
                 self.roll(node, new);
                 assert_eq!(self.cluster.api(node).get_json("vhosts/rehearsal")["rehearsal"], 7);
             }
