@@ -296,6 +296,12 @@ pub enum JournalChange {
     },
     /// Deletes a journal that has no queues, along with its lock and register.
     Delete { name: Name },
+    /// Registers a journal into which the running `node` has copied its classic `queues`.
+    Import { name: Name, uid: Name, node: u64, queues: Vec<QueueId> },
+    /// Takes the next step in moving a copy. If `from` has the only one, `to` becomes a temporary
+    /// backup. Otherwise `from` must be passive, and is removed; unless the backup was temporary
+    /// or `to` is 0, `to` replaces it.
+    MoveCopy { name: Name, from: u64, to: u64 },
 }
 
 /// A node's registration. A new incarnation replaces a previous incarnation with the same name.

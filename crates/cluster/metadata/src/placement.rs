@@ -48,9 +48,9 @@ pub struct Defaults {
 
 /// Returns the home node of a new classic queue.
 ///
-/// A non-exclusive queue that has the `balanced` locator or is declared on a witness goes to the
-/// running node with the fewest classic queues, or to one chosen by hash if the cluster has more
-/// than `MAX_COUNTED_QUEUES` queues. Any other queue goes to the declaring node.
+/// A non-exclusive queue that has the `balanced` locator or is declared on a witness or drained
+/// node goes to the running node with the fewest classic queues, or to one chosen by hash if the
+/// cluster has more than `MAX_COUNTED_QUEUES` queues. Any other goes to the declaring node.
 pub fn choose_home(
     state: &State,
     declaring_node: NodeId,
@@ -61,7 +61,8 @@ pub fn choose_home(
     let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
     let locator = locator(state, QueueKind::Classic, vhost, name, arguments, defaults);
     let can_host = state.node(declaring_node).is_none_or(|node| node.can_host_queues());
-    if exclusive_owner.is_some() || (locator == Locator::ClientLocal && can_host) {
+    let accepts = state.node(declaring_node).is_none_or(|node| node.accepts_new_queues());
+    if exclusive_owner.is_some() || (locator == Locator::ClientLocal && accepts) {
         return declaring_node;
     }
     let load = |node: NodeId| {

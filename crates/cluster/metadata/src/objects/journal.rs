@@ -31,6 +31,9 @@ pub struct Journal {
     /// up to this ID that the metadata has never known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_adopted_queue: Option<u64>,
+    /// Whether the backup was added only to move the journal, which is to keep a single copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_moving: bool,
 }
 
 /// The boot of the node that serves a journal.
@@ -41,6 +44,13 @@ pub struct ActiveBoot {
 }
 
 impl Journal {
+    /// A journal with one copy, which has never been served.
+    pub(crate) fn new(name: Name, uid: Name, node: NodeId) -> Self {
+        let (backup, active, last_adopted_queue) = (NodeId(0), None, None);
+        let (paired, term, is_moving) = (false, 0, false);
+        Self { name, uid, node, backup, paired, active, term, last_adopted_queue, is_moving }
+    }
+
     /// The nodes that may have a copy.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         [self.node, self.backup].into_iter().filter(|node| node.0 != 0)

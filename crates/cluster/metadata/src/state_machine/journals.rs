@@ -70,6 +70,18 @@ impl State {
                 Ok(())
             }
             JournalChange::Delete { name } => self.delete_journal(&name, out),
+            JournalChange::Import { name, uid, node, mut queues } => {
+                let node = self.require_node(NodeId(node))?;
+                self.create_journal(Name::clone(&name), uid, node.id, NodeId(0), 0, out)?;
+                // The boot number was the queues' term, and bounds their sequence numbers.
+                let journal = Journal { term: node.boot, ..self.require_journal(&name)? };
+                queues.retain(|id| self.queue_by_id(*id).is_some_and(|it| it.is_local_to(node.id)));
+                self.assign_queues(journal, queues, out);
+                Ok(())
+            }
+            JournalChange::MoveCopy { name, from, to } => {
+                self.move_copy(&name, NodeId(from), NodeId(to), out)
+            }
         }
     }
 
@@ -89,17 +101,7 @@ impl State {
             self.put_new_register(&uid, node.0, incarnation, out);
         }
         out.created = true;
-        let journal = Journal {
-            name,
-            uid,
-            node,
-            backup,
-            paired,
-            active: None,
-            term: 0,
-            last_adopted_queue: None,
-        };
-        self.put_journal(journal, out);
+        self.put_journal(Journal { backup, paired, ..Journal::new(name, uid, node) }, out);
         Ok(())
     }
 
@@ -168,12 +170,8 @@ impl State {
         }
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         out.created = true;
-        let (backup, paired) = (NodeId(0), false);
         let last_adopted_queue = Some(self.last_queue_id);
-        self.put_journal(
-            Journal { name, uid, node, backup, paired, active: None, term: 0, last_adopted_queue },
-            out,
-        );
+        self.put_journal(Journal { last_adopted_queue, ..Journal::new(name, uid, node) }, out);
         Ok(())
     }
 
@@ -247,10 +245,15 @@ impl State {
     fn move_queues(&mut self, uid: &Name, ids: &[QueueId], out: &mut Outcome) {
         // The journal can be deleted during the copy. A new journal of that name lacks the records.
         let Ok(journal) = self.require_journal_by_uid(uid) else { return };
-        let name = &journal.name;
         let movable = self.queues_to_move(&journal);
-        for id in ids.iter().filter(|id| movable.contains(id)) {
-            let Some(queue) = self.queue_by_id(*id) else { continue };
+        let ids = ids.iter().copied().filter(|id| movable.contains(id)).collect();
+        self.assign_queues(journal, ids, out);
+    }
+
+    fn assign_queues(&mut self, journal: Journal, ids: Vec<QueueId>, out: &mut Outcome) {
+        let name = &journal.name;
+        for id in ids {
+            let Some(queue) = self.queue_by_id(id) else { continue };
             let queue = Arc::new(Queue { journal: Some(Name::clone(name)), ..Queue::clone(queue) });
             out.put_record(Record::Queue(&queue));
             self.replace_queue(queue);
@@ -270,8 +273,28 @@ impl State {
             )));
         }
         self.check_backup(journal.home(), node)?;
-        self.put_journal(Journal { backup: node, ..journal }, out);
+        self.put_journal(Journal { backup: node, is_moving: false, ..journal }, out);
         Ok(())
+    }
+
+    /// A pair replaces its backup in one command, so that an interruption cannot leave it single.
+    fn move_copy(&mut self, name: &Name, from: NodeId, to: NodeId, out: &mut Outcome) -> Result {
+        let journal = self.require_journal(name)?;
+        if journal.nodes().eq([from]) {
+            self.check_backup(from, to)?;
+            self.put_journal(Journal { backup: to, is_moving: true, ..journal }, out);
+            return Ok(());
+        }
+        if journal.peer_of(journal.home()) != Some(from) {
+            let node = self.node_name(from);
+            return Err(Refusal::invalid(format!("node {node} is not the backup of '{name}'")));
+        }
+        if journal.is_moving || to.0 == 0 {
+            return self.remove_backup(name, out);
+        }
+        self.check_backup(journal.home(), to)?;
+        self.remove_backup(name, out)?;
+        self.set_backup(name, to, out)
     }
 
     /// Leaves the backup's data on disk. The active node detects the change from the metadata.

@@ -223,6 +223,7 @@ impl Fixture {
             active: None,
             term: 0,
             last_adopted_queue: None,
+            is_moving: false,
         };
         let LocalState { record, is_empty, .. } = local_state;
         let contents = DirContents { record, state_file_error: None, is_empty, saved: Vec::new() };

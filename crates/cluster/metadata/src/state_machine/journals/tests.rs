@@ -485,3 +485,55 @@ fn deletion_from_before_a_failover_or_restart_is_refused() {
         assert!(state.apply(delete(term)).unwrap().deleted);
     }
 }
+
+fn move_copy(from: u64, to: u64) -> Command {
+    change(JournalChange::MoveCopy { name: "orders".into(), from, to })
+}
+
+fn copies(state: &State) -> Vec<u64> {
+    state.journal("orders").unwrap().nodes().map(|node| node.0).collect()
+}
+
+#[test]
+fn import_assigns_only_the_copied_queues_of_its_node() {
+    let mut state = three_node_state();
+    let [copied, late, remote] = [("copied", A), ("late", A), ("remote", B)].map(|(name, home)| {
+        let declare = DeclareQueue { home: NodeId(home), ..queue(name) };
+        state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap().id
+    });
+    let boot = state.term_of(state.queue_by_id(copied).unwrap());
+    let queues = vec![copied, remote, QueueId(remote.0 + 1)];
+    let import = JournalChange::Import { name: "orders".into(), uid: UID.into(), node: A, queues };
+    assert_eq!(state.apply(change(import)).unwrap().queues_changed, [copied]);
+    let is_paired = |id| state.queue_by_id(id).unwrap().is_paired();
+    assert_eq!([copied, late, remote].map(is_paired), [true, false, false]);
+    // Responses and acknowledgements from before the move belong to an earlier term.
+    state.apply(serve(A, 0)).unwrap();
+    assert!(state.term_of(state.queue_by_id(copied).unwrap()) > boot);
+}
+
+#[test]
+fn moved_journal_keeps_its_number_of_copies() {
+    const D: u64 = 10;
+    for (backup, spare, expected) in [(0, D, vec![B]), (B, D, vec![B, D]), (B, 0, vec![B])] {
+        let mut state = three_node_state();
+        state.apply(put_node(D, "d", NodeRole::Full)).unwrap();
+        state.apply(create("orders", UID, A, backup)).unwrap();
+        if backup == 0 {
+            state.expect_refusal(move_copy(A, C));
+            state.apply(move_copy(A, B)).unwrap();
+            let pair = JournalChange::Pair { uid: UID.into(), initial_node: A, incarnation: 5 };
+            state.apply(change(pair)).unwrap();
+        }
+        // The copy stays until the other node has taken over.
+        state.expect_refusal(move_copy(A, spare));
+        let token = acquire_lock(&mut state, B, 1);
+        state.expect_refusal(move_copy(A, spare));
+        state.apply(serve(B, token)).unwrap();
+        assert_eq!(copies(&state), [A, B]);
+        state.apply(move_copy(A, spare)).unwrap();
+        // A repeated step must not remove the new backup.
+        state.expect_refusal(move_copy(A, spare));
+        assert_eq!(copies(&state), expected);
+    }
+}
