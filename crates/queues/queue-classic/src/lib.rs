@@ -96,6 +96,8 @@ pub struct ClassicQueue {
     forwarder: Forwarder,
     stats: Statistics,
     schedule: Schedule,
+    /// See [`local_queues::ClassicEvent::Seal`].
+    is_sealed: bool,
 }
 
 impl ClassicQueue {
@@ -113,6 +115,7 @@ impl ClassicQueue {
             forwarder: Forwarder::default(),
             stats: Statistics::new(now),
             schedule: Schedule::default(),
+            is_sealed: false,
         }
     }
 
@@ -263,11 +266,22 @@ impl ClassicQueue {
             CoreReply::Count(ready) => ready,
             _ => 0,
         };
+        self.stop(cx);
+        DeleteResult::Deleted(ready)
+    }
+
+    fn stop(&mut self, cx: &mut ShardContext) {
         self.outgoing.drain().for_each(PendingDelivery::cancel);
         self.paging.cancel(|_| true);
         self.holders.on_queue_deleted(cx);
         self.persistence.discard_changes();
-        DeleteResult::Deleted(ready)
+    }
+
+    /// Drops a queue that continues in a named journal, with which its consumers resubscribe.
+    fn hand_over(&mut self, cx: &mut ShardContext) {
+        self.stop(cx);
+        self.forwarder = Forwarder::default();
+        self.drop_if_forwarded(cx);
     }
 
     /// Drops a deleted queue's keyspace and returns `true` once all dead letters are
@@ -276,6 +290,10 @@ impl ClassicQueue {
     pub(crate) fn try_finish_delete(&mut self, cx: &mut ShardContext) -> bool {
         self.flush_dead_letters(cx);
         self.persistence.discard_changes();
+        self.drop_if_forwarded(cx)
+    }
+
+    fn drop_if_forwarded(&mut self, cx: &mut ShardContext) -> bool {
         let done = self.forwarder.is_idle();
         if done {
             self.bodies = BodyCache::default();

@@ -51,6 +51,9 @@ pub enum ClassicEvent {
     PagesRead(PagesRead),
     /// The delay after a failed read of pages has passed.
     RetryPages,
+    /// Seals or unseals the queue. A sealed queue takes no message and ignores other nodes, which
+    /// resend their commands. A copy of it thus stays complete.
+    Seal(bool),
     /// Lists the stored messages starting at `from`. Runs at the end of a batch.
     Scan {
         from: Seq,
@@ -274,6 +277,29 @@ impl ClassicQueues {
         }
     }
 
+    fn on_event(&mut self, cx: &mut ShardContext, id: QueueId, event: ClassicEvent) {
+        match (event, self.mark_dirty(cx, id)) {
+            (ClassicEvent::BodiesRead { bodies }, _) => {
+                cx.bodies_loaded = true;
+                self.with_live_or_deleted(cx, id, |queue, cx| queue.on_read(cx, bodies));
+            }
+            (ClassicEvent::Scan { from, max_records, callback }, _) => {
+                self.pending_scans.push((id, from, max_records, callback));
+            }
+            (ClassicEvent::PagesRead(read), Some(queue)) => queue.on_pages_read(cx, read),
+            (ClassicEvent::RetryPages, Some(queue)) => queue.paging.on_retry_due(),
+            (ClassicEvent::Seal(is_sealed), Some(queue)) => queue.is_sealed = is_sealed,
+            (_, None) => {}
+        }
+    }
+
+    fn hand_over(&mut self, cx: &mut ShardContext, id: QueueId) {
+        let Some(mut queue) = self.queues.remove(&id) else { return };
+        cx.unschedule(id, queue.schedule.deadline);
+        queue.hand_over(cx);
+        self.remote_clients.remove_queue(id);
+    }
+
     /// Moves a live queue to `state` once [`ClassicQueue::delete`] has succeeded.
     fn on_deleted(
         &mut self,
@@ -308,6 +334,12 @@ impl QueueType for ClassicQueues {
         enqueue: Enqueue,
     ) -> Enqueued {
         let (refusal, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
+            Some(queue) if queue.is_sealed => {
+                if enqueue.is_forwarded() {
+                    return Enqueued::Deferred { bytes: 0 };
+                }
+                (Some(FlowReason::QueueUnavailable.of_queue(&queue.spec.name)), false)
+            }
             Some(queue) => {
                 let Published { accepted, needs_sync } =
                     queue.publish(cx, &enqueue, enqueue.is_forwarded());
@@ -332,6 +364,13 @@ impl QueueType for ClassicQueues {
 
     fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {
         match op {
+            // The copy of a sealed queue would undo a removal.
+            QueueOp::RemoteCommands { .. }
+            | QueueOp::Request(
+                QueueCommand::Purge | QueueCommand::Delete(_) | QueueCommand::Move(_),
+                _,
+            ) if self.queues.get(&id).is_some_and(|queue| queue.is_sealed) => {}
+            QueueOp::Configure(spec) if !self.accepts(&spec) => self.hand_over(cx, id),
             QueueOp::Request(command, reply_to) => self.on_request(cx, id, command, reply_to),
             QueueOp::RemoteCommands { batch } => self.on_remote_commands(cx, id, batch),
             QueueOp::Consume(consume) => match self.mark_dirty(cx, id) {
@@ -377,28 +416,12 @@ impl QueueType for ClassicQueues {
                     queue.bodies.detach_oldest();
                 }
             }
-            QueueOp::Internal(event) => match event.downcast().map(|event| *event) {
-                Ok(ClassicEvent::BodiesRead { bodies }) => {
-                    cx.bodies_loaded = true;
-                    self.with_live_or_deleted(cx, id, |queue, cx| queue.on_read(cx, bodies));
+            QueueOp::Internal(event) => {
+                // Any other event is for a removed queue of another type.
+                if let Ok(event) = event.downcast() {
+                    self.on_event(cx, id, *event);
                 }
-                Ok(ClassicEvent::PagesRead(read)) => {
-                    if let Some(queue) = self.mark_dirty(cx, id) {
-                        queue.on_pages_read(cx, read);
-                    }
-                }
-                Ok(ClassicEvent::RetryPages) => {
-                    if let Some(queue) = self.mark_dirty(cx, id) {
-                        queue.paging.on_retry_due();
-                    }
-                }
-                Ok(ClassicEvent::Scan { from, max_records, callback }) => {
-                    self.mark_dirty(cx, id);
-                    self.pending_scans.push((id, from, max_records, callback));
-                }
-                // The event is for a removed queue of another type.
-                Err(_) => {}
-            },
+            }
             QueueOp::Remove => {
                 if let Some(Stopping(queue) | Removed(queue)) = self.deleted.remove(&id) {
                     self.deleted.insert(id, Removed(queue));

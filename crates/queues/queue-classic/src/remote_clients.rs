@@ -356,8 +356,10 @@ mod tests {
     use model::settings::Overflow;
     use queue_shard::command::DeleteConditions;
     use queue_shard::confirms::ConfirmQueue;
+    use queue_shard::spec::{JournalOwner, Placement, QueueSpec, parse_uid};
 
     use super::*;
+    use crate::local_queues::ClassicEvent;
     use crate::tests::{RecordingTransport, test_context, test_spec};
 
     fn send(
@@ -366,6 +368,11 @@ mod tests {
         first: u64,
         commands: &[QueueCommand],
     ) {
+        let batch = encode(queues, first, commands);
+        queues.on_remote_commands(cx, test_spec("").id, batch);
+    }
+
+    fn encode(queues: &ClassicQueues, first: u64, commands: &[QueueCommand]) -> Bytes {
         let term = queues.transport.local_boot().boot;
         let mut batch = bytes::BytesMut::from([term.to_le_bytes(), [0; 8]].as_flattened());
         command::write_batch(
@@ -374,7 +381,7 @@ mod tests {
             first,
             commands.iter(),
         );
-        queues.on_remote_commands(cx, test_spec("").id, batch.freeze());
+        batch.freeze()
     }
 
     #[tokio::test]
@@ -404,6 +411,43 @@ mod tests {
         );
         send(&mut queues, &mut cx, 101, &[QueueCommand::Touch]);
         assert!(queues.remote_clients.progress.is_empty());
+    }
+
+    #[tokio::test]
+    async fn sealed_queue_answers_nothing_and_is_dropped_once_it_has_moved() {
+        let publish = || {
+            [QueueCommand::Publish(PublishedMessage {
+                persistent: true,
+                priority: None,
+                ttl: None,
+                restored: None,
+                is_forwarded: false,
+                is_moved: false,
+                message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
+            })]
+        };
+        let seal = |is_sealed| QueueOp::Internal(Box::new(ClassicEvent::Seal(is_sealed)));
+        let (mut cx, _) = test_context();
+        let mut queues =
+            ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+        let id = test_spec("").id;
+        queues.open(&mut cx, test_spec(""));
+        let receive = |queues: &mut ClassicQueues, cx: &mut ShardContext, number| {
+            let batch = encode(queues, number, &publish());
+            queues.handle(cx, id, QueueOp::RemoteCommands { batch });
+            (cx.batch_confirms.len(), queues.queues[&id].ready())
+        };
+        assert_eq!(receive(&mut queues, &mut cx, 1), (1, 1));
+        queues.handle(&mut cx, id, seal(true));
+        queues.handle(&mut cx, id, QueueOp::Request(QueueCommand::Purge, ReplyTo::None));
+        assert_eq!(receive(&mut queues, &mut cx, 2), (1, 1));
+        queues.handle(&mut cx, id, seal(false));
+        assert_eq!(receive(&mut queues, &mut cx, 2), (2, 2));
+
+        let owner = JournalOwner { journal: parse_uid("7").unwrap(), active_node: None, term: 1 };
+        let moved = QueueSpec { placement: Placement::Paired(owner), ..test_spec("") };
+        queues.handle(&mut cx, id, QueueOp::Configure(Box::new(moved)));
+        assert!(queues.queues.is_empty() && queues.remote_clients.progress.is_empty());
     }
 
     #[tokio::test]

@@ -255,6 +255,16 @@ impl Shard {
         if let QueueOp::Remove = op {
             self.type_indexes.remove(&id);
         }
+        // A local queue that has moved into a named journal continues as a remote one.
+        if let QueueOp::Configure(spec) = &op
+            && index == LOCAL_TYPE
+            && !self.types[index].accepts(spec)
+            && self.types[index].view(&self.cx, id).is_some()
+        {
+            let spec = QueueSpec::clone(spec);
+            self.types[index].handle(&mut self.cx, id, op);
+            return self.open(spec);
+        }
         self.types[index].handle(&mut self.cx, id, op);
     }
 
