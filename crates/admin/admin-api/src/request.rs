@@ -165,6 +165,9 @@ requests! {
     CloseConnection { name: String, reason: String } -> bool, QUERY;
     /// Reads every message of a journal. Fails if one is unreadable or the node is not active.
     VerifyJournal { uid: String } -> (), FULL_READ;
+    /// Begins to move a drained node's durable classic queues into a named journal, unless it is
+    /// doing so. Fails if the last attempt has failed.
+    Evacuate -> (), QUERY;
 }
 
 /// The response to a request, or the reason that it has failed.

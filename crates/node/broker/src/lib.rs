@@ -22,6 +22,7 @@ mod admin;
 mod audit;
 pub mod cli;
 mod definitions;
+mod evacuation;
 pub mod limits;
 mod listeners;
 pub mod logging;

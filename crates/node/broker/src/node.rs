@@ -93,6 +93,7 @@ pub(crate) struct Node {
     pub(crate) has_started: AtomicBool,
     /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
+    pub(crate) evacuation: watch::Sender<crate::evacuation::Evacuation>,
 }
 
 impl Node {

@@ -11,7 +11,7 @@ mod integrity;
 pub(crate) mod join_file;
 mod local_metadata;
 mod metadata_group;
-mod move_queues;
+pub(crate) mod move_queues;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
 
@@ -576,6 +576,7 @@ impl OpenedStorage {
             listeners: parking_lot::Mutex::default(),
             has_started: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
+            evacuation: watch::Sender::new(crate::evacuation::Evacuation::Idle),
             config,
         });
         if let Some(links) = node.cluster.transport.links() {
@@ -685,6 +686,7 @@ impl OpenedStorage {
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
             spawn_critical("ballast", failed, ballast),
             spawn_critical("stalled disk watch", failed, stall_watch),
+            spawn_critical("evacuation", failed, crate::evacuation::run(Arc::clone(&node))),
             spawn_critical("capacity monitor", failed, capacity_monitor),
         ];
         tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT takeovers", failed, sweeper)));

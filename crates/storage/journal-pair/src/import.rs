@@ -1,4 +1,4 @@
-//! Copies queues from the node's journal into a named journal, before either is in use.
+//! Copies queues from the node's journal into a named journal that is not in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,7 +29,7 @@ const BASE_SEQ: Seq = Seq(1 << (TERM_BITS - 1));
 /// Bytes that are submitted between two waits for the sync.
 const BATCH_BYTES: usize = 4 << 20;
 /// A sync that takes longer is assumed to be blocked by a full or failed disk.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Durably copies the records of `queues` into `target`, replacing those of an earlier attempt.
 /// After an unacknowledged data loss the earlier records are kept: they may be the only copy, left
@@ -60,15 +60,7 @@ pub async fn copy_queues(
     let uid = parse_uid(&target.uid).ok_or_else(|| io::Error::other("invalid journal UID"))?;
     let dir = FsJournalDir::open(data_dir, &target.name, uid)?;
     dir.accept_loss(target.term > 0)?;
-    let listener =
-        Arc::new(JournalListener::new(&target.name, watch::channel(None).0, Arc::default()));
-    let mut durable = listener.watch_durable();
-    let mut options = Options::new(dir.data_path());
-    options.position_file = crate::dir::position_file(&options.dir);
-    options.segment_bytes = settings.segment_size;
-    options.reserve_segments = settings.reserve_segments;
-    let (journal, found) =
-        Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
+    let (journal, found, mut durable) = open_target(&dir, &target.name, settings)?;
     let highest: BTreeMap<KeyspaceId, Seq> =
         found.keyspaces().iter().map(|info| (info.keyspace, info.highest_seq)).collect();
     let is_damaged = !found.report().quarantined.is_empty();
@@ -124,6 +116,23 @@ pub async fn copy_queues(
     }
     close_journal(&target.name, Box::new(journal)).await;
     result.map(|()| skipped)
+}
+
+/// Opens a named journal, and returns it with its durable watermark. Blocks.
+pub(crate) fn open_target(
+    dir: &FsJournalDir,
+    name: &str,
+    settings: JournalConfig,
+) -> io::Result<(Journal, Recovery, watch::Receiver<Lsn>)> {
+    let listener = Arc::new(JournalListener::new(name, watch::channel(None).0, Arc::default()));
+    let durable = listener.watch_durable();
+    let mut options = Options::new(dir.data_path());
+    options.position_file = crate::dir::position_file(&options.dir);
+    options.segment_bytes = settings.segment_size;
+    options.reserve_segments = settings.reserve_segments;
+    let (journal, found) =
+        Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
+    Ok((journal, found, durable))
 }
 
 /// Submits `ops` and waits until they are durable.

@@ -33,6 +33,7 @@ mod integrity;
 pub mod io_progress;
 pub mod lease_deadline;
 pub mod listener;
+pub mod live_copy;
 mod lock_client;
 pub mod loss_log;
 mod merge;

@@ -260,3 +260,12 @@ pub struct ForgetRequest {
 pub struct ForgetResult {
     pub queues: Vec<QueueResult>,
 }
+
+/// The result of one step in retiring a node.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct Retirement {
+    /// Whether the node still belongs to the cluster.
+    pub is_member: bool,
+    /// What was done or is awaited, for people to read.
+    pub progress: Vec<String>,
+}

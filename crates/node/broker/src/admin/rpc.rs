@@ -312,6 +312,7 @@ fn handle_request(node: &Node, request: AdminRequest) -> BoxFuture<'_, Bytes> {
                 it.reply(node.metadata_store.submit(Command::barrier()).await.map(drop))
             }
             AdminRequest::Drain(it) => it.reply(maintenance::drain(node).await),
+            AdminRequest::Evacuate(it) => it.reply(crate::evacuation::request(node)),
             AdminRequest::Revive(it) => it.reply(maintenance::revive(node).await),
             AdminRequest::RecentWarnings(it) => {
                 it.reply(Ok(crate::logging::recent::list(&node.gateway.config.node_name)))

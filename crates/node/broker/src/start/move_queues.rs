@@ -9,6 +9,8 @@
 //! proposed has either been applied or never will be.
 
 use std::convert::Infallible;
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use cluster::METADATA_GROUP;
@@ -16,6 +18,7 @@ use cluster::controller::ClusterController;
 use cluster::metadata_store::MetadataStore;
 use cluster::proposal::Proposal;
 use journal::atomic_file;
+use journal::journal::Journal;
 use journal_pair::import::copy_queues;
 use journal_pair::loss_log;
 use metadata::command::{Command, JournalChange};
@@ -33,7 +36,7 @@ use crate::subsystem_config;
 const MARKER_FILE: &str = "moving-queues";
 /// How long a node with queues to move waits for a majority before it starts without moving them.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the index of the last entry that moves queues. If the log cannot be replayed, returns
 /// its last index, because any entry may be a move.
@@ -54,7 +57,9 @@ fn is_move(entry: &CommittedEntry) -> bool {
     proposal.commands.iter().any(|bytes| {
         matches!(
             Command::decode(bytes),
-            Ok(Command::ChangeJournal(JournalChange::MoveQueues { .. }))
+            Ok(Command::ChangeJournal(
+                JournalChange::MoveQueues { .. } | JournalChange::Import { .. }
+            ))
         )
     })
 }
@@ -119,15 +124,7 @@ pub(super) async fn run(
         let (source, recovery) = (&opened.journal, &opened.recovery);
         let settings = subsystem_config::journal(config);
         let copy = copy_queues(&config.data_dir, settings, source, recovery, &queues, &journal);
-        let copied = copy.await.and_then(|skipped| {
-            atomic_file::replace(
-                &*disk::current(),
-                &config.data_dir,
-                MARKER_FILE,
-                name.as_bytes(),
-            )?;
-            Ok(skipped)
-        });
+        let copied = copy.await.and_then(|it| write_marker(&config.data_dir, name).map(|()| it));
         let skipped = match copied {
             Ok(skipped) => skipped,
             Err(error) => {
@@ -167,15 +164,28 @@ pub(super) async fn run(
             }
         }
     }
-    let marker = config.data_dir.join(MARKER_FILE);
+    let removed = remove_marker(&config.data_dir, &opened.journal, metadata).await;
+    removed.map_err(|error| StartError(format!("failed to remove file {MARKER_FILE}: {error}")))
+}
+
+/// Records that a move into the journal `name` is about to be proposed.
+pub(crate) fn write_marker(data_dir: &Path, name: &str) -> io::Result<()> {
+    atomic_file::replace(&*disk::current(), data_dir, MARKER_FILE, name.as_bytes())
+}
+
+/// Call once the outcome of every proposed move has been applied locally.
+pub(crate) async fn remove_marker(
+    data_dir: &Path,
+    journal: &Journal,
+    metadata: &MetadataStore,
+) -> io::Result<()> {
+    let marker = data_dir.join(MARKER_FILE);
     if disk::current().exists(&marker) {
         // Sync the metadata log first, so that `find_last_move` finds the move after a crash.
-        let written = opened.journal.submit(Vec::new());
-        opened.journal.request_sync();
+        let written = journal.submit(Vec::new());
+        journal.request_sync();
         metadata.wait_durable(written).await;
-        disk::current().remove(&marker).map_err(|error| {
-            StartError(format!("failed to remove {}: {error}", marker.display()))
-        })?;
+        disk::current().remove(&marker)?;
     }
     Ok(())
 }

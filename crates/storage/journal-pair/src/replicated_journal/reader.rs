@@ -363,7 +363,7 @@ impl ReplicatedJournal {
 
 /// Returns how many records fit into one chunk, judging by the sizes in their metadata. The first
 /// record always fits.
-pub(super) fn records_in_next_chunk(records: &[(Seq, RecordMeta)]) -> usize {
+pub(crate) fn records_in_next_chunk(records: &[(Seq, RecordMeta)]) -> usize {
     let mut bytes = 0;
     let fits = |(_, meta): &&(Seq, RecordMeta)| {
         let is_first = bytes == 0;
