@@ -65,6 +65,7 @@ mod reconciliation;
 mod reconciliation_outcomes;
 mod reload;
 mod requeue;
+mod retirement;
 mod routing;
 mod runbooks;
 mod shovels;

@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use admin_api::body::Named;
-use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult};
+use admin_api::body::cluster::{DrainReport, ForgetRequest, ForgetResult, Retirement};
 use admin_api::body::members::QueueSelection;
 use journal::atomic_file;
 use journal::data_dir::{check_version, select_identity_file};
@@ -25,6 +26,9 @@ use crate::run::CommandContext;
 
 /// Default timeout of commands that affect all queues of a node.
 const BULK_TIMEOUT_SECS: u32 = 3600;
+const RETIRE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a retirement that has begun waits for a node to restart.
+const RETIRE_OUTAGE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The default timeouts are those of RabbitMQ.
 pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &NodeCommand) -> Result<()> {
@@ -39,6 +43,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>, command: &NodeCommand) -> Res
             cx.print_info(&format!("Will revive node {node} from maintenance..."))?;
             post_action(cx, &node, "revive")?;
         }
+        NodeCommand::RetireNode { node } => retire(cx, node)?,
         NodeCommand::ForgetClusterNode { node, force, keep_members } => {
             cx.print_info(&format!("Removing node {node} from the cluster"))?;
             forget(cx, node, *force, *keep_members)?;
@@ -117,6 +122,29 @@ fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
         return cx.print_result(&format!("Warning: {}", problems.join("; ")));
     }
     Err(CommandError::unavailable(problems.join("; ")))
+}
+
+fn retire(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
+    let deadline = Instant::now() + cx.arguments.timeout_or(BULK_TIMEOUT_SECS);
+    let advice = "The retirement is unfinished or unconfirmed; repeat it against another node";
+    let mut step: Retirement = decode(&post_action(cx, node, "retire")?)?;
+    let mut printed = Vec::new();
+    while step.is_member {
+        for line in step.progress.iter().filter(|line| !printed.contains(*line)) {
+            cx.print_info(line)?;
+        }
+        if Instant::now() >= deadline {
+            return Err(CommandError::new(Exit::Timeout, advice));
+        }
+        printed = std::mem::take(&mut step.progress);
+        std::thread::sleep(RETIRE_INTERVAL);
+        retry(RETIRE_OUTAGE_TIMEOUT, || {
+            step = decode(&post_action(cx, node, "retire")?)?;
+            Ok(())
+        })
+        .map_err(|error| CommandError::new(error.exit, format!("{}\n{advice}", error.reason)))?;
+    }
+    cx.print_result(&step.progress.join("\n"))
 }
 
 fn forget(cx: &mut CommandContext<'_>, node: &str, force: bool, keep_members: bool) -> Result<()> {

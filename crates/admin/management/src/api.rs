@@ -49,6 +49,7 @@ mod quorum;
 mod readiness;
 mod reconciliation;
 mod replicas;
+mod retirement;
 mod routing;
 mod scheduling;
 mod shovels;

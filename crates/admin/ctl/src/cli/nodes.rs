@@ -71,6 +71,14 @@ pub enum NodeCommand {
         /// Seed node and its peer listener as `NAME@ADDRESS:PORT`, the format of `cluster.peers`.
         peer: String,
     },
+    /// Moves a running node's queues to the other nodes, and removes it from the cluster.
+    ///
+    /// Transient messages are lost, as in a restart. Gives up after `--timeout` seconds (default
+    /// 3600); run it again to continue.
+    RetireNode {
+        /// Node name, such as `leveret@n1`.
+        node: String,
+    },
     /// Removes a stopped or drained node and its quorum queue members from the cluster.
     ForgetClusterNode {
         /// Node name, such as `leveret@n1`.

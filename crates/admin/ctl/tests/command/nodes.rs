@@ -144,3 +144,14 @@ fn await_online_quorum_plus_one_polls_until_not_critical() {
     assert_eq!((exit, err.as_str()), (Exit::Timeout, "Error:\nq would have no majority\n"));
     assert_eq!(requests.len(), 2);
 }
+
+#[test]
+fn retirement_outlasts_an_outage_but_does_not_begin_during_one() {
+    let moving = (200, r#"{"is_member":true,"progress":["moving"]}"#);
+    let down = (503, r#"{"error":"unavailable","reason":"leveret@b is not running"}"#);
+    let left = (200, r#"{"is_member":false,"progress":["left"]}"#);
+    let (exit, out, _, requests) = run_ctl(&["retire_node", "leveret@b"], &[moving, down, left]);
+    assert_eq!((exit, out.as_str()), (Exit::Success, "moving\nleft\n"));
+    assert_eq!(requests, ["POST /api/nodes/leveret%40b/retire {}"; 3]);
+    assert_eq!(run_ctl(&["retire_node", "leveret@b"], &[down]).0, Exit::Unavailable);
+}

@@ -61,7 +61,7 @@ async fn forget(mut cx: RequestContext) -> ApiResult {
     cx.refresh_state().await?;
     let [name] = &cx.params().map(str::to_owned);
     let nodes = replicas::resolve_incarnations(&cx, name)?;
-    let ForgetRequest { force, keep_members } = cx.decode()?;
+    let request = cx.decode()?;
     let names = cx.node.node_names();
     let (local_name, others) = (cx.node.stats().name, cx.node.other_nodes());
     let is_running = |node: &NodeId| {
@@ -74,6 +74,16 @@ async fn forget(mut cx: RequestContext) -> ApiResult {
         let reason = format!("node {name} is running; drain it, then forget it from another node");
         return Err(ApiError::bad_request(reason));
     }
+    remove(cx, name, nodes, request).await
+}
+
+/// Forgets `nodes`, the incarnations of `name`. Responds with 503 if a member cannot be removed.
+pub(super) async fn remove(
+    mut cx: RequestContext,
+    name: &str,
+    nodes: Vec<NodeId>,
+    ForgetRequest { force, keep_members }: ForgetRequest,
+) -> ApiResult {
     // `leveretctl reset` deletes the node's data on success, so a node of another cluster must fail.
     let is_known = |node: &NodeId| {
         cx.state.node(*node).is_some()

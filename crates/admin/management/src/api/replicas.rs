@@ -12,6 +12,7 @@ use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use metadata::objects::member::MemberStage;
+use metadata::objects::node::Node;
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
@@ -208,6 +209,38 @@ pub(super) async fn shrink_all(
         if !members.is_empty() {
             tasks.push(Box::pin(remove_members(cx, queue, members, force)));
         }
+    }
+    run_tasks(tasks).await
+}
+
+/// Makes one change to each queue with a member on `node`: adds a member on one of `targets`
+/// while the others are too few or an even number, and then removes it.
+pub(super) async fn move_members(
+    cx: &RequestContext,
+    node: &Node,
+    targets: &[NodeId],
+) -> Vec<QueueResult> {
+    let mut tasks: Vec<QueueTask<'_>> = Vec::new();
+    for queue in quorum_queues(cx).filter(|queue| queue.member(node.id).is_some()) {
+        let others = queue.nodes().filter(|id| *id != node.id && has_copy(cx, queue, *id)).count();
+        let is_short =
+            others.is_multiple_of(2) || (others as u64) < cx.node.target_size(&cx.state, queue);
+        let spares = targets.iter().filter(|id| is_short && !has_copy(cx, queue, **id));
+        // Node IDs are random, so the product spreads the queues.
+        let spare = spares
+            .filter_map(|id| cx.state.node(*id))
+            .min_by_key(|spare| (spare.zone != node.zone, spare.id.0.wrapping_mul(queue.id.0)));
+        let spare = spare.map(|spare| spare.id);
+        tasks.push(Box::pin(async move {
+            match spare {
+                Some(spare) => add_members(cx, queue, vec![spare], 1).await,
+                // The new member may still be catching up.
+                None if !is_stable(cx, queue).await => {
+                    result_row(queue, &Err(MemberError::NotStable))
+                }
+                None => remove_members(cx, queue, vec![node.id], false).await,
+            }
+        }));
     }
     run_tasks(tasks).await
 }

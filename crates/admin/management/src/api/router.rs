@@ -152,6 +152,7 @@ fn modules() -> Vec<Module> {
         ("quorum", super::quorum::routes),
         ("reconciliation", super::reconciliation::routes),
         ("replicas", super::replicas::routes),
+        ("retirement", super::retirement::routes),
         ("routing", super::routing::routes),
         ("shovels", super::shovels::routes),
         ("tail", super::tail::routes),

@@ -106,6 +106,7 @@ impl FakeNode {
                     reason: "journal has no backup".into(),
                 }],
             })),
+            AdminRequest::Evacuate(it) => it.reply(Ok(())),
             AdminRequest::Revive(it) => it.reply(Ok(())),
             AdminRequest::Config(it) => {
                 let [key, value, origin] = ["log.level", "info", "default"].map(str::to_owned);

@@ -1,0 +1,166 @@
+//! `/nodes/NODE/retire`. Each request derives the next steps from the metadata and keeps no state,
+//! so any node can continue after an interruption.
+
+use std::cmp::Reverse;
+
+use admin_api::body::cluster::{ForgetRequest, Retirement};
+use admin_api::body::journals::JournalHealth;
+use admin_api::body::members::QueueResult;
+use admin_api::request::{Drain, Evacuate, JournalCopies, NodesExt as _};
+use admin_api::stats_query::StatsQuery;
+use metadata::command::{Command, JournalChange};
+use metadata::objects::journal::Journal;
+use metadata::objects::node::Node;
+use metadata::objects::queue::Queue;
+use model::id::NodeId;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::router::{Route, handler};
+use super::{cluster, journals, replicas};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+use crate::journals::JournalInfo;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![Route::new(Access::Administrator, handler!(retire))]
+}
+
+/// Takes the next steps in moving a running node's queues to the other nodes and forgetting it.
+///
+/// Repeat the request until `is_member` is false.
+#[utoipa::path(post, path = "/nodes/{node}/retire",
+    responses((status = 200, body = Retirement), (status = 412)))]
+async fn retire(mut cx: RequestContext) -> ApiResult {
+    cx.refresh_state().await?;
+    let ([name], names) = (&cx.params().map(str::to_owned), cx.node.node_names());
+    let respond = |is_member, progress| Ok(ApiResponse::json(&Retirement { is_member, progress }));
+    let Some(node) = names.find(name).and_then(|id| cx.state.node(id)).cloned() else {
+        let members = cx.state.nodes().map(|node| names.name_of(node.id)).collect::<Vec<_>>();
+        let members = members.join(", ");
+        let line = format!("{name} is not a member, so nothing was done; members: {members}");
+        return respond(false, vec![line]);
+    };
+    // An interrupted removal leaves a node that cannot be drained again.
+    let is_empty = node.maintenance
+        && !cx.state.journals().any(|journal| journal.is_on(node.id))
+        && !cx.state.all_queues().any(|it| it.member(node.id).is_some() || is_home(&node, it));
+    // The remaining nodes must also be a majority afterwards.
+    for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
+        let record = names.find(&other.name).and_then(|id| cx.state.node(id));
+        if record.is_some_and(|record| !(record.lost || is_empty && record.id == node.id)) {
+            let advice = "start it, or remove it with forget_cluster_node";
+            return Err(ApiError::unavailable(format!("{} is not running; {advice}", other.name)));
+        }
+    }
+    let targets = choose_targets(&cx, &node).await?;
+    let progress = if is_empty {
+        let (reports, running) = (cx.node.collect(JournalCopies).await, cx.node.running_nodes());
+        let pairs = cx.state.journals().filter(|it| running.contains(&it.backup));
+        let pairs = pairs.map(|journal| JournalInfo::new(&cx.state, &names, &reports, journal));
+        let behind = pairs.filter(|info| info.health() != JournalHealth::Healthy);
+        behind
+            .map(|info| format!("journal '{}': waiting for its sync", info.journal.name))
+            .collect()
+    } else {
+        move_queues(&cx, &node, &targets).await?
+    };
+    if !is_empty || !progress.is_empty() {
+        return respond(true, progress);
+    }
+    // The current incarnation goes last, because it may be serving this request.
+    let nodes = names.incarnations(name).into_iter().rev().collect();
+    match cluster::remove(cx, name, nodes, ForgetRequest::default()).await? {
+        failure @ ApiResponse::Status(..) => Ok(failure),
+        _ => respond(false, vec![format!("{name} has left the cluster and can be stopped")]),
+    }
+}
+
+/// Whether the queue is in the node's own journal, and outlives the node's connections.
+fn is_home(node: &Node, queue: &Queue) -> bool {
+    queue.is_local_to(node.id) && queue.exclusive_owner.is_none()
+}
+
+/// Returns the nodes that can take over, with the most free disk space first; never none.
+async fn choose_targets(cx: &RequestContext, node: &Node) -> ApiResult<Vec<NodeId>> {
+    let (names, usage) = (cx.node.node_names(), cx.cluster_stats(StatsQuery::NODES).await);
+    let room = |id: NodeId| {
+        let stats = usage.nodes.get(names.name_of(id)).and_then(|info| info.stats.as_ref());
+        stats.map_or(0, |stats| stats.disk_free.saturating_sub(stats.disk_free_limit))
+    };
+    let mut targets = cx.node.running_nodes();
+    targets.retain(|id| *id != node.id);
+    targets.sort_by_key(|id| Reverse(room(*id)));
+    let Some(&target) = targets.first() else {
+        return Err(ApiError::precondition_failed(
+            "no other node can take queues; add or revive one",
+        ));
+    };
+    // Once the node is drained, its copies may already occupy the space.
+    if !node.maintenance {
+        let queues = cx.cluster_stats(StatsQuery::QUEUES).await.queues;
+        let local = cx.state.all_queues().filter(|queue| is_home(node, queue));
+        let local = local.filter_map(|queue| queues.get(&queue.id));
+        let needed: u64 = local.map(|info| info.stats.persistent_bytes).sum();
+        if let Some(full) = [node.id, target].into_iter().find(|id| room(*id) < needed) {
+            let name = names.name_of(full);
+            let reason = format!("{name} needs {needed} free bytes to copy the classic queues");
+            return Err(ApiError::precondition_failed(reason));
+        }
+    }
+    Ok(targets)
+}
+
+/// Takes one step for everything that the node stores, and describes the steps.
+async fn move_queues(cx: &RequestContext, node: &Node, to: &[NodeId]) -> ApiResult<Vec<String>> {
+    // Also moves the leaders and journals that have got a successor since the last request.
+    cx.node.call(node.id, Drain).await?;
+    let mut progress = vec!["the node is in maintenance mode".to_owned()];
+    for queue in cx.state.all_queues().filter(|queue| !queue.durable && is_home(node, queue)) {
+        cx.submit(Command::RecreateQueue { queue: queue.id, node: to[0].0 }).await?;
+        let label = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
+        progress.push(format!("{label}: not durable, so it continues without its messages"));
+    }
+    let local = cx.state.all_queues().filter(|queue| queue.durable && is_home(node, queue)).count();
+    if local > 0 {
+        cx.node.call(node.id, Evacuate).await?;
+        progress.push(format!("copying the persistent messages of {local} classic queues"));
+    }
+    for journal in cx.state.journals().filter(|journal| journal.is_on(node.id)) {
+        let step = move_copy(cx, journal, node.id, to).await.unwrap_or_else(|error| error.reason);
+        progress.push(format!("journal '{}': {step}", journal.name));
+    }
+    let (done, failed): (Vec<_>, Vec<_>) =
+        replicas::move_members(cx, node, to).await.into_iter().partition(QueueResult::is_ok);
+    let count = done.len();
+    progress.extend((count > 0).then(|| format!("changed the members of {count} queues")));
+    let describe = |row: &QueueResult| {
+        format!("queue '{}' in vhost '{}': {}; retrying", row.name, row.vhost, row.result)
+    };
+    progress.extend(failed.iter().take(10).map(describe));
+    Ok(progress)
+}
+
+async fn move_copy(
+    cx: &RequestContext,
+    journal: &Journal,
+    from: NodeId,
+    targets: &[NodeId],
+) -> ApiResult<String> {
+    let names = cx.node.node_names();
+    let to = targets.iter().find(|id| !journal.is_on(**id)).map_or(0, |id| id.0);
+    let step = match journal.peer_of(from) {
+        None => format!("replicating to {}", names.name_of(NodeId(to))),
+        Some(peer) if journal.home() == from => {
+            return Ok(format!("waiting for {} to sync and take over", names.name_of(peer)));
+        }
+        Some(peer) => {
+            journals::verify_copy(cx, journal, peer).await?;
+            let note = if to == 0 { ", without a backup" } else { "" };
+            format!("continues on {}{note}", names.name_of(peer))
+        }
+    };
+    let change = JournalChange::MoveCopy { name: journal.name.clone(), from: from.0, to };
+    cx.submit(Command::ChangeJournal(change)).await?;
+    Ok(step)
+}
