@@ -28,6 +28,28 @@ use crate::merge::blocking;
 use crate::replicated_journal::reader::records_in_next_chunk;
 
 const SCAN_RECORDS: usize = 8192;
+/// Bounds the memory of unsynced records, without a sync for each small queue.
+const BATCHES_PER_SYNC: usize = 16;
+
+struct Target {
+    journal: Journal,
+    durable: watch::Receiver<Lsn>,
+    batches: usize,
+}
+
+impl Target {
+    async fn submit(&mut self, ops: Vec<Op>) -> io::Result<()> {
+        if ops.is_empty() {
+            return Ok(());
+        }
+        self.batches += 1;
+        if self.batches.is_multiple_of(BATCHES_PER_SYNC) {
+            return write(&self.journal, &mut self.durable, ops).await;
+        }
+        self.journal.submit(ops);
+        Ok(())
+    }
+}
 
 /// Classic queues that run in the node's own journal.
 #[derive(Debug)]
@@ -55,41 +77,43 @@ impl LiveQueues<'_> {
         settings: JournalConfig,
     ) -> io::Result<()> {
         let (path, label) = (data_dir.to_owned(), name.to_owned());
-        let (_dir, journal, mut durable) = blocking(move || {
+        let (_dir, mut target) = blocking(move || {
             let dir = FsJournalDir::open(&path, &label, uid)?;
-            open_target(&dir, &label, settings).map(|(journal, _, durable)| (dir, journal, durable))
+            let (journal, _, durable) = open_target(&dir, &label, settings)?;
+            Ok((dir, Target { journal, durable, batches: 0 }))
         })
         .await?;
         let passes = async {
-            let mut ends = Vec::new();
+            let mut ranges = Vec::new();
             for id in &self.ids {
-                ends.push(self.copy_queue(*id, Seq(0), &journal, &mut durable).await?);
+                ranges.push(self.copy_queue(*id, (Seq(1), Seq(0)), &mut target).await?);
             }
             self.set_sealed(true);
-            for (id, end) in self.ids.iter().zip(ends) {
-                self.copy_queue(*id, end, &journal, &mut durable).await?;
+            for (id, range) in self.ids.iter().zip(ranges) {
+                self.copy_queue(*id, range, &mut target).await?;
             }
-            write(&journal, &mut durable, Vec::new()).await
+            write(&target.journal, &mut target.durable, Vec::new()).await
         };
         let result = passes.await;
-        close_journal(name, Box::new(journal)).await;
+        close_journal(name, Box::new(target.journal)).await;
         result
     }
 
-    /// Updates the records up to `copied`, and adds later ones. Returns the last number covered.
+    /// Updates the records from `first` to `copied`, and adds later ones. Returns the range for the
+    /// next pass, which omits the numbers before the oldest message.
     async fn copy_queue(
         &self,
         id: QueueId,
-        copied: Seq,
-        target: &Journal,
-        durable: &mut watch::Receiver<Lsn>,
-    ) -> io::Result<Seq> {
-        let (keyspace, mut first, mut end) = (KeyspaceId::from(id), Seq(1), Seq(u64::MAX));
+        (mut first, copied): (Seq, Seq),
+        target: &mut Target,
+    ) -> io::Result<(Seq, Seq)> {
+        let (keyspace, mut oldest, mut end) = (KeyspaceId::from(id), None, Seq(u64::MAX));
         while first <= end {
             let MessageScan { mut records, last_scanned, last_assigned, .. } =
-                self.scan(id, first).await?;
+                self.scan(id, first, copied).await?;
             // Later publishes must not keep the scan from ending.
             end = end.min(last_assigned);
+            oldest = oldest.or(records.first().map(|(seq, _)| *seq));
             let mut ops = Vec::new();
             let known = records.partition_point(|(seq, _)| *seq <= copied);
             for (seq, meta) in records.drain(..known) {
@@ -101,30 +125,25 @@ impl LiveQueues<'_> {
             let last = last_scanned.min(copied);
             ops.extend((first <= last).then_some(Op::Release { keyspace, first, last }));
             first = last_scanned.next();
-            // Updates are paced by their sync. A lone release can wait for the next one.
-            if known > 1 {
-                write(target, durable, ops).await?;
-            } else if !ops.is_empty() {
-                target.submit(ops);
-            }
+            target.submit(ops).await?;
             while !records.is_empty() {
-                let chunk = records.drain(..records_in_next_chunk(&records)).collect::<Vec<_>>();
-                let source = Arc::clone(self.journal);
+                let count = records_in_next_chunk(&records);
+                let (source, chunk) = (Arc::clone(self.journal), records.drain(..count).collect());
                 let puts = blocking(move || read(&source, keyspace, chunk)).await?;
-                write(target, durable, puts).await?;
+                target.submit(puts).await?;
             }
         }
-        Ok(Seq(first.0 - 1))
+        Ok((oldest.unwrap_or(first), Seq(first.0 - 1)))
     }
 
-    /// Lists messages from `from` on, and waits until their records can be read.
-    async fn scan(&self, id: QueueId, from: Seq) -> io::Result<MessageScan> {
+    /// Lists messages from `from` on, and waits until those after `copied` can be read.
+    async fn scan(&self, id: QueueId, from: Seq, copied: Seq) -> io::Result<MessageScan> {
         let (scan_tx, scan_rx) = oneshot::channel();
         let callback = ScanCallback(Box::new(move |scan| drop(scan_tx.send(scan))));
         self.post(id, ClassicEvent::Scan { from, max_records: SCAN_RECORDS, callback });
         let scan = async {
-            let scan = scan_rx.await.ok()?;
-            if !scan.records.is_empty() {
+            let scan: MessageScan = scan_rx.await.ok()?;
+            if scan.records.last().is_some_and(|(seq, _)| *seq > copied) {
                 let written = self.journal.submit(Vec::new());
                 self.journal.request_sync();
                 self.metadata.wait_durable(written).await;
