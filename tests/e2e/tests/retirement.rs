@@ -11,8 +11,9 @@ use serde_json::json;
 
 const STREAM_MESSAGES: u32 = 10;
 
-/// Declares every type of queue on `n0`, and uses them through the other nodes.
-fn start_cluster() -> (Cluster, Vec<Workload>) {
+/// Declares every type of queue on `n0`, and uses them through the other nodes. The queues in
+/// `unconsumed` get their consumers at the end.
+fn start_cluster(unconsumed: &[&str]) -> (Cluster, Vec<Workload>) {
     let cluster = ClusterBuilder::new().start();
     for (name, backup) in [("j", "n1"), ("single", "")] {
         let journal = json!({ "node": "n0", "backup": backup });
@@ -26,7 +27,7 @@ fn start_cluster() -> (Cluster, Vec<Workload>) {
     for _ in 0..STREAM_MESSAGES {
         client.publish_to_queue(1, "stream", "event").unwrap();
     }
-    cluster.await_depth(0, "stream", STREAM_MESSAGES);
+    client.collect_confirms(1, STREAM_MESSAGES as usize).unwrap();
     let mut loads = Vec::new();
     for (queue, arguments) in [
         ("classic", table! {}),
@@ -42,7 +43,9 @@ fn start_cluster() -> (Cluster, Vec<Workload>) {
         spec.rate = 200;
         if queue == "backlog" {
             spec.burst = 10_000;
-            spec.consumer = Vec::new();
+        }
+        if unconsumed.contains(&queue) {
+            spec.consumer.clear();
         }
         let (burst, load) = (spec.burst, spec.start());
         until("the backlog is confirmed", || load.confirmed() > burst);
@@ -80,7 +83,7 @@ fn assert_retired(cluster: &mut Cluster, loads: &[Workload]) {
 
 #[test]
 fn interrupted_retirement_loses_nothing_and_fails_no_client() {
-    let (mut cluster, loads) = start_cluster();
+    let (mut cluster, loads) = start_cluster(&["backlog"]);
     take_step(&cluster, 0);
     take_step(&cluster, 2);
     let retired = retire(&cluster, &["--timeout", "60"]);
@@ -97,7 +100,8 @@ fn interrupted_retirement_loses_nothing_and_fails_no_client() {
 
 #[test]
 fn retirement_continues_after_the_node_has_crashed() {
-    let (mut cluster, loads) = start_cluster();
+    // The crash would cancel a consumer of `classic`.
+    let (mut cluster, loads) = start_cluster(&["backlog", "classic"]);
     // The first crash meets the copy, the second the replication of the new journal.
     for has_moved in [false, true] {
         until_some_within(SYNC_TIMEOUT, "the retirement has advanced", || {

@@ -235,7 +235,7 @@ pub(super) async fn move_members(
             match spare {
                 Some(spare) => add_members(cx, queue, vec![spare], 1).await,
                 // The new member may still be catching up.
-                None if !is_stable(cx, queue).await => {
+                None if has_copy(cx, queue, node.id) && !is_stable(cx, queue).await => {
                     result_row(queue, &Err(MemberError::NotStable))
                 }
                 None => remove_members(cx, queue, vec![node.id], false).await,

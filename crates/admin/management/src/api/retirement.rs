@@ -33,7 +33,8 @@ pub(super) fn routes() -> Vec<Route> {
     responses((status = 200, body = Retirement), (status = 412)))]
 async fn retire(mut cx: RequestContext) -> ApiResult {
     cx.refresh_state().await?;
-    let ([name], names) = (&cx.params().map(str::to_owned), cx.node.node_names());
+    let [name] = &cx.params().map(str::to_owned);
+    let names = cx.node.node_names();
     let respond = |is_member, progress| Ok(ApiResponse::json(&Retirement { is_member, progress }));
     let Some(node) = names.find(name).and_then(|id| cx.state.node(id)).cloned() else {
         let members = cx.state.nodes().map(|node| names.name_of(node.id)).collect::<Vec<_>>();
@@ -116,17 +117,19 @@ async fn move_queues(cx: &RequestContext, node: &Node, to: &[NodeId]) -> ApiResu
     // Also moves the leaders and journals that have got a successor since the last request.
     cx.node.call(node.id, Drain).await?;
     let mut progress = vec!["the node is in maintenance mode".to_owned()];
-    for queue in cx.state.all_queues().filter(|queue| !queue.durable && is_home(node, queue)) {
+    let (durable, transient): (Vec<_>, Vec<_>) =
+        cx.state.all_queues().filter(|it| is_home(node, it)).partition(|it| it.durable);
+    for queue in transient {
         cx.submit(Command::RecreateQueue { queue: queue.id, node: to[0].0 }).await?;
         let label = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
         progress.push(format!("{label}: not durable, so it continues without its messages"));
     }
-    let local = cx.state.all_queues().filter(|queue| queue.durable && is_home(node, queue)).count();
-    if local > 0 {
+    if !durable.is_empty() {
         cx.node.call(node.id, Evacuate).await?;
-        progress.push(format!("copying the persistent messages of {local} classic queues"));
+        progress
+            .push(format!("copying the persistent messages of {} classic queues", durable.len()));
     }
-    for journal in cx.state.journals().filter(|journal| journal.is_on(node.id)) {
+    for journal in cx.state.journals().filter(|it| it.is_on(node.id)).collect::<Vec<_>>() {
         let step = move_copy(cx, journal, node.id, to).await.unwrap_or_else(|error| error.reason);
         progress.push(format!("journal '{}': {step}", journal.name));
     }
