@@ -557,8 +557,7 @@ mod tests {
             "",
             truncated,
             &original.replace("boot 1", "boot 2"),
-            &original
-                .replace(&format!("identity {journal::data_dir::NEWEST_FORMAT}"), "identity 1"),
+            &original.replace(&format!("identity {}", OLDEST_FORMAT + 1), "identity 1"),
         ] {
             fs::write(&path, damaged).expect("write file");
             let error = begin_boot(dir.path()).expect_err("file is corrupt");
