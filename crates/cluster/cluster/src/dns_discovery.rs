@@ -85,10 +85,7 @@ impl DnsDiscovery {
         let listed = listed.map_err(|error| undecided(&error))?;
         // A record that omits this node, which is not ready, may omit others for the same reason.
         if !listed.iter().any(|other| other == name) {
-            return Err(undecided(
-                "cluster.discovery.addresses does not lead to this node (on Kubernetes, set \
-                 publishNotReadyAddresses on the headless service)",
-            ));
+            return Err(undecided("cluster.discovery.addresses does not lead to this node"));
         }
         let is_silent = |other: &&String| *other != name && !statuses().any(|(it, _)| it == *other);
         if let Some(other) = listed.iter().chain(known).find(is_silent) {
@@ -123,11 +120,10 @@ impl Cluster {
         for address in &group.discovery.addresses {
             match tokio::net::lookup_host(address.to_string()).await {
                 Ok(resolved) => sockets.extend(resolved.filter(|it| is_served(links, it))),
-                Err(error) => listed.push(Err(format!(
-                    "failed to resolve {}: {error} (on Kubernetes, it must be a headless service \
-                     with publishNotReadyAddresses)",
-                    address.host
-                ))),
+                Err(error) if is_unknown_name(&error) => {}
+                Err(error) => {
+                    listed.push(Err(format!("failed to resolve {}: {error}", address.host)));
+                }
             }
         }
         // DNS servers shuffle their answers, which would change the logged reason in every round.
@@ -147,6 +143,13 @@ impl Cluster {
         let peers = self.transport.links().into_iter().flat_map(|links| links.peers());
         peers.map(|peer| peer.name.to_string()).collect()
     }
+}
+
+/// Whether DNS has answered that a name has no address. The standard library reports the result of
+/// `getaddrinfo` only as text, and any other text counts as a failed lookup.
+fn is_unknown_name(error: &std::io::Error) -> bool {
+    let text = error.to_string();
+    text.ends_with("Name or service not known") || text.ends_with("associated with hostname")
 }
 
 /// A dual-stack host also has IPv6 addresses, at which an IPv4 listener never answers.
@@ -202,8 +205,8 @@ mod tests {
         };
         let (alone, empty) = (listed(&["b"]), [peer("c", None, false)]);
         waits(settle(0, &vec![Ok("b".into()), Err("refused".into())], &[], &[]), "refused");
-        waits(settle(0, &listed(&[]), &[], &[]), "publishNotReadyAddresses");
-        waits(settle(0, &listed(&["c"]), &[], &empty), "publishNotReadyAddresses");
+        waits(settle(0, &listed(&[]), &[], &[]), "does not lead to this node");
+        waits(settle(0, &listed(&["c"]), &[], &empty), "does not lead to this node");
         waits(settle(0, &listed(&["b", "c"]), &[], &[]), "node c does not respond");
         let slow = [PeerStatus { status: None, ..peer("c", None, false) }];
         waits(settle(0, &alone, &["c".into()], &slow), "node c does not respond");

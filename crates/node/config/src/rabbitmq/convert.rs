@@ -26,7 +26,7 @@ const MAX_SESSION_EXPIRY: u64 = 10 * 365 * 24 * 3600;
 /// In milliseconds.
 const DAY: i64 = 24 * 3_600_000;
 
-fn to_list(items: impl IntoIterator<Item = impl Into<RawValue>>) -> RawValue {
+pub(super) fn to_list(items: impl IntoIterator<Item = impl Into<RawValue>>) -> RawValue {
     RawValue::List(items.into_iter().map(Into::into).collect())
 }
 
@@ -423,7 +423,7 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
     let has_secret = has_own_secret(input) || cookie(input).is_some();
     match name.filter(|name| *name != "localhost" && has_secret) {
         // The other nodes may list only this one. Discovery lets them dial it before it bootstraps.
-        Some(seed) if is_alone => discovery::discover(input, seed, std::slice::from_ref(seed)),
+        Some(seed) if is_alone => discovery::discover(input, &[seed], std::slice::from_ref(seed)),
         _ if is_alone => Ok(Vec::new()),
         _ => member(input, name.unwrap_or(local), &hosts),
     }

@@ -26,11 +26,15 @@ fn node_host<'a>(input: &Input<'a>) -> Option<&'a str> {
     Some(input.host.variable("RABBITMQ_NODENAME")?.split_once('@')?.1)
 }
 
-/// Returns the entries of a node that is named after the first of `hosts`, and resolves `record`.
-pub(super) fn discover(input: &Input<'_>, record: &str, hosts: &[String]) -> Converted<Entries> {
+/// Returns the entries of a node that is named after the first of `hosts`, and resolves `records`.
+pub(super) fn discover(
+    input: &Input<'_>,
+    records: &[&str],
+    hosts: &[String],
+) -> Converted<Entries> {
     let mut entries = convert::member(input, &hosts[0], hosts)?;
-    let address = convert::join_address(Some(record), convert::peer_port(input));
-    entries.push(("cluster.discovery.addresses", address.into()));
+    let address = |record: &&str| convert::join_address(Some(record), convert::peer_port(input));
+    entries.push(("cluster.discovery.addresses", convert::to_list(records.iter().map(address))));
     Ok(entries)
 }
 
@@ -44,7 +48,7 @@ fn dns(input: &Input<'_>) -> Converted<Entries> {
         (None, Some(domain)) if is_long => format!("{}.{domain}", host.name),
         (None, _) => host.name.clone(),
     };
-    discover(input, record, &[local])
+    discover(input, &[record], &[local])
 }
 
 /// A pod of a `StatefulSet` is `NAME-ORDINAL.DOMAIN`, and `DOMAIN` resolves to all its pods. Every
@@ -78,7 +82,8 @@ fn kubernetes(input: &Input<'_>) -> Converted<Entries> {
     };
     let mut hosts = vec![format!("{pod}.{domain}"), seed];
     hosts.dedup();
-    discover(input, domain, &hosts)
+    // Most services list only ready pods, so the seed must find itself by its own name.
+    discover(input, &[domain, &input.host.name], &hosts)
 }
 
 #[cfg(test)]
@@ -122,6 +127,14 @@ mod tests {
             assert_eq!(pod("rabbit@a-b-10.s.ns"), "a-b-10.s.ns s.ns:25672 [a-b-0.s.ns]");
             assert!(pod("rabbit@mq-7d9f-x2k4j").contains("has no ordinal"));
         }
+    }
+
+    #[test]
+    fn pod_also_resolves_its_own_name() {
+        let host = Host { name: "mq-0".to_owned(), domain: Some("s".into()), ..Host::default() };
+        let translation = translate_files(&[("rabbitmq.conf".into(), K8S.to_owned())], &[], &host);
+        let (config, _) = Config::from_entries(translation.entries, translation.errors).unwrap();
+        assert_eq!(config.cluster.discovery.addresses[1].to_string(), "mq-0:25672");
     }
 
     #[test]
