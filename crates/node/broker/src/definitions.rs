@@ -58,7 +58,10 @@ impl DefinitionFiles {
                 serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
             let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
-            check_federation(&body).map_err(|error| describe(&path, error))?;
+            // A node that has run with these definitions must not stop at an upgrade.
+            if !config.data_dir.join("journal").exists() {
+                check_federation(&body).map_err(|error| describe(&path, error))?;
+            }
             for (key, value) in body {
                 match (joined.get_mut(&key), value) {
                     (Some(Value::Array(all)), Value::Array(more)) => all.extend(more),

@@ -198,7 +198,14 @@ pub fn translate_files(
             match parse_line(line, host) {
                 Ok(None) => {}
                 Ok(Some((name, value))) => {
-                    assignments.retain(|earlier| earlier.name != name);
+                    // A file's own addresses replace the listener that TLS variables open.
+                    let is_replaced = |earlier: &Assignment| {
+                        matches!(earlier.origin, Origin::Environment(_))
+                            && [&*earlier.name, name]
+                                .iter()
+                                .all(|it| it.starts_with("listeners.ssl"))
+                    };
+                    assignments.retain(|earlier| earlier.name != name && !is_replaced(earlier));
                     assignments.push(Assignment { name: name.to_owned(), value, origin });
                 }
                 Err(message) => translation.errors.push(ConfigError::new(origin, message)),

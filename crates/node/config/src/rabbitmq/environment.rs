@@ -56,14 +56,15 @@ impl Host {
 
     /// Translates the TLS variables of Bitnami's image, and of the official one before 3.9.
     pub(super) fn tls_assignments(&self) -> Vec<Assignment> {
-        let verify = if self.is_bitnami() { "verify_none" } else { "verify_peer" };
+        // The two images have opposite defaults. In doubt, the stricter one applies.
+        let mode = |verifies| if verifies { "verify_peer" } else { "verify_none" };
         let amqp = [
             ("NODE_SSL_PORT_NUMBER", "listeners.ssl.default", "5671"),
-            ("SSL_VERIFY", "ssl_options.verify", verify),
+            ("SSL_VERIFY", "ssl_options.verify", mode(self.variable("BITNAMI_DEBUG").is_none())),
         ];
         let management = [
             ("MANAGEMENT_SSL_PORT_NUMBER", "management.ssl.port", "15671"),
-            ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify", "verify_none"),
+            ("MANAGEMENT_SSL_VERIFY", "management.ssl.verify", mode(self.is_bitnami())),
         ];
         let mut assignments = Vec::new();
         let mut add = |variable: &str, name: String, default: Option<&str>| {

@@ -132,7 +132,7 @@ fn tls_variables_of_images_open_listeners_unless_a_file_overrides_them() {
     assert_eq!(load("", &[]), r#""0.0.0.0:5671" "required""#);
     let optional = [("SSL_FAIL_IF_NO_PEER_CERT", "no"), ("NODE_SSL_PORT_NUMBER", "1")];
     assert_eq!(load("", &optional), r#""0.0.0.0:1" "optional""#);
-    let file = "listeners.ssl.default = 2\nssl_options.verify = verify_none";
+    let file = "listeners.ssl.local = 2\nssl_options.verify = verify_none";
     assert_eq!(load(file, &[]), r#""0.0.0.0:2" "none""#);
 }
 
