@@ -368,26 +368,16 @@ impl MetadataStore {
             let default = self.local_node.default_queue_type.as_str();
             vhost.default_queue_type.get_or_insert_with(|| default.to_owned());
         }
-        state.check_features(&command)?;
-        if let Command::RaiseVersion(version) = command
-            && version > state.version()
-            && let Some((node, _)) = state.supported_versions().find(|it| !self.is_up(it.0.id))
-        {
-            // The node may be down because its upgrade is being undone.
-            return Err(Refusal::precondition(format!(
-                "cannot finalise the upgrade, because node '{}' is down; start or forget that node",
-                node.name
-            )));
-        }
         self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
         let capacity = self.local_node.capacity.load(Ordering::Relaxed);
         state.check_limits(&command, limits, capacity)?;
         let defaults = self.local_node.vhost_defaults.commands_after(state, &command);
         if defaults.is_empty() {
-            return Ok((command, encoded));
+            return state.check_features(&command).map(|()| (command, encoded));
         }
         let command = Command::Atomic([vec![command], defaults].concat());
+        state.check_features(&command)?;
         command.encode_checked().map(|encoded| (command, encoded))
     }
 
@@ -399,7 +389,10 @@ impl MetadataStore {
     /// Submits a command without waiting for its result.
     #[expect(clippy::needless_pass_by_value, reason = "same signature as `submit`")]
     pub fn submit_detached(&self, command: Command) {
-        self.local_node.proposer.submit_detached(command.encode());
+        match self.state().check_features(&command) {
+            Ok(()) => self.local_node.proposer.submit_detached(command.encode()),
+            Err(refusal) => tracing::error!(%refusal, "failed to submit a metadata command"),
+        }
     }
 
     /// Chooses the nodes of the queues that `command` declares.
@@ -419,13 +412,9 @@ impl MetadataStore {
         }
     }
 
-    fn is_up(&self, node: NodeId) -> bool {
-        node == self.local_id() || self.local_node.proposer.is_connected(node)
-    }
-
     fn place_queue(&self, state: &State, declare: &mut DeclareQueue) {
         let local_id = self.local_id();
-        let is_reachable = |node| self.is_up(node);
+        let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
         let kind = state.resolve_queue_kind(declare);
         let defaults = placement::Defaults {
             group_size: self.local_node.default_group_size,

@@ -133,12 +133,28 @@ impl AdminBackend {
         by: &str,
     ) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.node.router.state(), &command, by);
-        let result = match self.check_shovel(&self.node.router.state(), command) {
+        let checked = self.check_finalisation(&command);
+        let result = match checked.and(self.check_shovel(&self.node.router.state(), command)) {
             Ok(command) => self.node.metadata_store.submit_within(command, limits).await,
             Err(refusal) => Err(refusal),
         };
         entry.finish(result.as_ref().err());
         result.map(|outcome| outcome.created)
+    }
+
+    /// The registration of an earlier boot proves nothing, because the node may have been downgraded.
+    fn check_finalisation(&self, command: &Command) -> Result<(), Refusal> {
+        let Command::RaiseVersion(_) = command else { return Ok(()) };
+        for (node, _) in self.node.router.state().supported_versions() {
+            if self.node.cluster.boot_of(node.id).map(|it| it.boot) != Some(node.boot) {
+                return Err(Refusal::precondition(format!(
+                    "cannot finalise the upgrade, because node '{}' is down or starting; start or \
+                     forget that node",
+                    node.name
+                )));
+            }
+        }
+        Ok(())
     }
 }
 
