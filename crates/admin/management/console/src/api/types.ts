@@ -1315,6 +1315,11 @@ export interface ReplicaOverview {
   to_reconcile_count: number;
 }
 
+export interface Retirement {
+  is_member: boolean;
+  progress: Array<string>;
+}
+
 export interface RouteTestBinding {
   arguments: Record<string, unknown>;
   destination: string;
