@@ -2,6 +2,7 @@
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::content::Properties;
 use e2e::ctl::{CtlOutput, leveretctl};
 use e2e::pair::{SYNC_TIMEOUT, await_in_sync};
 use e2e::table;
@@ -119,6 +120,58 @@ fn retirement_continues_after_the_node_has_crashed() {
     assert_retired(&mut cluster, &loads);
     for load in loads {
         load.finish(SYNC_TIMEOUT).assert_valid();
+    }
+}
+
+#[test]
+fn transient_messages_survive_two_retirements() {
+    const BATCH: usize = 50;
+    let mut cluster = ClusterBuilder::new().start();
+    let journal = json!({ "node": "n0", "backup": "n1" });
+    assert_eq!(cluster.api(0).put("journals/j", &journal).status, 201);
+    await_in_sync(&cluster, 0);
+    let queues = [
+        ("durable", DURABLE, table! {}),
+        ("non-durable", 0, table! {}),
+        ("paired", DURABLE, table! { "x-journal" => "j" }),
+    ];
+    let mut client = cluster.channel(0);
+    for (queue, flags, arguments) in &queues {
+        client.declare_queue(1, queue, *flags, arguments).unwrap();
+        client.bind(1, queue, "amq.fanout", "", &table! {}).unwrap();
+    }
+    let delivery_mode = |number: usize| Some(if number.is_multiple_of(3) { 2 } else { 1 });
+    // The second retirement takes the node to which the first has moved the queues.
+    let (mut leaving, mut remaining) = (0, vec![0, 1, 2]);
+    for round in 0..2 {
+        remaining.retain(|node| *node != leaving);
+        let mut client = cluster.channel(remaining[0]);
+        client.confirm_select(1).unwrap();
+        for number in round * BATCH..(round + 1) * BATCH {
+            let properties =
+                Properties { delivery_mode: delivery_mode(number), ..Properties::default() };
+            client.publish(1, "amq.fanout", "", &properties, number.to_string()).unwrap();
+        }
+        client.collect_confirms(1, BATCH).unwrap();
+        let (api, name) = (cluster.api(remaining[0]), format!("leveret@n{leaving}"));
+        let retired = leveretctl(&api, &["--timeout", "60", "retire_node", &name]);
+        assert_eq!(retired.code, 0, "{retired:?}");
+        cluster.kill(leaving);
+        leaving = until_some_within(SYNC_TIMEOUT, "the queue is on a remaining node", || {
+            let queue = cluster.api(remaining[0]).get_json("queues/%2F/durable");
+            let home = queue["node"].as_str()?.strip_prefix("leveret@n")?.parse::<usize>().ok();
+            home.filter(|node| remaining.contains(node))
+        });
+    }
+    let mut client = cluster.channel(leaving);
+    for (queue, flags, arguments) in &queues {
+        cluster.await_depth(leaving, queue, u32::try_from(2 * BATCH).unwrap());
+        client.declare_queue(1, queue, *flags, arguments).unwrap();
+        for number in 0..2 * BATCH {
+            let message = client.get(1, queue, true).unwrap().unwrap();
+            assert_eq!(message.body, number.to_string().as_bytes(), "{queue}");
+            assert_eq!(message.properties.delivery_mode, delivery_mode(number));
+        }
     }
 }
 

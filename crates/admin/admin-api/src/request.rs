@@ -165,7 +165,7 @@ requests! {
     CloseConnection { name: String, reason: String } -> bool, QUERY;
     /// Reads every message of a journal. Fails if one is unreadable or the node is not active.
     VerifyJournal { uid: String } -> (), FULL_READ;
-    /// Begins to move a drained node's durable classic queues into a named journal, unless it is
+    /// Begins to move a drained node's classic queues into a named journal, unless it is
     /// doing so. Fails if the last attempt has failed.
     Evacuate -> (), QUERY;
 }

@@ -44,8 +44,11 @@ impl Declarations {
     /// Collects the declarations of a journal. Returns `None` if the journal does not exist.
     pub fn from_state(state: &State, name: &str) -> Option<Self> {
         let journal = state.journal(name)?;
-        let queues: Vec<Queue> =
-            state.queues_in_journal(name).map(|queue| Queue::clone(queue)).collect();
+        let queues: Vec<Queue> = state
+            .queues_in_journal(name)
+            .filter(|it| it.durable)
+            .map(|it| Queue::clone(it))
+            .collect();
         let (mut exchanges, mut bindings) = (Vec::new(), Vec::new());
         let mut seen = BTreeSet::new();
         for queue in &queues {

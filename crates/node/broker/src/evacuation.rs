@@ -1,4 +1,4 @@
-//! Moves the durable classic queues of a drained node into a new named journal while they run, so
+//! Moves the classic queues of a drained node into a new named journal while they run, so
 //! that replication can take them to another node. A crash is handled as in [`move_queues`].
 
 use std::io;
@@ -7,8 +7,10 @@ use std::sync::Arc;
 use journal_activation::file::JournalUid;
 use journal_pair::live_copy::LiveQueues;
 use metadata::command::{Command, JournalChange};
+use metadata::objects::journal::Journal;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
+use queue_classic::local_queues::CopyStage;
 use runtime::disk;
 
 use crate::node::Node;
@@ -52,12 +54,11 @@ pub(crate) async fn run(node: Arc<Node>) {
 async fn evacuate(node: &Node) -> io::Result<()> {
     let (metadata, data_dir) = (&*node.metadata_store, &node.config.data_dir);
     let (state, local_id) = (metadata.state(), node.cluster.local.node);
-    let local =
-        |queue: &Arc<Queue>| (queue.durable && queue.is_local_to(local_id)).then_some(queue.id);
+    let local = |queue: &Arc<Queue>| queue.is_movable_from(local_id).then_some(queue.id);
     let ids = state.all_queues().filter_map(local).collect();
     let queues = LiveQueues { ids, journal: &node.journal, shards: &node.shards, metadata };
     let Some(first) = queues.ids.first() else { return Ok(()) };
-    let (name, uid) = (format!("moved-{}", first.0), JournalUid(rand::random()));
+    let (name, uid) = (format!("{}{}", Journal::MOVED_PREFIX, first.0), JournalUid(rand::random()));
     tracing::info!(journal = %name, queues = queues.ids.len(), "moving queues into a named journal");
     let import = async {
         queues.copy(data_dir, (&name, uid), subsystem_config::journal(&node.config)).await?;
@@ -79,7 +80,7 @@ async fn evacuate(node: &Node) -> io::Result<()> {
     let is_imported = || metadata.state().journal_by_uid(&uid.to_string()).is_some();
     let result = import.await.or_else(|error| if is_imported() { Ok(()) } else { Err(error) });
     if result.is_err() {
-        queues.set_sealed(false);
+        queues.set_stage(CopyStage::Idle);
         let copy = data_dir.join("journals").join(format!("{name}-{uid}"));
         drop(runtime::task::spawn_blocking(move || disk::current().remove_dir(&copy)).await);
     }

@@ -297,6 +297,7 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
+            keeps_transient: false,
             settings: Settings::new(Semantics::Classic).into(),
             dead_letter: None,
             placement: Placement::Home(NodeId(1)),

@@ -53,7 +53,7 @@ impl ClassicQueue {
                         self.cache_body(arrived);
                     }
                     self.forwarder.push(seq, Cause::DeadLetter(reason));
-                    if self.spec.durable {
+                    if self.spec.durable || self.is_moving() {
                         self.persistence.on_dead_letter(seq);
                     }
                 }

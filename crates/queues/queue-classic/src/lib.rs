@@ -49,7 +49,7 @@ use queue_shard::spec::QueueSpec;
 
 use crate::delivery::BodyReads;
 use crate::holders::Holders;
-use crate::local_queues::Schedule;
+use crate::local_queues::{CopyStage, Schedule};
 use crate::outgoing::{DeliveryQueue, PendingDelivery, Recipient};
 use crate::paging::{Paging, Request};
 use crate::persistence::Persistence;
@@ -96,8 +96,7 @@ pub struct ClassicQueue {
     forwarder: Forwarder,
     stats: Statistics,
     schedule: Schedule,
-    /// See [`local_queues::ClassicEvent::Seal`].
-    is_sealed: bool,
+    copy_stage: CopyStage,
 }
 
 impl ClassicQueue {
@@ -115,7 +114,7 @@ impl ClassicQueue {
             forwarder: Forwarder::default(),
             stats: Statistics::new(now),
             schedule: Schedule::default(),
-            is_sealed: false,
+            copy_stage: CopyStage::Idle,
         }
     }
 
@@ -310,6 +309,7 @@ impl ClassicQueue {
     /// Applies changed settings or a new dead-letter target.
     pub fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         self.spec = spec;
+        self.spill_if_moving(cx);
         let settings = queue_settings(&self.spec);
         if *self.state_machine.settings() != settings {
             self.apply(cx, CoreCommand::Configure(settings));

@@ -51,15 +51,24 @@ pub enum ClassicEvent {
     PagesRead(PagesRead),
     /// The delay after a failed read of pages has passed.
     RetryPages,
-    /// Seals or unseals the queue. A sealed queue takes no message and ignores other nodes, which
-    /// resend their commands. A copy of it thus stays complete.
-    Seal(bool),
+    SetCopyStage(CopyStage),
     /// Lists the stored messages starting at `from`. Runs at the end of a batch.
     Scan {
         from: Seq,
         max_records: usize,
         callback: ScanCallback,
     },
+}
+
+/// How far a running queue has been copied into a named journal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyStage {
+    Idle,
+    /// The queue writes its transient messages to the journal too.
+    Copying,
+    /// The queue also takes no message and ignores other nodes, which resend their commands. The
+    /// copy thus stays complete.
+    Sealed,
 }
 
 impl InternalEvent for ClassicEvent {}
@@ -288,7 +297,10 @@ impl ClassicQueues {
             }
             (ClassicEvent::PagesRead(read), Some(queue)) => queue.on_pages_read(cx, read),
             (ClassicEvent::RetryPages, Some(queue)) => queue.paging.on_retry_due(),
-            (ClassicEvent::Seal(is_sealed), Some(queue)) => queue.is_sealed = is_sealed,
+            (ClassicEvent::SetCopyStage(stage), Some(queue)) => {
+                queue.copy_stage = stage;
+                queue.spill_if_moving(cx);
+            }
             (_, None) => {}
         }
     }
@@ -334,7 +346,7 @@ impl QueueType for ClassicQueues {
         enqueue: Enqueue,
     ) -> Enqueued {
         let (refusal, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
-            Some(queue) if queue.is_sealed => {
+            Some(queue) if queue.copy_stage == CopyStage::Sealed => {
                 if enqueue.is_forwarded() {
                     return Enqueued::Deferred { bytes: 0 };
                 }
@@ -369,7 +381,7 @@ impl QueueType for ClassicQueues {
             | QueueOp::Request(
                 QueueCommand::Purge | QueueCommand::Delete(_) | QueueCommand::Move(_),
                 _,
-            ) if self.queues.get(&id).is_some_and(|queue| queue.is_sealed) => {}
+            ) if self.queues.get(&id).is_some_and(|it| it.copy_stage == CopyStage::Sealed) => {}
             QueueOp::Configure(spec) if !self.accepts(&spec) => self.hand_over(cx, id),
             QueueOp::Request(command, reply_to) => self.on_request(cx, id, command, reply_to),
             QueueOp::RemoteCommands { batch } => self.on_remote_commands(cx, id, batch),

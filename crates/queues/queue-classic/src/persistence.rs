@@ -11,6 +11,7 @@ use model::time::Timestamp;
 use queue_core::command::NewMessage;
 use queue_core::meta::MessageMeta;
 use queue_core::queue::paging::Page;
+use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Content, Enqueue};
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Cause;
@@ -18,13 +19,15 @@ use queue_shard::spec::QueueSpec;
 
 use super::ClassicQueue;
 use crate::gaps::SeqGaps;
+use crate::local_queues::CopyStage;
 
 /// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`, the arrival
 /// time in seconds since [`ARRIVAL_EPOCH`].
 ///
 /// The flags and the priority are where [`RecordMeta`] has its tag, and the body size is its weight.
 const RECORD_META_LEN: usize = MessageMeta::LEN + 4;
-/// Set in the first byte for a spilled message, which a restart drops.
+/// Set in the first byte for a spilled message, which a restart drops unless the queue
+/// [keeps it](QueueSpec::keeps_transient).
 const SPILLED: u8 = 1 << 7;
 
 /// 2025-01-01 in Unix seconds; 32 bits last from then until 2161.
@@ -75,6 +78,8 @@ enum KeyspaceState {
 struct PreviousBoot {
     last_seq: Seq,
     highest_delivered: Seq,
+    /// Whether recovery has kept the spilled messages.
+    kept_spilled: bool,
 }
 
 impl Persistence {
@@ -147,8 +152,12 @@ impl Persistence {
     pub(crate) fn current_meta(&self, seq: Seq, stored: &StoredMeta) -> Option<MessageMeta> {
         let Some(boot) = self.previous_boot else { return Some(stored.meta) };
         let delivered = stored.meta.delivered || seq <= boot.highest_delivered;
-        let was_dropped = stored.is_spilled && seq <= boot.last_seq;
+        let was_dropped = stored.is_spilled && self.drops_spilled() && seq <= boot.last_seq;
         (!was_dropped).then_some(MessageMeta { delivered, ..stored.meta })
+    }
+
+    fn drops_spilled(&self) -> bool {
+        self.previous_boot.is_none_or(|boot| !boot.kept_spilled)
     }
 }
 
@@ -198,7 +207,7 @@ impl RecordVisitor for Restore<'_> {
         let queue = &mut *self.queue;
         queue.persistence.gaps.mark_used(first);
         queue.persistence.gaps.mark_used(last);
-        if is_spilled {
+        if is_spilled && queue.persistence.drops_spilled() {
             self.release(first, last);
             return true;
         }
@@ -233,10 +242,11 @@ impl ClassicQueue {
     ) -> Self {
         let last_seq = Seq(next_seq.0 - 1);
         let highest_delivered = highest_delivered.unwrap_or(last_seq);
+        let boot = PreviousBoot { last_seq, highest_delivered, kept_spilled: spec.keeps_transient };
         let mut queue = Self::new(spec, now);
         queue.persistence.keyspace = KeyspaceState::Written;
         queue.persistence.last_seq = last_seq.0;
-        queue.persistence.previous_boot = Some(PreviousBoot { last_seq, highest_delivered });
+        queue.persistence.previous_boot = Some(boot);
         queue.bodies.mark_durable(last_seq);
         queue
     }
@@ -274,7 +284,7 @@ impl ClassicQueue {
         };
         let maybe_delivered =
             self.persistence.previous_boot.is_some_and(|boot| seq <= boot.highest_delivered);
-        if is_spilled
+        if (is_spilled && self.persistence.drops_spilled())
             || self.state_machine.restore_message(seq, &meta, None, maybe_delivered).is_err()
         {
             return false;
@@ -298,7 +308,7 @@ impl ClassicQueue {
         let seq = entry.seq;
         self.persistence.last_seq = seq.0;
         let durable = enqueue.persistent && self.spec.durable;
-        if !durable && !cx.should_spill() {
+        if !durable && !self.is_moving() && !cx.should_spill() {
             return false;
         }
         let mut meta = self.state_machine.initial_meta(cx.now, entry);
@@ -315,6 +325,34 @@ impl ClassicQueue {
             self.spilled.insert(seq, entry.bytes.into());
         }
         true
+    }
+
+    /// Whether the queue is about to continue from its records, which must then be complete.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.spec.keeps_transient || self.copy_stage != CopyStage::Idle
+    }
+
+    /// Adds the messages that are only in memory to the next write, if the queue is moving.
+    pub(crate) fn spill_if_moving(&mut self, cx: &mut ShardContext) {
+        if !self.is_moving() || self.bodies.memory_only().messages == 0 {
+            return;
+        }
+        let (keyspace, last) = (self.keyspace(), Seq(self.persistence.last_seq));
+        for (seq, message) in self.bodies.list_memory_only(last).into_iter().rev() {
+            // A message that awaits a `no_ack` delivery has left the queue.
+            let Some(meta) = self.state_machine.message_meta(seq) else { continue };
+            let meta = encode_record_meta(
+                meta,
+                true,
+                self.state_machine.arrived_at(seq).unwrap_or(cx.now),
+            );
+            self.spilled.insert(seq, message.body().len() as u64);
+            self.bodies.insert(seq, CachedBody { message: message.clone(), journalled: true });
+            self.bodies.mark_unsynced(seq);
+            self.persistence.keyspace = KeyspaceState::Submitting;
+            let payload = Payload::Message(message);
+            cx.ops.push(Op::Put { keyspace, seq, class: PutClass::Bulk, meta, payload });
+        }
     }
 
     /// Removes an inclusive range of messages from the cache, the pending puts and the journal.
@@ -493,6 +531,7 @@ mod tests {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
+            keeps_transient: false,
             settings: Settings::new(Semantics::Classic).into(),
             dead_letter: None,
             placement: Placement::Home(NodeId(1)),

@@ -359,7 +359,7 @@ mod tests {
     use queue_shard::spec::{JournalOwner, Placement, QueueSpec, parse_uid};
 
     use super::*;
-    use crate::local_queues::ClassicEvent;
+    use crate::local_queues::{ClassicEvent, CopyStage};
     use crate::tests::{RecordingTransport, test_context, test_spec};
 
     fn send(
@@ -426,7 +426,7 @@ mod tests {
                 message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
             })]
         };
-        let seal = |is_sealed| QueueOp::Internal(Box::new(ClassicEvent::Seal(is_sealed)));
+        let set_stage = |stage| QueueOp::Internal(Box::new(ClassicEvent::SetCopyStage(stage)));
         let (mut cx, _) = test_context();
         let mut queues =
             ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
@@ -438,10 +438,10 @@ mod tests {
             (cx.batch_confirms.len(), queues.queues[&id].ready())
         };
         assert_eq!(receive(&mut queues, &mut cx, 1), (1, 1));
-        queues.handle(&mut cx, id, seal(true));
+        queues.handle(&mut cx, id, set_stage(CopyStage::Sealed));
         queues.handle(&mut cx, id, QueueOp::Request(QueueCommand::Purge, ReplyTo::None));
         assert_eq!(receive(&mut queues, &mut cx, 2), (1, 1));
-        queues.handle(&mut cx, id, seal(false));
+        queues.handle(&mut cx, id, set_stage(CopyStage::Idle));
         assert_eq!(receive(&mut queues, &mut cx, 2), (2, 2));
 
         let owner = JournalOwner { journal: parse_uid("7").unwrap(), active_node: None, term: 1 };

@@ -1,5 +1,5 @@
-//! Tracks the transient messages that were written to the journal only to free memory. A restart
-//! drops them.
+//! Tracks the transient messages that were written to the journal only to free memory or to move
+//! them. A restart drops them.
 
 use std::collections::BTreeMap;
 

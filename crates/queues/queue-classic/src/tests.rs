@@ -177,6 +177,7 @@ pub(super) fn test_spec(exchange: &str) -> QueueSpec {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
+        keeps_transient: false,
         settings: limited_settings(Some(MAX_LENGTH), Overflow::DropHead).into(),
         dead_letter: Some(DeadLetterTarget {
             exchange: exchange.into(),
@@ -211,6 +212,40 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
     queue.flush_dead_letters(cx);
     let mut ops = Vec::new();
     queue.flush(&mut ops);
+}
+
+#[test]
+fn transient_messages_of_a_moving_queue_are_stored_and_recovered() {
+    let (mut cx, _inbox) = test_context();
+    let mut queue = ClassicQueue::new(test_spec(""), cx.now);
+    let enqueue = Enqueue {
+        queue: queue.spec.id,
+        content: Content::Owned(Message::from_parts("", "q", &[0, 0], b"x")),
+        persistent: false,
+        priority: None,
+        ttl: None,
+        restored: None,
+        confirm_target: ConfirmTarget::None,
+    };
+    assert!(!queue.publish(&mut cx, &enqueue, false).needs_sync);
+    let moving = |keeps_transient| QueueSpec { keeps_transient, ..test_spec("") };
+    queue.configure(&mut cx, moving(true));
+    assert!(queue.publish(&mut cx, &enqueue, false).needs_sync);
+    queue.flush(&mut cx.ops);
+    queue.on_submitted(Lsn(2), Lsn(0));
+    queue.evict_synced(Lsn(1), 0);
+    assert_eq!(queue.bodies.len(), 2, "the records are not readable yet");
+    queue.evict_synced(Lsn(2), 0);
+    assert_eq!(queue.bodies.len(), 0);
+
+    for (keeps_transient, expected) in [(true, 2), (false, 0)] {
+        let mut next = ClassicQueue::for_recovery(moving(keeps_transient), Seq(3), None, cx.now);
+        for op in &cx.ops {
+            let Op::Put { seq, meta, .. } = op else { panic!("unexpected {op:?}") };
+            next.restore_message(*seq, meta.as_slice());
+        }
+        assert_eq!(next.ready(), expected);
+    }
 }
 
 fn scanned_seqs(queue: &ClassicQueue) -> Vec<u64> {

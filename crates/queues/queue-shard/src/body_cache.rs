@@ -213,6 +213,21 @@ impl BodyCache {
         self.durable_up_to = self.durable_up_to.max(last.0);
     }
 
+    /// Keeps the bodies from `seq` on in memory until the next write is durable, because that write
+    /// includes `seq`.
+    pub fn mark_unsynced(&mut self, seq: Seq) {
+        self.durable_up_to = self.durable_up_to.min(seq.0 - 1);
+        self.unsynced.clear();
+    }
+
+    /// The messages up to `last` that are not in the journal, newest first.
+    pub fn list_memory_only(&self, last: Seq) -> Vec<(Seq, Message)> {
+        let seqs = self.entries.keys_between_rev(0, last.0);
+        let bodies = seqs.filter_map(|seq| Some((Seq(seq), self.entries.get(seq)?)));
+        let bodies = bodies.filter(|(_, body)| !body.journalled);
+        bodies.map(|(seq, body)| (seq, body.message.clone())).collect()
+    }
+
     /// Evicts durable bodies until at most `max_bytes` are cached or none is evictable.
     ///
     /// Bodies before `oldest_ready` go first, because they have been delivered and are needed only

@@ -21,6 +21,9 @@ pub struct QueueSpec {
     pub name: Name,
     /// Whether persistent messages survive a restart.
     pub durable: bool,
+    /// Whether transient messages are stored and recovered too, because the queue's named journal
+    /// is about to leave a drained node.
+    pub keeps_transient: bool,
     pub settings: TypeSettings,
     pub dead_letter: Option<DeadLetterTarget>,
     pub placement: Placement,
@@ -35,11 +38,14 @@ impl QueueSpec {
             exchange,
             routing_key: effective.dead_letter_routing_key,
         });
+        let journal = queue.journal.as_deref().and_then(|name| state.journal(name));
+        let host = journal.and_then(|journal| state.node(journal.home()));
         Self {
             id: queue.id,
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
             durable: queue.durable,
+            keeps_transient: host.is_some_and(|node| node.maintenance),
             placement: match queue.location() {
                 Location::Node(home) => Placement::Home(home),
                 Location::Pair(_) => journal_owner(state, queue)

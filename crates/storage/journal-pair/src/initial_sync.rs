@@ -142,7 +142,16 @@ impl InitialSync {
         };
         let mut chunk = self.chunk.as_mut().filter(|chunk| chunk.keyspace == keyspace_id);
         match &op {
-            Op::Put { .. } => {
+            Op::Put { seq, .. } => {
+                // A transient message can be stored after the scan has passed it. The last number
+                // of a keyspace must follow its placeholder.
+                let is_end = chunk.as_ref().is_some_and(|it| it.is_last && *seq >= it.last_scanned);
+                if *seq < scan_from && !is_end {
+                    if let Some(chunk) = chunk {
+                        chunk.records.remove(seq);
+                    }
+                    return Some(op);
+                }
                 if let Some(chunk) = chunk.filter(|chunk| chunk.is_last) {
                     chunk.deferred.push(op);
                 }

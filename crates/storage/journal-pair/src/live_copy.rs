@@ -14,7 +14,7 @@ use journal::journal::Journal;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal_activation::file::JournalUid;
 use model::id::{KeyspaceId, QueueId, Seq};
-use queue_classic::local_queues::{ClassicEvent, ScanCallback};
+use queue_classic::local_queues::{ClassicEvent, CopyStage, ScanCallback};
 use queue_classic::persistence::MessageScan;
 use queue_shard::command::{Batch, Command};
 use queue_shard::shards::Shards;
@@ -61,12 +61,11 @@ pub struct LiveQueues<'a> {
 }
 
 impl LiveQueues<'_> {
-    /// See [`ClassicEvent::Seal`].
-    pub fn set_sealed(&self, is_sealed: bool) {
-        self.ids.iter().for_each(|id| self.post(*id, ClassicEvent::Seal(is_sealed)));
+    pub fn set_stage(&self, stage: CopyStage) {
+        self.ids.iter().for_each(|id| self.post(*id, ClassicEvent::SetCopyStage(stage)));
     }
 
-    /// Durably copies the persistent messages into a new journal, and leaves the queues sealed.
+    /// Durably copies all messages into a new journal, and leaves the queues sealed.
     ///
     /// # Errors
     /// Fails if a message is unreadable or the disk is full. The queues may then be sealed too.
@@ -84,11 +83,12 @@ impl LiveQueues<'_> {
         })
         .await?;
         let passes = async {
+            self.set_stage(CopyStage::Copying);
             let mut ranges = Vec::new();
             for id in &self.ids {
                 ranges.push(self.copy_queue(*id, (Seq(1), Seq(0)), &mut target).await?);
             }
-            self.set_sealed(true);
+            self.set_stage(CopyStage::Sealed);
             for (id, range) in self.ids.iter().zip(ranges) {
                 self.copy_queue(*id, range, &mut target).await?;
             }
@@ -159,7 +159,7 @@ impl LiveQueues<'_> {
     }
 }
 
-/// Returns puts for the `records`, except for transient and since removed messages. Blocks.
+/// Returns puts for the `records`, except for since removed messages. Blocks.
 fn read(
     source: &Journal,
     keyspace: KeyspaceId,

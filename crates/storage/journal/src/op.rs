@@ -168,7 +168,8 @@ pub enum Op {
     /// the keyspace, and the payload must be smaller than [`Op::MAX_PAYLOAD_BYTES`].
     ///
     /// As an exception, a live or lost record may be put again to repair it. It reads as missing
-    /// while that put is being written.
+    /// while that put is being written. A skipped number that no release has covered may also be
+    /// put later.
     Put {
         /// Must not have been dropped.
         keyspace: KeyspaceId,

@@ -73,8 +73,7 @@ pub enum NodeCommand {
     },
     /// Moves a running node's queues to the other nodes, and removes it from the cluster.
     ///
-    /// Transient messages are lost, as in a restart. Gives up after `--timeout` seconds (default
-    /// 3600); run it again to continue.
+    /// Gives up after `--timeout` seconds (default 3600); run it again to continue.
     RetireNode {
         /// Node name, such as `leveret@n1`.
         node: String,

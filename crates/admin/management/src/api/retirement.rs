@@ -11,7 +11,6 @@ use admin_api::stats_query::StatsQuery;
 use metadata::command::{Command, JournalChange};
 use metadata::objects::journal::Journal;
 use metadata::objects::node::Node;
-use metadata::objects::queue::Queue;
 use model::id::NodeId;
 
 use super::access::Access;
@@ -45,7 +44,10 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
     // An interrupted removal leaves a node that cannot be drained again.
     let is_empty = node.maintenance
         && !cx.state.journals().any(|journal| journal.is_on(node.id))
-        && !cx.state.all_queues().any(|it| it.member(node.id).is_some() || is_home(&node, it));
+        && !cx
+            .state
+            .all_queues()
+            .any(|it| it.member(node.id).is_some() || it.is_movable_from(node.id));
     // The remaining nodes must also be a majority afterwards.
     for other in cx.node.other_nodes().iter().filter(|other| !other.running) {
         let record = names.find(&other.name).and_then(|id| cx.state.node(id));
@@ -77,11 +79,6 @@ async fn retire(mut cx: RequestContext) -> ApiResult {
     }
 }
 
-/// Whether the queue is in the node's own journal, and outlives the node's connections.
-fn is_home(node: &Node, queue: &Queue) -> bool {
-    queue.is_local_to(node.id) && queue.exclusive_owner.is_none()
-}
-
 /// Returns the nodes that can take over, with the most free disk space first; never none.
 async fn choose_targets(cx: &RequestContext, node: &Node) -> ApiResult<Vec<NodeId>> {
     let (names, usage) = (cx.node.node_names(), cx.cluster_stats(StatsQuery::NODES).await);
@@ -100,9 +97,11 @@ async fn choose_targets(cx: &RequestContext, node: &Node) -> ApiResult<Vec<NodeI
     // Once the node is drained, its copies may already occupy the space.
     if !node.maintenance {
         let queues = cx.cluster_stats(StatsQuery::QUEUES).await.queues;
-        let local = cx.state.all_queues().filter(|queue| is_home(node, queue));
+        let local = cx.state.all_queues().filter(|queue| queue.is_movable_from(node.id));
         let local = local.filter_map(|queue| queues.get(&queue.id));
-        let needed: u64 = local.map(|info| info.stats.persistent_bytes).sum();
+        let sizes = local.map(|info| &info.stats);
+        let needed: u64 =
+            sizes.map(|it| it.ready_bytes + it.unsettled_bytes + it.dead_letter_bytes).sum();
         if let Some(full) = [node.id, target].into_iter().find(|id| room(*id) < needed) {
             let name = names.name_of(full);
             let reason = format!("{name} needs {needed} free bytes to copy the classic queues");
@@ -117,17 +116,10 @@ async fn move_queues(cx: &RequestContext, node: &Node, to: &[NodeId]) -> ApiResu
     // Also moves the leaders and journals that have got a successor since the last request.
     cx.node.call(node.id, Drain).await?;
     let mut progress = vec!["the node is in maintenance mode".to_owned()];
-    let (durable, transient): (Vec<_>, Vec<_>) =
-        cx.state.all_queues().filter(|it| is_home(node, it)).partition(|it| it.durable);
-    for queue in transient {
-        cx.submit(Command::RecreateQueue { queue: queue.id, node: to[0].0 }).await?;
-        let label = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
-        progress.push(format!("{label}: not durable, so it continues without its messages"));
-    }
-    if !durable.is_empty() {
+    let classic = cx.state.all_queues().filter(|it| it.is_movable_from(node.id)).count();
+    if classic > 0 {
         cx.node.call(node.id, Evacuate).await?;
-        progress
-            .push(format!("copying the persistent messages of {} classic queues", durable.len()));
+        progress.push(format!("copying the messages of {classic} classic queues"));
     }
     for journal in cx.state.journals().filter(|it| it.is_on(node.id)).collect::<Vec<_>>() {
         let step = move_copy(cx, journal, node.id, to).await.unwrap_or_else(|error| error.reason);
@@ -150,6 +142,15 @@ async fn move_copy(
     from: NodeId,
     targets: &[NodeId],
 ) -> ApiResult<String> {
+    // Even an empty journal occupies several segments.
+    if journal.name.starts_with(Journal::MOVED_PREFIX)
+        && journal.nodes().eq([from])
+        && cx.state.queues_in_journal(&journal.name).next().is_none()
+    {
+        let change = JournalChange::Delete { name: journal.name.clone() };
+        cx.submit(Command::ChangeJournal(change)).await?;
+        return Ok("deleted, because it has no queues".to_owned());
+    }
     let names = cx.node.node_names();
     let to = targets.iter().find(|id| !journal.is_on(**id)).map_or(0, |id| id.0);
     let step = match journal.peer_of(from) {

@@ -44,6 +44,9 @@ pub struct ActiveBoot {
 }
 
 impl Journal {
+    /// Begins the names of the journals that hold the classic queues of retired nodes.
+    pub const MOVED_PREFIX: &str = "moved-";
+
     /// A journal with one copy, which has never been served.
     pub(crate) fn new(name: Name, uid: Name, node: NodeId) -> Self {
         let (backup, active, last_adopted_queue) = (NodeId(0), None, None);

@@ -99,6 +99,11 @@ impl Queue {
         self.location() == Location::Node(node)
     }
 
+    /// Whether the queue is in the journal of `node`, and outlives the node's connections.
+    pub fn is_movable_from(&self, node: NodeId) -> bool {
+        self.is_local_to(node) && self.exclusive_owner.is_none()
+    }
+
     /// Whether the queue is stored in a journal pair.
     pub fn is_paired(&self) -> bool {
         matches!(self.location(), Location::Pair(_))

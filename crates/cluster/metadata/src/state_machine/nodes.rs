@@ -149,6 +149,9 @@ impl State {
         let node = self.require_node(id)?;
         if node.maintenance != enabled {
             self.insert_node(Node { maintenance: enabled, ..Node::clone(&node) }, out);
+            // The named journals of a drained node also store transient messages.
+            let hosted = self.all_queues().filter(|queue| queue.is_paired() && queue.home == id);
+            out.queues_changed.extend(hosted.map(|queue| queue.id));
         }
         Ok(())
     }

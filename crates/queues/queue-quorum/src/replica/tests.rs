@@ -110,6 +110,7 @@ fn new_leader_restarts_queue_expiry() {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
+        keeps_transient: false,
         settings: Settings { expires, ..Settings::new(Semantics::Quorum) }.into(),
         dead_letter: None,
         placement: Placement::Quorum {
@@ -163,6 +164,7 @@ fn at_least_once_spec() -> QueueSpec {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
+        keeps_transient: false,
         settings: Settings {
             dead_letter: true,
             at_least_once: true,

@@ -52,6 +52,7 @@ impl Fixture {
                 vhost: "/".into(),
                 name: "q".into(),
                 durable: true,
+                keeps_transient: false,
                 settings: settings.into(),
                 dead_letter,
                 placement: Placement::Home(NodeId(1)),

@@ -726,6 +726,7 @@ impl TestNode {
             vhost: "/".into(),
             name: "q".into(),
             durable: true,
+            keeps_transient: false,
             settings: Settings::new(Semantics::Quorum).into(),
             dead_letter: None,
             placement: Placement::Quorum { members, initial_leader: None },

@@ -40,6 +40,7 @@ fn new_client() -> QueueClient {
         vhost: "/".into(),
         name: "q".into(),
         durable: true,
+        keeps_transient: false,
         settings: Settings::new(Semantics::Quorum).into(),
         dead_letter: None,
         placement: Placement::Quorum { members: Vec::new(), initial_leader: None },
