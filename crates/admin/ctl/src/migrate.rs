@@ -19,7 +19,8 @@ mod streams;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -54,6 +55,11 @@ pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> 
         return Err(CommandError::data(reason));
     }
     let mut state = saved.filter(|_| is_resumed).unwrap_or_else(|| State::new(header));
+    // A rehearsal passes over empty queues, so a count must not be older than the command.
+    if options.rehearse {
+        print_line(cx, "Waiting for current statistics from RabbitMQ ...")?;
+        thread::sleep(Duration::from_secs(options.quiet_period.into()));
+    }
     let source_queues = source.queues()?;
     let mut findings = source.probe_amqp(&source_queues)?;
 
@@ -62,7 +68,7 @@ pub(crate) fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> 
         let importer = cx.client.with_timeout(cx.arguments.timeout_or(IMPORT_TIMEOUT_SECS));
         let inventory = source.inventory(source_queues.clone())?;
         findings.extend(if options.rehearse {
-            rehearsal::announce(&rehearsal::select(&source_queues, options.sample))
+            rehearsal::announce(&source_queues, options.sample)
         } else {
             rehearsal::check(&cx.client, &parameters, &source_queues)?
         });

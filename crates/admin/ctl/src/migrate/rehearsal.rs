@@ -59,12 +59,19 @@ pub(super) fn select(queues: &Queues, size: u16) -> Samples {
 }
 
 /// What a rehearsal will change on RabbitMQ, and which queues it will leave out.
-pub(super) fn announce(samples: &Samples) -> Vec<Finding> {
+pub(super) fn announce(queues: &Queues, size: u16) -> Vec<Finding> {
+    let samples = select(queues, size);
+    let empty = Finding::new(Level::Info, "", "rehearsal", &describe_empty(queues, samples.len()));
     let skipped = samples.iter().filter_map(|(key, sample)| {
         let detail = format!("not sampled: {}", sample.err()?);
         Some(Finding::about(Level::Warning, "queue", key, &detail))
     });
-    skipped.chain([Finding::new(Level::Warning, "", "rehearsal", SIDE_EFFECTS)]).collect()
+    skipped.chain([empty, Finding::new(Level::Warning, "", "rehearsal", SIDE_EFFECTS)]).collect()
+}
+
+fn describe_empty(queues: &Queues, filled: usize) -> String {
+    let empty = queues.len() - filled;
+    format!("{empty} queues have no ready messages according to RabbitMQ's statistics")
 }
 
 /// The virtual hosts that may hold samples, according to a listing of global parameters.
@@ -87,9 +94,12 @@ pub(super) fn check(client: &Client, parameters: &Value, source: &Queues) -> Res
     let mut targets = queues::parse(&http::get(client, queues::PATH)?, &vhosts);
     targets.retain(|key, queue| queue.messages() != Some(0) || shovels.contains_key(key));
     let finding = |key: &Key| {
+        let has_shovel = shovels.contains_key(key);
+        let stop = if has_shovel { "Stop its shovel with `migrate --abort`. " } else { "" };
         let detail = format!(
-            "may hold copies from a rehearsal. Run `migrate --abort`, and purge or delete it on \
-             Leveret. To keep the messages, run `clear_global_parameter {MARKER}{}`",
+            "may hold copies from a rehearsal. {stop}Purge or delete it on Leveret, which over \
+             HTTP needs permissions in the virtual host. To keep the messages, run \
+             `clear_global_parameter {MARKER}{}`",
             key.0
         );
         Finding::about(Level::Error, "queue", key, &detail)
@@ -114,7 +124,8 @@ pub(super) fn run(
     skipped: &BTreeSet<Key>,
 ) -> Result<()> {
     let client = &cx.client;
-    let keys: Vec<Key> = select(&source.queues()?, options.sample).into_keys().collect();
+    let listing = source.queues()?;
+    let keys: Vec<Key> = select(&listing, options.sample).into_keys().collect();
     let mut rows = Vec::new();
     for batch in keys.chunks(options.parallel.get()) {
         let targets = queues::parse(&http::get(client, queues::PATH)?, &[]);
@@ -151,9 +162,11 @@ pub(super) fn run(
     cx.print_columns(&rows, &["vhost", "queue", "outcome", "copied", "note"])?;
     let [sampled, left_out, failed] = ["sampled", "skipped", "failed"]
         .map(|outcome| rows.iter().filter(|row| row["outcome"] == outcome).count());
+    let empty = describe_empty(&listing, rows.len());
     let summary = format!(
         "The rehearsal has sampled {sampled} queues, skipped {left_out} and failed for {failed}. \
-         All messages stay on RabbitMQ. Remove the copies from Leveret before you migrate."
+         Another {empty}. All messages stay on RabbitMQ. Remove the copies from Leveret before \
+         you migrate."
     );
     match (left_out, failed) {
         (0, 0) => cx.print_result(&summary),

@@ -250,7 +250,9 @@ fn rehearsal_reads_only_queues_that_cannot_lose_a_returned_message() {
     let read: Vec<(&str, u64)> =
         samples.iter().filter_map(|(key, size)| Some((key.1.as_str(), size.ok()?))).collect();
     assert_eq!(read, [("classic", 3), ("rejects", 5), ("stream", 5), ("unlimited", 5)]);
-    let warnings = lines(&rehearsal::announce(&samples), Level::Warning);
+    let findings = rehearsal::announce(&queues, 5);
+    assert!(lines(&findings, Level::Info).contains("1 queues have no ready messages"));
+    let warnings = lines(&findings, Level::Warning);
     assert_eq!(warnings.matches("not sampled").count(), 7, "{warnings}");
     assert!(warnings.contains("become redelivered"), "{warnings}");
     let parameter = rehearsal::shovel_parameter(&key("q"), &Queue(depth(3)), "amqp://r", 3);
@@ -343,6 +345,19 @@ fn completion_needs_a_quiet_period_and_a_verification() {
     for (secs, is_quiet, has_shovels, step) in steps {
         let (now, period) = (Duration::from_secs(secs), Duration::from_secs(15));
         assert_eq!(completion.advance(now, period, is_quiet, has_shovels), step, "at {secs}");
+    }
+}
+
+#[test]
+fn stale_count_of_zero_does_not_finish_a_migration() {
+    let (mut state, mut completion) = (new_state(), Completion::default());
+    for (secs, count) in [(0, 0), (10, 0), (15, 3)] {
+        let snapshot = snapshot(&[("q", depth(count))], &[]);
+        plan::observe(&mut state, &snapshot);
+        let plan = Plan::new(&state.records, &snapshot, 1);
+        let (now, period) = (Duration::from_secs(secs), Duration::from_secs(15));
+        assert_eq!(completion.advance(now, period, plan.is_drained(), false), Step::Continue);
+        assert_eq!(plan.start.is_empty(), count == 0);
     }
 }
 

@@ -113,6 +113,29 @@ fn rehearsal_announces_its_effects_and_marks_the_target_before_it_copies() {
 }
 
 #[test]
+fn rehearsal_waits_for_statistics_and_counts_the_empty_queues() {
+    let source = [OVERVIEW, IDENTITY, EMPTY, DEFINITIONS, NONE, NONE, EMPTY];
+    let target = [NONE, EXTERNAL_USER, (200, "{}"), overview(), CONFIG, NONE, DONE, NONE];
+    let (exit, output, _) = migrate(&["--rehearse"], &source, &target);
+    assert_eq!(exit, Exit::Success, "{output}");
+    assert!(output.find("Waiting for current").unwrap() < output.find("to drain").unwrap());
+    assert!(output.contains("Another 1 queues have no ready messages"), "{output}");
+}
+
+#[test]
+fn copies_of_a_rehearsal_need_an_abort_only_while_their_shovel_exists() {
+    let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE];
+    let marked = (200, r#"[{"name":"leveret_rehearsal./","value":true}]"#);
+    for (shovels, needs_abort) in [(NONE, false), (SHOVEL, true)] {
+        let target = [marked, shovels, FULL, EXTERNAL_USER, (200, "{}"), overview(), CONFIG];
+        let (exit, output, _) = migrate(&[], &source, &target);
+        assert_eq!(exit, Exit::Data, "{output}");
+        assert!(output.contains("needs permissions in the virtual host"), "{output}");
+        assert_eq!(output.contains("--abort"), needs_abort, "{output}");
+    }
+}
+
+#[test]
 fn migration_that_has_begun_is_not_rehearsed() {
     let (exit, output, changes) = migrate(&["--rehearse"], &[OVERVIEW, IDENTITY], &[SAVED]);
     assert_eq!((exit, changes.len()), (Exit::Data, 0), "{output}");
