@@ -79,6 +79,9 @@ pub(super) struct Row {
     /// Messages that are only on RabbitMQ; `None` if unknown.
     pub(super) left: Option<u64>,
     pub(super) note: String,
+    /// `forwarded` and `arrived` may have missed messages.
+    #[serde(skip)]
+    has_gaps: bool,
 }
 
 /// Returns a row for each queue that was drained or that has messages left.
@@ -118,6 +121,10 @@ impl Row {
         // Each of these is a lower bound.
         let growth = in_queue.saturating_sub(record.target_initial);
         self.arrived = record.arrived.total.max(self.forwarded).max(growth);
+        // A shovel can restart before its first reading. That leaves arrivals it has not counted.
+        let may_have_restarted = record.was_resumed || self.forwarded < record.consumed.total;
+        self.has_gaps =
+            record.has_restarted() || (may_have_restarted && self.forwarded < self.arrived);
         let is_stream = source.or(target).is_some_and(Queue::is_stream);
         if is_stream {
             self.left = streams::is_copied(record).then_some(record.unforwardable.total);
@@ -222,10 +229,10 @@ impl Row {
             (Outcome::Unverified, note)
         } else if self.unverified > 0 {
             (Outcome::Unverified, "an interruption has left the counters incomplete")
-        } else if record.was_interrupted() && self.arrived > 0 {
-            (Outcome::Differs, "possible duplicates: the migration was interrupted")
         } else if self.possible_duplicates > 0 {
             (Outcome::Differs, "possible duplicates: messages were sent or delivered again")
+        } else if self.has_gaps && record.was_interrupted() && self.arrived > 0 {
+            (Outcome::Differs, "possible duplicates could not be counted during an interruption")
         } else if self.taken_by_others > 0 {
             (Outcome::Differs, "other consumers took messages on RabbitMQ")
         } else if self.surplus > 0 {
@@ -238,11 +245,13 @@ impl Row {
 
 pub(super) fn totals(rows: &[Row]) -> String {
     let sum = |field: fn(&Row) -> u64| rows.iter().map(field).sum::<u64>();
+    let bound = if rows.iter().any(|row| row.has_gaps) { "at least " } else { "" };
     format!(
         "{} queues, of which {} differ, including {} that were left behind\n\
          RabbitMQ: {} messages at the start, {} published since, {} taken by other consumers, \
          {} left\n\
-         Leveret: {} forwarded, {} arrived, {} in the queues now, {} possible duplicates\n\
+         Leveret: {bound}{} forwarded, {bound}{} arrived, {} in the queues now, \
+         {} possible duplicates\n\
          Messages: {} unaccounted for on RabbitMQ, {} dropped on Leveret, {} unverified",
         rows.len(),
         sum(|row| u64::from(row.outcome != Outcome::Equal)),

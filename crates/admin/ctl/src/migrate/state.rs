@@ -255,11 +255,12 @@ impl Record {
 
     /// Whether a counter may have missed messages, or counted them twice.
     pub(super) fn was_interrupted(&self) -> bool {
-        self.was_resumed
-            || self.has_source_restarted
-            || self.has_target_restarted
-            || self.has_shovel_restarted
-            || self.possible_duplicates.total > 0
+        self.was_resumed || self.has_restarted() || self.possible_duplicates.total > 0
+    }
+
+    /// Whether a broker or a shovel is known to have lost its counters.
+    pub(super) fn has_restarted(&self) -> bool {
+        self.has_source_restarted || self.has_target_restarted || self.has_shovel_restarted
     }
 
     /// Why this run has given up on the queue.

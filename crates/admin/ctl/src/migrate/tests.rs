@@ -499,6 +499,38 @@ fn restart_between_two_readings_reports_possible_duplicates() {
 }
 
 #[test]
+fn resumed_migration_is_equal_if_the_shovel_has_counted_every_arrival() {
+    for (forwarded, outcome) in [(10, Outcome::Equal), (7, Outcome::Differs)] {
+        let mut state = new_state();
+        plan::observe(&mut state, &snapshot(&[("q", depth(10))], &[]));
+        state.records.get_mut(&key("q")).unwrap().was_resumed = true;
+        let mut last =
+            snapshot(&[("q", json!({"messages": 0, "message_stats": {"ack": 10}}))], &[]);
+        last.shovels.insert(key("q"), status(1, forwarded));
+        last.target.insert(key("q"), Queue(balance("a", 10, 10, &json!({}))));
+        plan::observe(&mut state, &last);
+        let row = compare(&state.records, &last).remove(0);
+        assert_eq!(row.outcome, outcome, "{row:?}");
+    }
+}
+
+#[test]
+fn totals_are_lower_bounds_after_a_restart() {
+    let acked = json!({"messages": 0, "message_stats": {"ack": 10}});
+    for (forwarded, id, expected) in [
+        (10, "a", "Leveret: 10 forwarded, 10 arrived"),
+        (10, "b", "at least 10 forwarded, at least 10 arrived"),
+        // The shovel has restarted before its first reading.
+        (7, "a", "at least 7 forwarded, at least 10 arrived"),
+    ] {
+        let polls = ["a", id]
+            .map(|id| (acked.clone(), status(1, forwarded), balance(id, 10, 10, &json!({}))));
+        let text = totals(&[drain(&depth(10), &polls).1]);
+        assert!(text.contains(expected), "{text}");
+    }
+}
+
+#[test]
 fn shovel_proves_the_result_without_the_counters_of_rabbitmq() {
     let outcome = |forwarded: u64, again: u64| {
         let mut shovel = status(1, forwarded);
