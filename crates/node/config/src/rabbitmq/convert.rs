@@ -430,7 +430,8 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
 }
 
 pub(super) fn peer_port<'a>(input: &Input<'a>) -> &'a str {
-    input.get("distribution.listener.port_range.min").unwrap_or("25672")
+    let variable = input.host.variable("RABBITMQ_DIST_PORT");
+    input.get("distribution.listener.port_range.min").or(variable).unwrap_or("25672")
 }
 
 /// Returns the entries of the node `name`, whose `cluster.peers` are named after their `hosts`.

@@ -12,8 +12,8 @@ use crate::{MIN_SECRET_LEN, SHORT_COOKIE_PREFIX};
 const COOKIE: &str = "RABBITMQ_ERLANG_COOKIE";
 
 /// The beginnings of the names, without `RABBITMQ_`, of the variables that can have an effect.
-const USED: &str =
-    "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ SERVER_ QUORUM_ STREAM_ ERLANG_COOKIE";
+const USED: &str = "NODE DEFAULT_ CONFIG_FILE ADVANCED_ ENABLED_ SERVER_ QUORUM_ STREAM_ \
+    ERLANG_COOKIE DIST_PORT USE_LONGNAME";
 
 /// Variables of Bitnami's image, each with RabbitMQ's name for it, both without `RABBITMQ_`.
 const BITNAMI_VARIABLES: &str = "USERNAME=DEFAULT_USER PASSWORD=DEFAULT_PASS NODE_NAME=NODENAME \

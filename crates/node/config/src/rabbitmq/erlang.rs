@@ -170,6 +170,7 @@ fn flatten(name: &str, term: &Term, line: usize, lines: &mut Vec<Line>) {
     };
     let is_listener = name.ends_with("listeners.tcp") || name.ends_with("listeners.ssl");
     let is_backend = name.starts_with("auth_backends.") || name == "auth_cache.cached_backend";
+    let is_number = |item: &Term| matches!(item, Text(text) if text.parse::<u64>().is_ok());
     match (name, term, term.items()) {
         ("vm_memory_high_watermark", Text(value), _) => set(".relative", value),
         ("disk_free_limit", Text(value), _) => set(".absolute", value),
@@ -197,6 +198,8 @@ fn flatten(name: &str, term: &Term, line: usize, lines: &mut Vec<Line>) {
             set(".authn", &scalar(authn));
             set(".authz", &scalar(authz));
         }
+        // Two numbers are one value, not a key and its value.
+        (_, Tuple(..), items) if items.iter().all(is_number) => set("", &scalar(term)),
         // One message covers all of their options.
         _ if name.ends_with("tcp_listen_options") || name == "shovel.shovels" => {
             set("", &scalar(term));

@@ -315,6 +315,28 @@ fn port_variable_does_not_open_a_closed_listener() {
     }
 }
 
+#[test]
+fn distribution_port_comes_from_the_key_or_else_the_variable() {
+    let mut host = host();
+    host.add_environment_file(std::path::Path::new("env"), "DIST_PORT=31301");
+    let nodes = "cluster_formation.classic_config.nodes.1 = rabbit@mq1\n\
+                 cluster_formation.classic_config.nodes.2 = rabbit@mq2\n";
+    for (key, port) in [("", 31301), ("distribution.listener.port_range.min = 31302", 31302)] {
+        let Translation { entries, errors, .. } =
+            translate_files(&[("rabbitmq.conf".into(), format!("{nodes}{key}"))], &[], &host);
+        let (config, effective) = Config::from_entries(entries, errors).unwrap();
+        assert_eq!(config.cluster.peers[0].address.to_string(), format!("mq1:{port}"));
+        assert!(effective.value("listeners.peer").to_string().contains(&format!(":{port}")));
+    }
+}
+
+#[test]
+fn pair_of_numbers_is_reported_under_its_own_key() {
+    let result = translate_erlang("", "[{rabbit, [{credit_flow_default_credit, {400, 200}}]}].");
+    let names: Vec<&str> = result.notices.iter().map(|notice| notice.name.as_str()).collect();
+    assert_eq!(names, ["credit_flow_default_credit"]);
+}
+
 fn with_variable(name: &str, value: &str) -> Host {
     Host { variables: [(name.to_owned(), value.to_owned())].into(), ..host() }
 }
