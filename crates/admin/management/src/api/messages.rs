@@ -94,7 +94,10 @@ enum Encoding {
 async fn publish(cx: RequestContext) -> ApiResult {
     let [vhost, name] = cx.params();
     if cx.state.exchange(vhost, name).is_none() {
-        return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found"));
+        let error = ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found");
+        let detail =
+            format!("Exchange '{name}' does not exist in vhost '{vhost}'; declare it first");
+        return Err(error.with_detail(detail));
     }
     let NewMessage { routing_key, properties, payload, payload_encoding } = cx.decode()?;
     let routing_key = validate_short_string("routing_key", routing_key)?;

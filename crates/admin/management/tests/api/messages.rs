@@ -83,7 +83,10 @@ async fn bad_requests_are_refused() {
     let mut body = publish_body("!");
     body["payload_encoding"] = json!("base64");
     assert_eq!(api.post("exchanges/%2F/amq.default/publish", body).await.status, 400);
-    assert_eq!(api.post("exchanges/%2F/absent/publish", publish_body("x")).await.status, 404);
+    let response = api.post("exchanges/%2F/absent/publish", publish_body("x")).await;
+    assert_eq!(response.status, 404);
+    let detail = "Exchange 'absent' does not exist in vhost '/'; declare it first";
+    assert_eq!(response.json["detail"], detail);
     assert_eq!(
         api.post("queues/%2F/absent/get", get_body(1, "ack_requeue_true")).await.status,
         404
