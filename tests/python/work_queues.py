@@ -67,10 +67,10 @@ def connect():
     return channel
 
 
-def run_example(heading):
+def run_example(heading, normalise=str):
     """Checks that a program prints what the page shows, apart from times. Returns those."""
     [program], [expected] = blocks(heading, "python"), blocks(heading, "text")
-    output = run(sys.executable, "-c", program)
+    output = normalise(run(sys.executable, "-c", program))
     assert SECONDS.sub("_", output) == SECONDS.sub("_", expected), f"{heading}:\n{output}"
     return [float(seconds) for seconds in SECONDS.findall(output)]
 

@@ -32,7 +32,7 @@ fn run_runbook(section: &str, api: &Api, backup: &Path) -> String {
     let text = sections.find(|text| text.lines().next() == Some(section)).unwrap();
     let script: String = text.split("```").filter_map(|block| block.strip_prefix("sh\n")).collect();
     let binaries = node::binary().with_file_name("");
-    let output = Command::new("sh")
+    let output = Command::new("bash")
         .args(["-ec", &script])
         .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()))
         .env("LEVERET_URL", format!("http://{}", api.address))
@@ -173,6 +173,7 @@ fn backup_passes_through_pipes_and_a_truncated_one_leaves_the_restore_unfinished
     let (code, text) =
         run(&source.api(0), "$CTL backup - | tee saved | $CTL restore --verify-only -");
     assert!(code == Some(0) && text.matches("checksum\t").count() == 2, "{text}");
+    run_runbook("Use pipes", &source.api(0), &directory.path().join("compressed"));
     let (code, text) = run(&source.api(0), "$CTL backup - | true");
     assert!(code == Some(65) && text.contains("Broken pipe"), "{text}");
 

@@ -572,6 +572,7 @@ mod tests {
             (&long, &[1, 102], (1, 8), true),
         ] {
             let info = HandshakeInfo {
+                max_version: 1,
                 registered_boots: registered_boots(&state_with_boots(peer_boots)),
                 sync_reports: vec![report(reported_boot, 1, position(1, 1, bytes))],
                 ..HandshakeInfo::default()
@@ -592,7 +593,8 @@ mod tests {
         }
         for (boot, expected) in [(1, Some(Reason::NotAdmitted)), (2, None)] {
             let registered_boots = vec![(NodeBoot { node: NodeId(1), boot }, boot)];
-            let info = HandshakeInfo { registered_boots, ..HandshakeInfo::default() };
+            let info =
+                HandshakeInfo { registered_boots, max_version: 1, ..HandshakeInfo::default() };
             let peer = Identity { handshake_info: info.encode(), ..peer(1, &[], None) };
             assert_eq!(refusal_reason(&peer, None, &state), expected, "{boot}");
         }

@@ -155,7 +155,7 @@ impl ProblemKind {
                 "shovels.html#check-restart-or-delete-a-shovel"
             }
             Self::CertificateExpired | Self::CertificateExpiring => "tls.html#renew-a-certificate",
-            Self::UpgradeNotFinalised => "runbooks/upgrade.html#5-finalise-the-upgrade",
+            Self::UpgradeNotFinalised => "runbooks/upgrade.html#rolling-upgrade",
             Self::NodeDrained
             | Self::StopNotAssessed
             | Self::StopLosesMetadataMajority

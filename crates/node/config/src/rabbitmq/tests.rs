@@ -112,9 +112,9 @@ fn derived_values_do_not_replace_explicit_ones() {
 fn single_seed_node_is_joined_or_can_be_joined() {
     for (seed, peers) in [("mq1", 1), ("mq2", 0)] {
         let text = format!("cluster_formation.classic_config.nodes.1 = rabbit@{seed}");
-        let cluster = load(&text).unwrap().0.cluster;
+        let Config { cluster, node, .. } = load(&text).unwrap().0;
         assert_eq!((cluster.peers.len(), cluster.discovery.addresses.len()), (peers, 1 - peers));
-        assert_eq!(cluster.advertised.unwrap().host, "mq2");
+        assert_eq!(node.name, "mq2");
     }
 }
 
