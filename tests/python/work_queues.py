@@ -80,8 +80,13 @@ def assert_at_least(times, bounds):
     assert all(time >= bound - 0.05 for time, bound in zip(times, bounds, strict=True)), times
 
 
+def swap_last_events(output):
+    """Both become ready together if the acknowledgements before them share a batch."""
+    return output.replace("ada shipped\nbob shipped", "bob shipped\nada shipped")
+
+
 def tasks():
-    run_example("Process each customer's events in order")
+    run_example("Process each customer's events in order", swap_last_events)
 
     heading = "Stop one tenant from starving the others"
     run_example(heading)
@@ -103,7 +108,7 @@ def tasks():
 
 
 def operations():
-    run_example("Process each customer's events in order")
+    run_example("Process each customer's events in order", swap_last_events)
     channel = connect()
     for customer in ["ada"] * 3 + ["bob"] * 50:
         properties = pika.BasicProperties(headers={"customer": customer})
