@@ -171,12 +171,14 @@ impl ConnectionHandler for Acceptor {
         let session = self.session(&endpoint, peer.is_cross_site);
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
+        let is_mqtt = endpoint.protocol == ClientProtocol::Mqtt;
         let record = self.node.gateway.connections.add(endpoint, |id| ConnectionHandle {
             id,
             sink,
             totals: Arc::clone(&self.node.totals),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt,
         });
         Some(Connection {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),

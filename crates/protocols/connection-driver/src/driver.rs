@@ -248,7 +248,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Feeds time, events and input to the session and performs the resulting requests.
     async fn process_batch(&mut self) {
         let now = self.now();
-        let reading = !self.is_throttled() && !self.backpressured;
+        let is_throttled = self.is_throttled();
+        // Probes are due only after a pause that has lasted from the end of the previous batch.
+        self.session.core_mut().is_throttled &= is_throttled;
+        let reading = !is_throttled && !self.backpressured;
         self.session.on_tick(now, self.read_total, reading);
         if now >= self.trim_at {
             self.trim_at = now + TRIM_INTERVAL_MS;
@@ -311,6 +314,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             self.memory.on_open(&self.session.core().vhost);
         }
         self.report_wait();
+        self.session.core_mut().is_throttled = self.is_throttled();
         for reply_tx in std::mem::take(&mut self.status_requests) {
             // The requester may have dropped its receiver.
             drop(reply_tx.send(self.status()));

@@ -97,6 +97,12 @@ pub trait Protocol: Send {
     /// Writes a frame that the client ignores.
     fn write_heartbeat(&mut self);
 
+    /// Whether the client expects answers to pings instead of heartbeats. It then gets heartbeats
+    /// whenever its pings are not read.
+    fn expects_ping_responses(&self) -> bool {
+        false
+    }
+
     // Lifecycle.
 
     /// The node cannot check logins. A protocol in which the server speaks first closes now, because
@@ -283,6 +289,8 @@ pub struct Core {
     pub(crate) alarm: Option<FlowReason>,
     /// Set if the client has published during the alarm, or the broker holds its last publish.
     pub(crate) blocked_by: Option<FlowCause>,
+    /// Whether reading pauses until earlier publishes are stored, or for a similar reason.
+    pub(crate) is_throttled: bool,
     /// The capacity of the node's pool for incoming messages.
     pub(crate) incoming_capacity: u64,
     rng_state: u64,
@@ -305,6 +313,7 @@ impl Core {
             is_awaiting_reply: false,
             alarm: None,
             blocked_by: None,
+            is_throttled: false,
             incoming_capacity: u64::MAX,
             rng_state: seed,
         }

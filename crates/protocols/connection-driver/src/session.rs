@@ -95,6 +95,12 @@ pub trait Session: Protocol {
         self.core().blocked_by.is_some() && self.is_running()
     }
 
+    /// Whether heartbeats are due regardless of their interval, because the socket is not read.
+    fn needs_probes(&self) -> bool {
+        self.is_blocked()
+            || (self.core().is_throttled && self.expects_ping_responses() && self.is_running())
+    }
+
     /// Stops reading for `cause`, or resumes it. Tells the client when either happens.
     fn set_blocked(&mut self, cause: Option<FlowCause>) {
         if self.core().blocked_by.is_some() != cause.is_some() && self.is_running() {
@@ -150,7 +156,7 @@ pub trait Session: Protocol {
 
     /// The latest time for the next call of [`Self::on_tick`]; `u64::MAX` if no timer is set.
     fn deadline(&self) -> u64 {
-        self.core().timers.deadline(self.is_blocked())
+        self.core().timers.deadline(self.needs_probes())
     }
 
     /// Advances the time and handles expired timers. Cheap if nothing is due, so it may be called
@@ -159,7 +165,7 @@ pub trait Session: Protocol {
     /// `read_total` counts all bytes read. `reading` is `false` while the driver has paused
     /// reading; missed heartbeats are ignored then.
     fn on_tick(&mut self, now_ms: u64, read_total: u64, reading: bool) {
-        let (is_reading, is_blocked) = (reading && self.wants_read(), self.is_blocked());
+        let (is_reading, is_blocked) = (reading && self.wants_read(), self.needs_probes());
         let core = self.core_mut();
         let due = core.timers.advance(now_ms, read_total, is_reading, is_blocked, &core.outbox);
         if let Some(reason) = due.close {

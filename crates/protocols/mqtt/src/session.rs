@@ -460,6 +460,10 @@ impl Protocol for Session {
         self.write(Packet::PingResponse);
     }
 
+    fn expects_ping_responses(&self) -> bool {
+        true
+    }
+
     fn close(&mut self, error: &Error) {
         if self.phase == Phase::Opening {
             self.fail(&Failure::new(ConnectAckReason::ServerUnavailable, &error.text));

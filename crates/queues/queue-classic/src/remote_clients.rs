@@ -320,6 +320,7 @@ impl ClassicQueues {
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         // The consumer's own node reserves its credit.
         let credit = BaseCredit::default();

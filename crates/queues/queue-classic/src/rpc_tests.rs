@@ -137,6 +137,7 @@ impl Fixture {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         let enqueue = Enqueue {
             queue: QUEUE,
@@ -378,6 +379,7 @@ async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         let spec = ConsumerSpec {
             node_boot: NodeBoot { node: NodeId(2), boot: 1 },

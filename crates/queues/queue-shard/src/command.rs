@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use client_api::request::{ChannelId, Event, Outcome};
-use model::flow::FlowCause;
+use model::flow::{FlowCause, FlowReason};
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
+use model::mqtt::parse_session_queue;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::RestoredState;
@@ -242,13 +243,19 @@ pub enum ConfirmTarget {
 }
 
 impl ConfirmTarget {
-    /// Reports that the queue has not stored the message.
+    /// Reports that the queue has not stored the message. An MQTT publisher is not told of a full
+    /// session, because one subscriber must not stop it.
     pub(crate) fn refuse(self, connection: Option<&ConnectionHandle>, cause: FlowCause) {
+        let is_skipped = connection.is_some_and(|connection| connection.is_mqtt)
+            && cause.reason == FlowReason::QueueFull
+            && cause.queue.as_deref().and_then(parse_session_queue).is_some();
+        let refusal = (!is_skipped).then_some(cause);
         match (self, connection) {
             (Self::Confirm { channel, number, .. }, Some(connection)) => {
-                connection.sink.post_one(Event::Nacked { channel, number, cause });
+                let nack = refusal.map(|cause| Event::Nacked { channel, number, cause });
+                connection.sink.post_one(nack.unwrap_or(Event::Confirmed { channel, number }));
             }
-            (Self::Fanout(fanout), _) => fanout.complete_one(Some(cause)),
+            (Self::Fanout(fanout), _) => fanout.complete_one(refusal),
             (Self::Forwarder(receipt), _) => receipt.complete(false),
             (Self::None | Self::Confirm { .. }, _) => {}
         }

@@ -31,9 +31,17 @@ pub struct ConnectionHandle {
     pub in_flight: InFlightBytes,
     /// Set at the login; see [`Self::is_shovel`].
     pub is_shovel: AtomicBool,
+    /// Whether the client speaks MQTT.
+    pub is_mqtt: bool,
 }
 
 impl ConnectionHandle {
+    /// Whether publishes and requests wait for an unavailable queue without a timeout. An error would
+    /// end the connection of an MQTT client, and make it repeat its messages for all subscribers.
+    pub fn outwaits_queues(&self) -> bool {
+        self.is_mqtt && self.sink.mailbox().is_some_and(|mailbox| !mailbox.is_abandoned())
+    }
+
     /// Whether a confirm makes the client delete the only other copy of a message. Its publishes are
     /// then never dropped as duplicates, nor confirmed for a deleted queue.
     pub fn is_shovel(&self) -> bool {

@@ -149,6 +149,11 @@ impl Mailbox {
         inner.waker = None;
     }
 
+    /// Whether the connection has ended, or its client has left while a request waits.
+    pub fn is_abandoned(&self) -> bool {
+        self.is_client_gone() || self.lock().closed
+    }
+
     fn wake(mut inner: MutexGuard<'_, Inner>) {
         let waker = inner.waker.take();
         drop(inner);

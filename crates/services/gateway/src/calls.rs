@@ -108,7 +108,7 @@ impl Gateway {
             }
             Request::OpenSession(open) => self.open_session(*open).await,
             Request::ReadRetained { cursor, max_bytes, .. } => {
-                self.read_retained(cursor, max_bytes).await
+                self.wait_for_retained(cursor, max_bytes).await
             }
             Request::CheckDelivery { queue, message } => {
                 self.check_delivery(queue, &message).await.map(Reply::Checked)
@@ -149,7 +149,7 @@ impl Gateway {
         request: impl FnOnce(ReplyTo) -> Command,
     ) -> Result<QueueReply, Error> {
         self.flush_all().await;
-        let (reply_to, reply_rx) = ReplyTo::channel();
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
         let commands = vec![request(reply_to)];
         let connection = Some(Arc::clone(&self.record.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
@@ -161,7 +161,14 @@ impl Gateway {
         let replicated = state.queue_by_id(queue).filter(is_replicated);
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
-            tokio::time::timeout(timeout, reply_rx).await.map_err(|_| timeout_error(queue))?
+            loop {
+                if let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await {
+                    break reply;
+                }
+                if !self.keeps_waiting().await {
+                    return Err(timeout_error(queue));
+                }
+            }
         } else {
             reply_rx.await
         };

@@ -278,6 +278,7 @@ impl Connections {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         };
         let peer = ClientEndpoint::without_socket(Ipv4Addr::UNSPECIFIED);
         ConnectionRecord::new("operator".to_owned(), peer, handle, 0)

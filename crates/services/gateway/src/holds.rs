@@ -33,8 +33,9 @@ impl Gateway {
             let cause = for_connection.or_else(|| self.queue_hold(&targets, false))?;
             // The store must have applied this connection's earlier deletion of the same topic.
             self.flush_all().await;
-            self.record.handle.in_flight.wait_below(1).await;
-            (!self.has_retained(store, &publish.message).await).then_some(cause)
+            let stored = self.record.handle.in_flight.wait_below(1);
+            let is_late = tokio::time::timeout(RECHECK_INTERVAL, stored).await.is_err();
+            (is_late || !self.has_retained(store, &publish.message).await).then_some(cause)
         } else {
             self.queue_hold(&targets, self.accepts_nack(publish))
         };
@@ -59,7 +60,8 @@ impl Gateway {
         let state = &self.phase.as_open()?.state;
         targets.iter().filter_map(|target| state.queue_by_id(target.id)).find_map(|queue| {
             let cause = self.cx.cluster.queue_hold(state, queue)?;
-            (!accepts_nack || !state.rejects_in_shortage(queue)).then_some(cause)
+            let is_refused = accepts_nack && state.rejects_in_shortage(queue);
+            (!is_refused && !self.skips_full_session(queue)).then_some(cause)
         })
     }
 
@@ -76,7 +78,7 @@ impl Gateway {
         let state = &self.phase.as_open()?.state;
         let refusal = |target: &Target| {
             let queue = state.queue_by_id(target.id).filter(|it| state.rejects_in_shortage(it))?;
-            self.cx.cluster.queue_hold(state, queue)
+            self.cx.cluster.queue_hold(state, queue).filter(|_| !self.skips_full_session(queue))
         };
         let cause = targets.iter().find_map(refusal)?;
         Some((cause, targets.iter().filter(|target| refusal(target).is_none()).copied().collect()))

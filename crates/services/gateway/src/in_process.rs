@@ -70,6 +70,7 @@ impl LocalConnection {
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
             is_shovel: true.into(),
+            is_mqtt: false,
         });
         let mut this = Self {
             gateway: Box::new(Gateway::new(cx, record)),

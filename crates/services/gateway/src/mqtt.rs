@@ -12,6 +12,7 @@
 pub mod client_ids;
 mod closed_session;
 mod delivery;
+mod outages;
 pub mod retained;
 
 use std::collections::BTreeSet;

@@ -425,6 +425,8 @@ impl Gateway {
             self.discard(&publish.message, DiscardReason::SessionOffline, skipped);
         }
         let targets = online.as_deref().unwrap_or(targets);
+        let with_room = self.skip_full_sessions(&publish.message, targets);
+        let targets = with_room.as_deref().unwrap_or(targets);
         if targets.is_empty() {
             if publish.mandatory {
                 self.return_unroutable(&publish);

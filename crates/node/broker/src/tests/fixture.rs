@@ -100,6 +100,7 @@ impl Fixture {
             totals: Arc::clone(&node.totals),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         let origin = Arc::clone(&record.handle);
         let gateway = Gateway::new(Arc::clone(&node.gateway), record);

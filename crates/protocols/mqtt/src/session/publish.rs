@@ -218,7 +218,11 @@ impl Session {
                 self.publishes.acknowledgements.pop()
         {
             if is_refusal(reason) && self.version != Version::V5 {
-                // MQTT 3 cannot refuse a publish. The client sends it again after it has reconnected.
+                // MQTT 3 cannot refuse a publish. The client sends it again after it has reconnected,
+                // which a full queue would refuse too, while the others store another copy.
+                if reason == PublishAckReason::QuotaExceeded {
+                    continue;
+                }
                 let text = format!("a message was refused: {}", self.publishes.last_nack);
                 return self.fail(&Failure::new(Reason::UnspecifiedError, text));
             }

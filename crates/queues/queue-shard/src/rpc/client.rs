@@ -34,6 +34,7 @@
 //! nothing: in step 2 it removes the node's consumers and requeues their messages.
 
 pub(super) mod failover;
+mod outage;
 mod retry;
 pub mod waiter;
 mod window;
@@ -46,6 +47,7 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::cancel::CancelReason;
 use model::flow::FlowReason::{QueueDeleted, QueueFull, QueueUnavailable};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::mqtt::is_subscription_queue;
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::{Millis, Timestamp};
 use serde::{Deserialize, Serialize};
@@ -78,6 +80,8 @@ const RESEND_TIMEOUT: Millis = Millis(5000);
 /// How long to wait for a leader to announce itself before using the *hint*, the leader that the
 /// local replica reports.
 const LEADER_HINT_DELAY: Millis = Millis(1000);
+/// How often the publishes without a timeout are checked for publishers that have left.
+const ABANDONED_CHECK_INTERVAL: Millis = Millis(1000);
 
 /// The leader of a queue, as known to this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,6 +115,10 @@ impl PendingCommand {
 
     fn is_publish(&self) -> bool {
         matches!(self.waiter, Waiter::Publisher(_))
+    }
+
+    fn outwaits(&self, queue: &Destination) -> bool {
+        matches!(&self.waiter, Waiter::Publisher(publish) if publish.outwaits(queue))
     }
 }
 
@@ -169,6 +177,10 @@ pub struct QueueClient {
     /// Publishes that reached the queue after its deletion, oldest first. They are answered when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
+    /// Publishes that wait for the home node to return, oldest first. They have no number.
+    parked: Vec<PendingCommand>,
+    /// The latest cutoff of [`Self::expire_publishes`].
+    expired_until: Timestamp,
     refused: Vec<QueueCommand>,
     /// Only a single command may exceed this size.
     max_batch_bytes: usize,
@@ -184,6 +196,7 @@ impl QueueClient {
                 vhost: Arc::clone(&spec.vhost),
                 name: Arc::clone(&spec.name),
                 is_temporary: !spec.durable,
+                is_stored_session: spec.durable && is_subscription_queue(&spec.name),
                 is_private: Origin::from(spec).is_private,
             },
             local_boot,
@@ -199,6 +212,8 @@ impl QueueClient {
             attaching: None,
             disk_full_at: Timestamp(0),
             after_deletion: Vec::new(),
+            parked: Vec::new(),
+            expired_until: Timestamp(0),
             refused: Vec::new(),
             max_batch_bytes: command::target_entry_bytes(&spec.settings),
         }
@@ -218,6 +233,11 @@ impl QueueClient {
         let event = |channel| Event::ConsumerCancelled { channel, consumer, reason };
         self.notify_consumer(outboxes, consumer, event);
         self.deactivate_consumer(outboxes, consumer);
+    }
+
+    /// Whether the queue is a durable one for MQTT subscriptions.
+    pub(super) fn is_stored_session(&self) -> bool {
+        self.destination.is_stored_session
     }
 
     pub(super) fn has_consumers(&self) -> bool {
@@ -278,7 +298,8 @@ impl QueueClient {
 
     /// The connection of each pending publish.
     pub(super) fn publishers(&self) -> impl Iterator<Item = &Arc<ConnectionHandle>> {
-        self.resend_buffer.pending().filter_map(|pending| match &pending.waiter {
+        let pending = self.parked.iter().chain(self.resend_buffer.pending());
+        pending.filter_map(|pending| match &pending.waiter {
             Waiter::Publisher(publish) => publish.connection.as_ref(),
             _ => None,
         })
@@ -815,20 +836,28 @@ impl QueueClient {
     }
 
     /// Fails publishes that have been pending since before `cutoff`, and returns their number. They
-    /// may or may not have reached the queue.
+    /// may or may not have reached the queue. Those of a connected MQTT client keep waiting.
     pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
         let mut refused = 0;
-        let pending = self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut());
-        for pending in pending.filter(|pending| pending.is_publish()) {
+        self.expired_until = cutoff;
+        // These are never sent again, so waiting would not help them.
+        let deleted = self.after_deletion.len();
+        let unnumbered = self.after_deletion.iter_mut().chain(&mut self.parked);
+        let pending = unnumbered.chain(self.resend_buffer.pending_mut()).enumerate();
+        for (index, pending) in pending.filter(|(_, pending)| pending.is_publish()) {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
+            }
+            if index >= deleted && pending.outwaits(&self.destination) {
+                continue;
             }
             if let (command, Waiter::Publisher(publish)) = pending.withdraw() {
                 publish.fail(&self.destination, &command, QueueUnavailable);
                 refused += 1;
             }
         }
-        self.after_deletion.retain(|pending| !matches!(pending.waiter, Waiter::None));
+        self.after_deletion.retain(PendingCommand::is_publish);
+        self.parked.retain(PendingCommand::is_publish);
         refused
     }
 
@@ -840,22 +869,15 @@ impl QueueClient {
 
     /// When the timeout of the oldest pending publish started.
     pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
-        self.after_deletion
-            .iter()
-            .chain(self.resend_buffer.pending())
-            .find(|pending| pending.is_publish())
-            .map(|pending| pending.submitted_at.max(self.disk_full_at))
+        let unnumbered = self.after_deletion.iter().chain(&self.parked);
+        let oldest = unnumbered.chain(self.resend_buffer.pending()).find(|it| it.is_publish())?;
+        let since = oldest.submitted_at.max(self.disk_full_at);
+        let next_check = self.expired_until + ABANDONED_CHECK_INTERVAL;
+        Some(if oldest.outwaits(&self.destination) { since.max(next_check) } else { since })
     }
 
-    /// Fails publishes, answers requests with "no queue" and cancels consumers.
-    fn fail_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
-        for pending in self.resend_buffer.take_all() {
-            self.fail(outboxes, pending.command, pending.waiter);
-        }
-        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
-        for request in awaiting.chain(self.failover.take_deferred()) {
-            self.complete(outboxes, request, Reply::NoQueue);
-        }
+    /// Cancels and removes all local consumers.
+    fn drop_consumers(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
         for consumer in self.consumers.keys().copied().collect::<Vec<_>>() {
             self.cancel_consumer(outboxes, consumer, reason);
             self.remove_consumer(outboxes, consumer);
@@ -938,8 +960,9 @@ impl QueueClient {
     /// [`ConfirmTarget::accepts_deleted_queue`] decides and requests with "no queue", and cancels
     /// consumers.
     pub fn close(mut self, outboxes: &mut Outboxes) {
-        let after_deletion = std::mem::take(&mut self.after_deletion);
-        for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
+        let mut unnumbered = std::mem::take(&mut self.after_deletion);
+        unnumbered.append(&mut self.parked);
+        for pending in unnumbered.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
                 Waiter::Publisher(publish)
                     if publish.confirm.accepts_deleted_queue(publish.connection.as_deref()) =>
@@ -953,7 +976,11 @@ impl QueueClient {
                 waiter => self.fail(outboxes, pending.command, waiter),
             }
         }
-        self.fail_all(outboxes, CancelReason::QueueDeleted);
+        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
+        for request in awaiting.chain(self.failover.take_deferred()) {
+            self.complete(outboxes, request, Reply::NoQueue);
+        }
+        self.drop_consumers(outboxes, CancelReason::QueueDeleted);
     }
 }
 

@@ -60,6 +60,8 @@ pub struct QueueProxy {
     /// references.
     pub(super) outage: Option<Arc<FlowCause>>,
     cut_off_since: Option<Timestamp>,
+    /// When [`Self::cancel_if_cut_off`] last found the node's metadata current.
+    current_at: Timestamp,
     watched_until: Timestamp,
     next_discard_at: Timestamp,
     warnings: RefusalWarnings,
@@ -79,6 +81,7 @@ impl QueueProxy {
             deadline: None,
             outage: None,
             cut_off_since: None,
+            current_at: now,
             watched_until: now,
             next_discard_at: now,
             warnings: RefusalWarnings::default(),
@@ -152,6 +155,9 @@ impl QueueProxy {
     ///
     /// A node without current metadata may miss that the leader was replaced, unless
     /// `is_leader_certain`.
+    ///
+    /// A cancellation disconnects an MQTT client, which helps only if its node is cut off from the
+    /// majority. Otherwise its consumer stays until the queue could expire.
     pub fn cancel_if_cut_off(
         &mut self,
         cx: &mut ShardContext,
@@ -166,14 +172,22 @@ impl QueueProxy {
             || !(is_leader_certain || cx.cluster.has_current_metadata());
         self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(cx.now));
         let timeout = timeout.min(MAX_CUT_OFF_TIME);
-        if let Some(since) = self.cut_off_since.as_mut().filter(|since| **since + timeout <= cx.now)
-        {
+        let mut extension = Millis(0);
+        if is_cut_off && self.client.is_stored_session() {
+            extension = self.spec.settings.queue().and_then(|it| it.expires).unwrap_or(extension);
+            if cx.cluster.has_current_metadata() {
+                self.current_at = cx.now;
+            }
+        }
+        let current_at = self.current_at;
+        let due = |since: Timestamp| current_at.clamp(since, since + extension) + timeout;
+        if let Some(since) = self.cut_off_since.as_mut().filter(|since| due(**since) <= cx.now) {
             *since = cx.now;
             self.client.cancel_subscribed(cx.now, &mut cx.outboxes);
         }
         let next_check = Timestamp((cx.now.0 + 1).next_multiple_of(CUT_OFF_CHECK_INTERVAL_MS));
         match self.cut_off_since {
-            Some(since) => Some(next_check.min(since + timeout)),
+            Some(since) => Some(next_check.min(due(since))),
             None => (cx.now < self.watched_until).then_some(next_check),
         }
     }

@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client_api::request::{Error, Publish, Reply};
 use futures_util::future::BoxFuture;
@@ -11,8 +12,12 @@ use metadata::state::State;
 use model::id::QueueId;
 use model::message::Message;
 use model::mqtt::{self, RETAINED_QUEUE, TopicCursor};
+use model::refusal::RefusalKind;
 
 use crate::{Gateway, VhostSession};
+
+/// The delay before a read is repeated while the store has no leader.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Reads from the node that leads a store of retained messages.
 pub trait RetainedReader: Debug + Send + Sync {
@@ -68,11 +73,23 @@ impl Gateway {
         matches!(self.cx.retained_reader.read(store, cursor, 0).await, Ok(Reply::TooLarge(_)))
     }
 
-    pub(crate) async fn read_retained(
+    /// Reads a page, and waits for that while the store is unavailable.
+    pub(crate) async fn wait_for_retained(
         &mut self,
         cursor: TopicCursor,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
+        loop {
+            let result = self.read_retained(cursor.clone(), max_bytes).await;
+            let is_unavailable = matches!(&result, Err(it) if it.kind == RefusalKind::Unavailable);
+            if !is_unavailable || !self.keeps_waiting().await {
+                return result;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn read_retained(&mut self, cursor: TopicCursor, max_bytes: u64) -> Result<Reply, Error> {
         let VhostSession { state, vhost, principal, access, .. } = self.phase.session()?;
         let Some(store) = state.queue(vhost, RETAINED_QUEUE) else {
             return Ok(Reply::Retained { messages: Vec::new(), next: None });

@@ -801,6 +801,7 @@ impl TestNode {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         TestClient { local: self.local, shards: Arc::clone(&self.shards), origin, mailbox }
     }

@@ -7,16 +7,17 @@
 //! | `Resend` | Quorum queue, stream | everything | resent | continue |
 //! | `Resubscribe` | In a journal pair | the messages | publishes with confirms resent, most others failed | resubscribed |
 //! | `Fail` | On a home node | there is none | failed | cancelled |
+//!
+//! `outage` has the exceptions from `Fail` for MQTT.
 
 use std::collections::BTreeSet;
 use std::mem::discriminant;
 
-use model::cancel::CancelReason;
 use model::flow::FlowReason::QueueUnavailable;
 use model::time::{Millis, Timestamp};
 
 use super::retry::retry_policy;
-use super::{Leader, QueueClient, Request, Waiter, subscriber};
+use super::{Leader, PendingCommand, QueueClient, Request, Waiter, subscriber};
 use crate::outboxes::Outboxes;
 use crate::rpc::command::QueueCommand;
 use crate::rpc::reply_to::ReplyTo;
@@ -93,9 +94,16 @@ impl QueueClient {
             }
             Failover::Fail if leader.is_none() => {
                 self.switch_leader(now, None);
-                self.fail_all(outboxes, CancelReason::QueueUnavailable);
+                self.fail_without_home(outboxes);
+            }
+            Failover::Fail if leader != self.leader() => {
+                self.switch_leader(now, leader);
+                self.resubscribe_session(now);
             }
             _ => self.switch_leader(now, leader),
+        }
+        if leader.is_some() {
+            self.unpark(now);
         }
     }
 
@@ -106,7 +114,7 @@ impl QueueClient {
             Failover::Resend { .. } => return,
             _ if !self.needs_leader() => {}
             Failover::Resubscribe(_) => self.prepare_for_next_active(outboxes),
-            Failover::Fail => self.fail_all(outboxes, CancelReason::QueueUnavailable),
+            Failover::Fail => self.fail_without_home(outboxes),
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
         self.skip_to = Some(self.resend_buffer.first_number());
@@ -190,6 +198,13 @@ impl QueueClient {
                 if now < pair.resubscribed_at && depends_on_consumers(&command) =>
             {
                 pair.deferred.push(Request { command, reply_to });
+            }
+            // It must not overtake the parked ones if the home node returns before the next flush.
+            (Waiter::Publisher(publish), _)
+                if !self.parked.is_empty() && publish.outwaits(&self.destination) =>
+            {
+                let waiter = Waiter::Publisher(publish);
+                self.parked.push(PendingCommand { command, waiter, submitted_at: now });
             }
             (waiter, _) => _ = self.push(now, command, waiter),
         }

@@ -67,6 +67,7 @@ impl Fixture {
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
+            is_mqtt: false,
         });
         Self { client: new_client(), outboxes: Outboxes::default(), connection, mailbox }
     }

@@ -28,6 +28,8 @@ pub(super) struct Destination {
     pub(super) name: Name,
     /// Whether the queue is exclusive or transient, so that publishes skip it instead of failing.
     pub(super) is_temporary: bool,
+    /// Whether the queue is a durable one for MQTT subscriptions.
+    pub(super) is_stored_session: bool,
     /// See [`Origin::is_private`].
     pub(super) is_private: bool,
 }
@@ -45,6 +47,13 @@ impl PendingPublish {
     /// Whether a publisher waits for the confirm.
     pub(super) fn has_confirm(&self) -> bool {
         matches!(self.confirm, ConfirmTarget::Confirm { .. } | ConfirmTarget::Fanout(_))
+    }
+
+    /// Whether the publish waits for `queue` for as long as its publisher is connected.
+    pub(super) fn outwaits(&self, queue: &Destination) -> bool {
+        !queue.is_temporary
+            && self.has_confirm()
+            && self.connection.as_deref().is_some_and(ConnectionHandle::outwaits_queues)
     }
 
     /// Nacks the publish in `command`, or skips its queue if that is temporary.
