@@ -510,9 +510,13 @@ settings! {
         /// If true, a colon in a user name does not separate a virtual host.
         ignore_colons_in_username: bool = false, FLAG;
         /// Type of the queues of sessions that outlive their connections. With "quorum", a session
-        /// survives the loss of a node.
-        durable_queue_type: QueueKind = "classic",
-            choice!["classic" => QueueKind::Classic, "quorum" => QueueKind::Quorum];
+        /// survives the loss of a node. "vhost" selects "quorum" if the default queue type of the
+        /// virtual host is quorum or stream, and otherwise "classic".
+        durable_queue_type: Option<QueueKind> = "vhost", choice![
+            "vhost" => None,
+            "classic" => Some(QueueKind::Classic),
+            "quorum" => Some(QueueKind::Quorum),
+        ];
         /// Longest time for which a session outlives its connection. MQTT 3 sessions that are not
         /// clean are kept this long. "none" sets no limit.
         max_session_expiry: Option<Duration> = "24h",

@@ -30,8 +30,9 @@ pub struct Config {
     pub vhost_in_user_name: bool,
     /// The topic exchange. Default `amq.topic`.
     pub exchange: String,
-    /// Whether a session that outlives its connection gets quorum queues. Default `false`.
-    pub replicates_sessions: bool,
+    /// Whether a session that outlives its connection gets quorum queues. `None` leaves the type to the
+    /// broker. Default `Some(false)`.
+    pub replicates_sessions: Option<bool>,
     /// Default: one day.
     pub max_session_expiry: SessionExpiry,
     /// Maximum number of unacknowledged deliveries, at most 16,000. Default 10.
@@ -48,7 +49,7 @@ impl Default for Config {
             vhost: "/".to_owned(),
             vhost_in_user_name: true,
             exchange: "amq.topic".to_owned(),
-            replicates_sessions: false,
+            replicates_sessions: Some(false),
             max_session_expiry: SessionExpiry(86_400),
             prefetch: 10,
             disconnect_on_unauthorized: true,

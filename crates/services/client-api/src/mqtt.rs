@@ -2,7 +2,7 @@
 //!
 //! A session consists of ordinary queues and bindings, which [`model::mqtt`] names.
 
-use amq_protocol_types::FieldTable;
+use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 
 use crate::request::Publish;
@@ -71,4 +71,14 @@ pub struct CloseSession {
     pub expiry: SessionExpiry,
     /// Stored for the next connection of the session. The broker does not read it.
     pub state: Bytes,
+}
+
+/// Adds the arguments that make a durable queue for subscriptions a quorum queue or a classic one.
+pub fn set_queue_type(arguments: &mut FieldTable, is_replicated: bool) {
+    let kind = if is_replicated { "quorum" } else { "classic" };
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
+    if is_replicated {
+        // Each lost connection counts as a failed delivery, which must not drop the message.
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongLongInt(-1));
+    }
 }

@@ -7,6 +7,7 @@ use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
 use metadata::access::Right;
+use metadata::arguments;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
@@ -149,7 +150,7 @@ impl Gateway {
         Ok(())
     }
 
-    pub async fn queue_declare(&mut self, declare: QueueDeclare) -> Result<Reply, Error> {
+    pub async fn queue_declare(&mut self, mut declare: QueueDeclare) -> Result<Reply, Error> {
         if declare.queue == reply_to::PSEUDO_QUEUE_NAME
             || declare.queue.starts_with(reply_to::ADDRESS_PREFIX)
         {
@@ -169,6 +170,15 @@ impl Gateway {
                 QueueReply::Counted(counts) => Ok(declare_ok(&queue, counts)),
                 _ => Err(self.queue_not_found_error(&queue.name)),
             };
+        }
+        if self.record.handle.is_mqtt
+            && declare.durable
+            && arguments::string(&declare.arguments, "x-queue-type").is_none()
+        {
+            // A session cannot be a stream, but is replicated like one.
+            let default = state.vhost(vhost).and_then(|it| it.default_queue_type.as_deref());
+            let is_replicated = matches!(default, Some("quorum" | "stream"));
+            client_api::mqtt::set_queue_type(&mut declare.arguments, is_replicated);
         }
         let generated = declare.queue.is_empty();
         let name: Name =

@@ -227,7 +227,10 @@ impl Gateway {
                 self.change_metadata(delete_command(&queue, None)).await?;
             } else {
                 self.set_expiry(&queue, expiry).await?;
-                clean_start = self.touch_queue(&queue).await?.is_none();
+                // This would cost a Raft group an entry. If it has just expired, the consumer fails.
+                if !queue.has_raft_group() {
+                    clean_start = self.touch_queue(&queue).await?.is_none();
+                }
             }
         }
         Ok(())

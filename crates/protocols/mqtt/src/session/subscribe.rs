@@ -201,7 +201,7 @@ impl Session {
         // A group must not depend on the node of its first member. It is deleted with its last one,
         // and expires only if it never gets any.
         let (expiry, is_replicated) = match source {
-            Source::Shared(_) => (self.config.max_session_expiry, true),
+            Source::Shared(_) => (self.config.max_session_expiry, Some(true)),
             Source::Own(_) => (self.client.expiry, self.config.replicates_sessions),
         };
         let durable = expiry != SessionExpiry::AT_CLOSE;
@@ -211,11 +211,8 @@ impl Session {
             expiry.queue_expiry().filter(|_| durable).map(|ms| ("x-expires", ms.cast_signed())),
         );
         let mut arguments = FieldTable::default();
-        if durable {
-            let kind = if is_replicated { "quorum" } else { "classic" };
-            arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
-            // Each lost connection counts as a failed delivery, which must not drop the message.
-            numbers.extend(is_replicated.then_some(("x-delivery-limit", -1)));
+        if let Some(is_replicated) = is_replicated.filter(|_| durable) {
+            client_api::mqtt::set_queue_type(&mut arguments, is_replicated);
         }
         for (name, value) in numbers {
             arguments.insert(name.into(), AMQPValue::LongLongInt(value));
