@@ -206,6 +206,40 @@ async fn a_client_is_disconnected_while_its_node_cannot_keep_its_session_alive()
 }
 
 #[tokio::test]
+async fn clients_of_running_nodes_wait_for_the_node_of_a_classic_session() {
+    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+    let stored = |node| on(&cluster, node, "archiver").session(HOUR);
+    subscriber(&stored(2), "t").await.disconnect().await.unwrap();
+    let mut archiver = connect(&stored(1)).await;
+    let mut dashboard = subscriber(&on(&cluster, 1, "dashboard"), "t").await;
+    let mut device = connect(&on(&cluster, 0, "device").v3()).await;
+
+    cluster.kill(2);
+    cluster.await_down(0, 2);
+    let id = device.send_publish(message("t", "once", QoS::AtLeastOnce)).await.unwrap().unwrap();
+    assert_eq!(consume(&mut dashboard, 1).await, ["once"]);
+    device.ping().await.unwrap();
+    archiver.ping().await.unwrap();
+
+    cluster.start(2);
+    assert_accepted(device.await_ack(id).await.unwrap());
+    publish(&mut device, "t", "end").await;
+    assert_eq!(consume(&mut dashboard, 1).await, ["end"]);
+    assert_eq!(consume(&mut archiver, 2).await, ["once", "end"]);
+}
+
+#[tokio::test]
+async fn stored_sessions_follow_the_default_queue_type() {
+    let cluster =
+        ClusterBuilder::new().size(1).listeners(&["mqtt"]).set("default_queue_type", "stream");
+    let cluster = cluster.start();
+    let _client = subscriber(&on(&cluster, 0, "device").session(HOUR), "t").await;
+    let arguments = cluster.queue_info(0, "mqtt-subscription-deviceqos1")["arguments"].take();
+    assert_eq!(arguments["x-queue-type"], "quorum");
+    assert_eq!(arguments["x-delivery-limit"], -1);
+}
+
+#[tokio::test]
 async fn a_clean_start_does_not_need_the_node_of_the_previous_session() {
     let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
     drop(subscriber(&on(&cluster, 0, "device").session(HOUR), "jobs").await);

@@ -143,9 +143,12 @@ fn only_a_limit_is_reported_as_quota_exceeded() {
 }
 
 #[test]
-fn mqtt_3_closes_the_connection_where_mqtt_5_refuses_a_publish() {
+fn mqtt_3_withholds_the_acknowledgement_or_closes_where_mqtt_5_refuses_a_publish() {
+    let mut harness = Harness::connect(4, &[]);
+    harness.publish(2, 1, "a", &[], "").nack(1, model::flow::FlowReason::NoMajority);
+    assert_eq!(harness.responses(), "closed");
     for (level, expected) in
-        [(4, "PUBACK #1; closed"), (5, "PUBACK #1 0x10; PUBREC #2 0x97; PUBACK #3")]
+        [(4, "PUBACK #1; PUBACK #3"), (5, "PUBACK #1 0x10; PUBREC #2 0x97; PUBACK #3")]
     {
         let mut harness = Harness::connect(level, &[]);
         for (id, flags) in (1..).zip([2, 4, 2]) {

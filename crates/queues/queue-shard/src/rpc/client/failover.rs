@@ -96,14 +96,17 @@ impl QueueClient {
                 self.switch_leader(now, None);
                 self.fail_without_home(outboxes);
             }
-            Failover::Fail if leader != self.leader() => {
+            Failover::Fail if leader != self.leader() && self.is_stored_session() => {
                 self.switch_leader(now, leader);
-                self.resubscribe_session(now);
+                self.resubscribe(now);
             }
             _ => self.switch_leader(now, leader),
         }
         if leader.is_some() {
-            self.unpark(now);
+            // One that had been sent before the outage may be stored twice.
+            for PendingCommand { command, waiter, .. } in std::mem::take(&mut self.parked) {
+                self.push(now, command, waiter);
+            }
         }
     }
 
@@ -177,13 +180,14 @@ impl QueueClient {
         self.attaching = None;
     }
 
-    /// Resubscribes the local consumers with the new active node. New subscriptions and deletions
+    /// Resubscribes the local consumers with the new leader. In a pair, new subscriptions and deletions
     /// of an unused queue follow after `RESUBSCRIPTION_TIME`, so that they find those of all nodes.
     fn resubscribe(&mut self, now: Timestamp) {
-        let Failover::Resubscribe(pair) = &mut self.failover else { return };
-        pair.resubscribed_at = now + RESUBSCRIPTION_TIME;
-        let requested: BTreeSet<_> =
-            pair.deferred.iter().filter_map(|request| subscriber(&request.command)).collect();
+        let mut requested = BTreeSet::new();
+        if let Failover::Resubscribe(pair) = &mut self.failover {
+            pair.resubscribed_at = now + RESUBSCRIPTION_TIME;
+            requested.extend(pair.deferred.iter().filter_map(|it| subscriber(&it.command)));
+        }
         let others = self.active_consumers().filter(|spec| !requested.contains(&spec.consumer));
         for spec in others.cloned().collect::<Vec<_>>() {
             self.push(now, QueueCommand::Consume(Box::new(spec)), Waiter::Reply(ReplyTo::None));

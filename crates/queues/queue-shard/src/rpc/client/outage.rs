@@ -2,12 +2,9 @@
 //! that await a confirm, and the consumers of stored sessions.
 
 use model::cancel::CancelReason;
-use model::time::Timestamp;
 
-use super::{PendingCommand, QueueClient, Request, Waiter};
+use super::{QueueClient, Request, Waiter};
 use crate::outboxes::Outboxes;
-use crate::rpc::command::QueueCommand;
-use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::Reply;
 
 impl QueueClient {
@@ -30,23 +27,6 @@ impl QueueClient {
         }
         if !self.destination.is_stored_session {
             self.drop_consumers(outboxes, CancelReason::QueueUnavailable);
-        }
-    }
-
-    /// Subscribes the consumers of a stored session again. Call after the attach, which removes them.
-    pub(super) fn resubscribe_session(&mut self, now: Timestamp) {
-        if self.destination.is_stored_session {
-            for spec in self.active_consumers().cloned().collect::<Vec<_>>() {
-                self.push(now, QueueCommand::Consume(Box::new(spec)), Waiter::Reply(ReplyTo::None));
-            }
-        }
-    }
-
-    /// Buffers the parked publishes for a new leader. One that had been sent before the outage may be
-    /// stored twice.
-    pub(super) fn unpark(&mut self, now: Timestamp) {
-        for PendingCommand { command, waiter, .. } in std::mem::take(&mut self.parked) {
-            self.push(now, command, waiter);
         }
     }
 }

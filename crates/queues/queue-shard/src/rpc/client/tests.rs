@@ -108,6 +108,15 @@ impl Fixture {
         fixture
     }
 
+    /// Makes the connection an MQTT client, and the queue that of a stored session.
+    fn for_mqtt(failover: Failover) -> Self {
+        let mut fixture = Self::new();
+        Arc::get_mut(&mut fixture.connection).unwrap().is_mqtt = true;
+        fixture.client.destination.name = "mqtt-subscription-aqos1".into();
+        fixture.client.set_failover(failover);
+        fixture
+    }
+
     /// Moves the queue into a journal pair.
     fn paired(mut self) -> Self {
         self.client.set_failover(Failover::Resubscribe(PairFailover::default()));
@@ -230,6 +239,69 @@ async fn requests_do_not_wait_for_publish_blocked_on_disk() {
     assert_eq!(commands[2..], ["Noop", "Noop", "Attach { consumers: [], received: [] }"]);
     fixture.receive(next_leader_response(5, Vec::new()));
     assert_eq!(fixture.confirmed().await, [(1, true)]);
+}
+
+#[tokio::test]
+async fn mqtt_publishes_wait_in_order_for_the_home_node() {
+    let mut fixture = Fixture::for_mqtt(Failover::Fail);
+    fixture.publish(1);
+    fixture.set_leader(NOW, None);
+    fixture.publish(2);
+    assert_eq!(fixture.client.expire_publishes(Timestamp(100_000)), 0);
+    assert_eq!(fixture.confirmed().await, []);
+    fixture.set_leader(NOW, Some(NEXT_LEADER));
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(next_leader_response(fixture.last_command().0, Vec::new()));
+    assert_eq!(fixture.confirmed().await, [(1, true), (2, true)]);
+}
+
+#[test]
+fn mqtt_publishes_expire_once_their_publisher_has_left() {
+    for failover in [Failover::Fail, Failover::Resend { hint: None }] {
+        let (mut fixture, cutoff) = (Fixture::for_mqtt(failover), Timestamp(100_000));
+        fixture.publish(1);
+        fixture.set_leader(NOW, None);
+        assert_eq!(fixture.client.expire_publishes(cutoff), 0);
+        assert_eq!(fixture.client.oldest_publish(), Some(cutoff + ABANDONED_CHECK_INTERVAL));
+        fixture.mailbox.close();
+        assert_eq!(fixture.client.expire_publishes(cutoff), 1);
+        assert_eq!(fixture.client.oldest_publish(), None);
+    }
+}
+
+#[tokio::test]
+async fn the_deletion_of_a_session_confirms_the_publishes_that_wait_for_it() {
+    let mut fixture = Fixture::for_mqtt(Failover::Fail);
+    fixture.publish(1);
+    fixture.set_leader(NOW, None);
+    std::mem::replace(&mut fixture.client, new_client()).close(&mut fixture.outboxes);
+    assert_eq!(fixture.confirmed().await, [(1, true)]);
+}
+
+#[tokio::test]
+async fn only_a_full_session_is_hidden_from_an_mqtt_publisher() {
+    for (name, is_confirmed) in [("mqtt-subscription-aqos1", true), ("orders", false)] {
+        let mut fixture = Fixture::for_mqtt(Failover::Fail);
+        fixture.client.destination.name = name.into();
+        fixture.publish(1);
+        assert!(fixture.client.next_batch().is_some());
+        fixture.receive(response(2, vec![QueueEvent::Refused { number: 2 }]));
+        assert_eq!(fixture.confirmed().await, [(1, is_confirmed)]);
+        assert_eq!(fixture.client.take_refused().len(), 1, "the discard is recorded");
+    }
+}
+
+#[test]
+fn the_consumer_of_a_stored_session_outlasts_its_home_node() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.client.set_failover(Failover::Fail);
+    fixture.client.destination.is_stored_session = true;
+    for leader in [NEXT_LEADER, LEADER] {
+        fixture.set_leader(NOW, None);
+        assert!(fixture.client.is_active(CONSUMER));
+        fixture.set_leader(NOW, Some(leader));
+        assert!(fixture.last_command().1.starts_with("Consume"));
+    }
 }
 
 /// The timeout starts again once the home node has free space.
