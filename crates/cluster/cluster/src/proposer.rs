@@ -340,6 +340,8 @@ impl Proposer {
     pub async fn run(self: Arc<Self>, transport: Arc<impl ProposalTransport>) {
         loop {
             drop(tokio::time::timeout(RESEND_TIMEOUT / 4, self.wake.notified()).await);
+            // The other tasks that the last batch has woken add their commands to the same entry.
+            tokio::task::yield_now().await;
             self.check_resend_timeout();
             while let Some((leader, first_seq, proposal)) = self.next_proposal() {
                 let accepted = if leader == self.local.node {
