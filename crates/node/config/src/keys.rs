@@ -387,8 +387,8 @@ settings! {
         /// nothing is received on it for two intervals.
         heartbeat: Option<Duration> = "60s",
             duration_or_none(Seconds, Duration::from_secs(1), Duration::from_secs(65535));
-        /// Maximum time from accepting a connection to connection.open. Slower clients are
-        /// disconnected.
+        /// Maximum time from accepting a connection to connection.open, or to the CONNECT packet of
+        /// MQTT. Slower clients are disconnected.
         handshake_timeout: Duration = "10s", millis(100, 600_000);
         /// How long the node waits after SIGTERM for clients to reply to connection.close.
         shutdown_timeout: Duration = "10s", millis(0, 600_000);

@@ -269,6 +269,20 @@ async fn the_wait_for_admission_does_not_count_towards_the_handshake_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_mqtt_client_is_not_timed_out_while_it_waits_for_the_broker() {
+    for variant in variants().filter(|variant| variant.protocol.is_mqtt()) {
+        let (mut peer, server) = variant.start(4096, &MemoryBudget::default());
+        peer.upgrade("").await;
+        sleep(seconds(1)).await;
+        for request in [variant.protocol.login(), variant.protocol.subscribe()] {
+            server.begin_outage(seconds(90));
+            peer.call(&request).await;
+        }
+        peer.expect_silence().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_alarm_blocks_the_commit_of_a_stomp_transaction() {
     for variant in variants().filter(|variant| variant.protocol == Protocol::Stomp) {
         let (mut peer, server) = variant.connect().await;

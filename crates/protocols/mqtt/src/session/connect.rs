@@ -74,6 +74,8 @@ impl Session {
             receive_max: RECEIVE_MAXIMUM,
             ..v5::ConnectAck::default()
         };
+        // From here on, the client waits for the broker.
+        self.core.timers.end_handshake();
         let open = OpenSession { client_id, clean_start: connect.clean_start, expiry, will };
         self.actions.extend([
             Action::call(Request::Authenticate {
@@ -197,7 +199,6 @@ impl Session {
             ));
         }
         (self.phase, self.client.has_session) = (Phase::Running, true);
-        self.core.timers.end_handshake();
         self.core.timers.set_heartbeats(0, u64::from(self.client.keep_alive) * 1500);
         let released = self.window.inherited.iter().filter(|(_, it)| it.stage == Stage::Released);
         for id in released.map(|(id, _)| *id).collect::<Vec<_>>() {
