@@ -521,6 +521,7 @@ impl OpenedStorage {
         let retained_reader = LeaderReader::default();
         let gateway = Arc::new(GatewayContext {
             client_ids: Arc::clone(&subsystems.client_ids),
+            mqtt_turns: gateway::mqtt::turns::Turns::default(),
             retained_reader: Box::new(retained_reader.clone()),
             config: gateway_config(&config),
             memory: memory.clone(),

@@ -58,8 +58,10 @@ const MAX_BATCH_MS: u64 = 250;
 /// How long after reading a request a disconnect counts as giving up on it. A client that needs no
 /// reply may disconnect right after sending it.
 const SLOW_CALL_TIME: Duration = Duration::from_secs(1);
-/// How often a connection that waits for a reply checks whether a heartbeat is due.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a connection that waits for a reply checks whether a heartbeat is due. The interval grows
+/// with the wait, because thousands of connections may be waiting.
+const MIN_KEEP_ALIVE_INTERVAL_MS: u64 = 250;
+const MAX_KEEP_ALIVE_INTERVAL_MS: u64 = 2000;
 /// How long a connection may run for each turn that other tasks get.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 /// Limits the effect of a batch during which the process was suspended.
@@ -380,6 +382,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let called_at = Millis::from(started_at.elapsed()).0;
         let mut was_held = false;
         let reply = loop {
+            let now = Millis::from(started_at.elapsed()).0;
+            let due_in =
+                session.core().timers.next_keep_alive(session.is_running()).saturating_sub(now);
+            let interval = due_in
+                .min((now - called_at) / 4)
+                .clamp(MIN_KEEP_ALIVE_INTERVAL_MS, MAX_KEEP_ALIVE_INTERVAL_MS);
             let reply = poll_fn(|cx| {
                 if is_logged_in
                     && read_at.elapsed() >= SLOW_CALL_TIME
@@ -389,7 +397,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 }
                 call.as_mut().poll(cx)
             });
-            match tokio::time::timeout(KEEP_ALIVE_INTERVAL, reply).await {
+            match tokio::time::timeout(Duration::from_millis(interval), reply).await {
                 Ok(reply) => break reply,
                 Err(_) if may_write => {
                     let hold = mailbox.request_hold();
@@ -649,6 +657,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
         let read = ready!(pin!(self.socket.stream.read_buf(&mut buffer)).poll(cx))?;
         self.decode_websocket();
         tracing::trace!(target: "message_path", "read");
+        self.broker.on_input();
         self.read_at = Instant::now();
         self.read_total += read as u64;
         // Before the login, small reads keep a flood of empty frames from delaying other clients.

@@ -119,6 +119,11 @@ impl Timers {
         close.min(probe).min(heartbeat).min(self.protocol_deadline)
     }
 
+    /// When the next heartbeat may be due while a reply is pending.
+    pub(crate) fn next_keep_alive(&self, is_running: bool) -> u64 {
+        self.next_send_check.min(if is_running { self.next_probe } else { NEVER })
+    }
+
     pub(crate) fn advance(
         &mut self,
         now: u64,

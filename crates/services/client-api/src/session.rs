@@ -62,6 +62,9 @@ pub trait ClientSession: Send {
     /// Submits a request that has no reply. May be buffered until [`ClientSession::end_of_batch`].
     fn cast(&mut self, request: Request);
 
+    /// Reports that input has been read, so that the next requests do not continue earlier ones.
+    fn on_input(&mut self) {}
+
     /// Flushes buffered work. Called after the requests of one socket read have been submitted.
     fn end_of_batch(&mut self);
 

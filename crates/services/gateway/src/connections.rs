@@ -178,6 +178,11 @@ impl ConnectionRecord {
         self.forced_close.get().cloned().map_or(Ok(()), Err)
     }
 
+    /// Waits for a forced close, and returns its reason.
+    pub(crate) async fn closed(&self) -> &Error {
+        self.forced_close.wait().await
+    }
+
     /// Drops `request` soon after a forced close, because the session cannot release its consumers,
     /// messages and exclusive queues while it waits.
     pub(crate) async fn until_closed<T>(

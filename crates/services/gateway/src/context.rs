@@ -83,6 +83,7 @@ pub struct GatewayContext {
     pub reply_to: Arc<ReplyToRegistry>,
     pub connection_limits: Arc<ConnectionLimits>,
     pub client_ids: Arc<ClientIds>,
+    pub mqtt_turns: crate::mqtt::turns::Turns,
     pub retained_reader: Box<dyn RetainedReader>,
     pub replica_health: Box<dyn ReplicaHealth>,
     pub totals: Arc<Totals>,
@@ -133,7 +134,8 @@ impl GatewayContext {
     /// Checks that `limits.queues` allows another queue.
     pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
         let Some(limit) = self.node_limits().queues else { return Ok(()) };
-        if (state.all_queues().count() as u64) < limit {
+        let count: usize = state.vhosts().map(|vhost| state.queue_count(&vhost.name)).sum();
+        if (count as u64) < limit {
             return Ok(());
         }
         Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))

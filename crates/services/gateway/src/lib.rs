@@ -156,6 +156,7 @@ pub struct Gateway {
     meters: Meters,
     /// Present once an MQTT client has asked for its client ID.
     mqtt: Option<Box<mqtt::OpenedSession>>,
+    arrival: mqtt::turns::Arrival,
     /// Whether the node has held its read lease at some time since the requests of this batch were
     /// received. This says nothing about the age of the snapshot.
     batch_has_lease: bool,
@@ -187,6 +188,7 @@ impl Gateway {
             routing: Routing::default(),
             meters: Meters::default(),
             mqtt: None,
+            arrival: mqtt::turns::Arrival::default(),
             batch_has_lease: false,
             unsynced_lsn: None,
             may_own_queues: false,
@@ -415,6 +417,11 @@ impl ClientSession for Gateway {
         Box::pin(async move {
             self.flush_all().await;
             self.auto_delete().await;
+            let turn =
+                if self.needs_turn(&request) { Some(self.wait_for_turn().await) } else { None };
+            if let Some(Err(error)) = turn {
+                return Reply::Refused(error);
+            }
             let reply = if changes_definitions(&request) {
                 self.dispatch_change(request).await
             } else {
@@ -451,6 +458,10 @@ impl ClientSession for Gateway {
                 debug_assert!(false, "{other:?} requires a reply and must be sent with `call`");
             }
         }
+    }
+
+    fn on_input(&mut self) {
+        self.arrival.has_begun = false;
     }
 
     fn end_of_batch(&mut self) {
@@ -571,8 +582,10 @@ impl ClientSession for Gateway {
     fn on_disconnected(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             self.flush_all().await;
+            self.release_permits();
+            let turn = self.wait_for_departure().await;
             self.on_close().await;
-            self.end_session().await;
+            self.end_session(turn).await;
             self.phase = Phase::Closed;
         })
     }

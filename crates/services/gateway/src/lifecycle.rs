@@ -210,13 +210,17 @@ impl Gateway {
         Ok(())
     }
 
-    /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
-    pub(super) async fn on_close(&mut self) {
-        // Released before close-ok, so that a client at its limit can reconnect at once.
+    /// Precedes the cleanup, so that a client at its limit can reconnect at once.
+    pub(super) fn release_permits(&mut self) {
         drop(self.admission.take());
         if let Phase::Open(session) = &mut self.phase {
             session.permits.clear();
         }
+    }
+
+    /// Deletes the connection's exclusive queues. Runs before `close-ok` is sent.
+    pub(super) async fn on_close(&mut self) {
+        self.release_permits();
         let owner = self.id();
         if self.cx.router.state().exclusive_queues(owner).next().is_some() {
             // Without a majority, the command stays queued until there is one.

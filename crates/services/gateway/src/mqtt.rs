@@ -14,6 +14,7 @@ mod closed_session;
 mod delivery;
 mod outages;
 pub mod retained;
+pub mod turns;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use client_api::mqtt::{
     CloseSession, OpenSession, SessionExpiry, StoredSession, StoredSubscription, Will,
 };
 use client_api::request::{Error, Publish, Reply};
+use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::command::Command;
@@ -273,7 +275,7 @@ impl Gateway {
     }
 
     /// Runs after the consumers and exclusive queues of the connection are gone.
-    pub(super) async fn end_session(&mut self) {
+    pub(super) async fn end_session(&mut self, turn: Option<turns::Turn>) {
         let Some(session) = &self.mqtt else { return };
         let (client_id, expiry) = (Arc::clone(&session.client_id.claim.client_id), session.expiry);
         let result =
@@ -293,9 +295,10 @@ impl Gateway {
         if let Ok(VhostSession { principal, .. }) = self.phase.session()
             && (will.is_some() || !client_id.state.is_empty() || has_ended)
         {
+            let turn = turn.filter(|_| will.as_ref().is_none_or(|will| will.delay_secs == 0));
             let user = principal.clone();
             let closed = ClosedSession { client_id, user, will, expiry, has_ended, memory: None };
-            runtime::task::spawn(closed.run());
+            runtime::task::spawn(closed.run().map(|()| drop(turn)));
         }
     }
 
