@@ -18,6 +18,8 @@ mod idle_reconciliation;
 mod leader_failover;
 mod many_queues;
 mod membership;
+mod mqtt_restart;
+mod mqtt_storm;
 mod ordinary_failures;
 mod pairs;
 mod quorum_disk_reclaim;
@@ -69,6 +71,8 @@ fn main() -> ExitCode {
         "grow" => vec![grow::measure(argument.unwrap_or(1_000_000))],
         "leader-failover" => leader_failover::measure(argument),
         "many-queues" => many_queues::measure(argument.unwrap_or(10_000)),
+        "mqtt-restart" => mqtt_restart::measure(argument.unwrap_or(5000)),
+        "mqtt-storm" => mqtt_storm::measure(argument.unwrap_or(20_000)),
         "quorum-disk-reclaim" => vec![quorum_disk_reclaim::measure(argument.unwrap_or(5))],
         "ordinary-failures" => {
             vec![ordinary_failures::measure(&std::env::args().skip(2).collect::<Vec<_>>())]
@@ -90,7 +94,8 @@ fn main() -> ExitCode {
                  leader-failover, many-queues, quorum-disk-reclaim, ordinary-failures, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
                  restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade, \
-                 soak, containment, work-queues (see tests/e2e/README.md)"
+                 soak, containment, work-queues, mqtt-storm, mqtt-restart \
+                 (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }
