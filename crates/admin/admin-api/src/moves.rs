@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use metadata::access::{Access, Right};
 use metadata::refusal::Refusal;
+use metadata::state::State;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -25,8 +26,8 @@ pub struct MoveRequest {
 
 /// Requires read permission on the source, write permission on the default exchange, which covers
 /// every queue of the virtual host, and a management tag.
-pub fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
-    access.check_queue(Right::Read, source)?;
+pub fn check_permissions(state: &State, access: &Access, source: &str) -> Result<(), Refusal> {
+    access.check_queue(state, Right::Read, source)?;
     access.check_exchange(Right::Write, "")?;
     if access.user.is_management() {
         return Ok(());

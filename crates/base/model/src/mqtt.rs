@@ -13,6 +13,8 @@ pub const SHARED_QUEUE_PREFIX: &str = "mqtt-shared-";
 pub const MEMBER_ARGUMENT: &str = "x-mqtt-member";
 /// The argument that has the filter of a subscription if its binding key does not preserve it.
 pub const FILTER_ARGUMENT: &str = "x-mqtt-filter";
+/// The argument of a session's queue that names its owner, as `BACKEND:USER`.
+pub const OWNER_ARGUMENT: &str = "x-mqtt-owner";
 /// Followed by `GROUP/FILTER` in the filter of a shared subscription.
 pub const SHARE_PREFIX: &str = "$share/";
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";

@@ -15,6 +15,7 @@ use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
 
 pub mod password;
+mod session;
 pub(crate) mod topic;
 
 /// A snapshot of a user's permissions in a vhost.
@@ -24,6 +25,8 @@ pub(crate) mod topic;
 #[derive(Debug, Clone)]
 pub struct Access {
     pub user: Arc<User>,
+    /// The authentication backend that defines the user; `None` for an internal user.
+    pub user_backend: Option<&'static str>,
     pub vhost: Name,
     pub vhost_incarnation: u64,
     /// The permissions of an internal user.
@@ -161,6 +164,7 @@ impl State {
             .collect();
         Ok(Access {
             user: Arc::clone(record),
+            user_backend: None,
             vhost: Arc::clone(&vhost_state.vhost.name),
             vhost_incarnation: vhost_state.vhost.incarnation,
             permission: Some(Arc::clone(permission)),
@@ -183,6 +187,7 @@ impl State {
         let vhost = self.vhost(vhost).ok_or_else(|| vhost_access_error(vhost, &user.name))?;
         Ok(Access {
             user,
+            user_backend: None,
             vhost: Arc::clone(&vhost.name),
             vhost_incarnation: vhost.incarnation,
             permission: None,
@@ -316,13 +321,15 @@ impl Access {
         self.check(right, Resource::Exchange(name))
     }
 
-    /// Checks a right on a queue.
-    pub fn check_queue(&self, right: Right, queue: &str) -> Result {
+    /// Checks a right on a queue, and [who owns it](Self::check_session).
+    pub fn check_queue(&self, state: &State, right: Right, queue: &str) -> Result {
+        self.check_session(state, queue)?;
         self.check(right, Resource::Queue(queue))
     }
 
     /// Checks that the user has at least one right on a queue, as a passive declare requires.
-    pub fn check_queue_any(&self, queue: &str) -> Result {
+    pub fn check_queue_any(&self, state: &State, queue: &str) -> Result {
+        self.check_session(state, queue)?;
         self.check_any(Resource::Queue(queue))
     }
 

@@ -118,6 +118,11 @@ pub enum Command {
         queue: QueueId,
         expires_ms: Option<u64>,
     },
+    /// Sets [`model::mqtt::OWNER_ARGUMENT`]. A no-op for an unknown queue.
+    SetSessionOwner {
+        queue: QueueId,
+        owner: String,
+    },
     /// Pauses or resumes the deliveries of a classic or quorum queue.
     SetQueuePaused {
         vhost: Name,

@@ -17,6 +17,7 @@ mod queues;
 pub(crate) mod users;
 mod vhosts;
 
+use amq_protocol_types::AMQPValue;
 use model::id::NodeId;
 
 use crate::command::Command;
@@ -66,7 +67,12 @@ impl State {
             Command::RecreateQueue { queue, node } => self.recreate_queue(queue, NodeId(node), out),
             Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
             Command::SetQueueExpiry { queue, expires_ms } => {
-                self.set_queue_expiry(queue, expires_ms, out);
+                let value = expires_ms.map(|ms| AMQPValue::LongLongInt(ms.cast_signed()));
+                self.set_queue_argument(queue, "x-expires", value, out);
+            }
+            Command::SetSessionOwner { queue, owner } => {
+                let value = Some(AMQPValue::LongString(owner.into()));
+                self.set_queue_argument(queue, model::mqtt::OWNER_ARGUMENT, value, out);
             }
             Command::SetQueuePaused { vhost, name, paused } => {
                 self.set_queue_paused(&vhost, &name, paused, out)?;

@@ -104,11 +104,10 @@ impl ClusterStatus for NodeClusterHandle {
         if incarnation == User::EXTERNAL_INCARNATION {
             return true;
         }
-        let access =
-            self.cluster.metadata_group.replica.metadata.state().access(user, &queue.vhost);
-        access.is_ok_and(|access| {
+        let state = self.cluster.metadata_group.replica.metadata.state();
+        state.access(user, &queue.vhost).is_ok_and(|access| {
             access.user.incarnation == incarnation
-                && access.check_queue(Right::Read, &queue.name).is_ok()
+                && access.check_queue(&state, Right::Read, &queue.name).is_ok()
         })
     }
 }

@@ -184,7 +184,9 @@ impl Principal {
                 Arc::new(Constant(false))
             }
         };
-        Ok(state.external_access(user, vhost, permissions)?.for_client(self.client_id.clone()))
+        let mut access = state.external_access(user, vhost, permissions)?;
+        access.user_backend = self.user_backend();
+        Ok(access.for_client(self.client_id.clone()))
     }
 
     /// Returns a copy of `access` that includes the backend's decisions on everything that `check`

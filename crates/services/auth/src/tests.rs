@@ -91,7 +91,10 @@ pub(crate) fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
 
 async fn may_read(principal: &Principal, state: &State, queue: &str) -> bool {
     let access = principal.access(state, "/").await.unwrap();
-    principal.authorize(&access, |access| access.check_queue(Right::Read, queue)).await.is_ok()
+    principal
+        .authorize(&access, |access| access.check_queue(state, Right::Read, queue))
+        .await
+        .is_ok()
 }
 
 #[tokio::test]
@@ -109,7 +112,7 @@ async fn external_user_shares_nothing_with_an_internal_user_of_the_same_name() {
 
     let mut access = external.access(&state, "/").await.unwrap();
     access.refresh(&state);
-    assert!(access.check_queue(Right::Read, "other").is_err());
+    assert!(access.check_queue(&state, Right::Read, "other").is_err());
     state.apply(Command::DeleteUser { name: "guest".into() }).unwrap();
     assert!(internal.refreshed(&state).is_none());
     assert!(external.is_own_name(&state, "guest") && !external.is_own_name(&state, "other"));
@@ -124,7 +127,7 @@ async fn running_work_ends_on_a_denial_but_not_on_an_outage() {
     for (queue, may_start, may_continue) in
         [("allowed", true, true), ("other", false, false), ("status-503", false, true)]
     {
-        let check = |access: &Access| access.check_queue(Right::Read, queue);
+        let check = |access: &Access| access.check_queue(&state, Right::Read, queue);
         assert_eq!(user.authorize(&access, check).await.is_ok(), may_start, "{queue}");
         assert_eq!(user.reauthorize(&access, check).await.is_ok(), may_continue, "{queue}");
     }
@@ -207,7 +210,8 @@ async fn stalled_logins_delay_neither_another_user_nor_permission_checks() {
         chain.authenticate(&state, Login { is_established: true, ..login("app", EXTERNAL) });
     let again = timeout(Duration::from_secs(10), again).await.unwrap().unwrap();
     assert!(timeout(Duration::from_secs(10), again.access(&state, "/")).await.unwrap().is_ok());
-    let check = user.authorize(&access, |access| access.check_queue(Right::Read, "allowed"));
+    let check =
+        user.authorize(&access, |access| access.check_queue(&state, Right::Read, "allowed"));
     assert!(timeout(Duration::from_secs(10), check).await.unwrap().is_ok());
     drop(streams);
 }

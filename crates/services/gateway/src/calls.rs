@@ -251,8 +251,8 @@ impl Gateway {
     /// Checks that a request may continue after it has waited for its queue.
     pub(super) async fn reauthorize(&mut self, right: Right, queue: &str) -> Result<(), Error> {
         self.refresh_metadata();
-        let VhostSession { principal, access, .. } = self.phase.session()?;
-        principal.reauthorize(access, |it: &Access| it.check_queue(right, queue)).await?;
+        let VhostSession { state, principal, access, .. } = self.phase.session()?;
+        principal.reauthorize(access, |it: &Access| it.check_queue(state, right, queue)).await?;
         self.check_not_abandoned(queue)
     }
 

@@ -180,6 +180,7 @@ impl Gateway {
             let is_replicated = matches!(default, Some("quorum" | "stream"));
             client_api::mqtt::set_queue_type(&mut declare.arguments, is_replicated);
         }
+        self.add_owner(&declare.queue, &mut declare.arguments)?;
         let generated = declare.queue.is_empty();
         let name: Name =
             if generated { generate_queue_name().into() } else { declare.queue.into() };

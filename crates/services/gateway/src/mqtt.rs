@@ -13,6 +13,7 @@ pub mod client_ids;
 mod closed_session;
 mod delivery;
 mod outages;
+mod ownership;
 pub mod retained;
 pub mod turns;
 
@@ -78,7 +79,7 @@ pub(crate) fn check_subscription(
     access: &Access,
     binding: &Binding,
 ) -> Result<(), Error> {
-    access.check_queue(Right::Read, binding.destination.name())?;
+    access.check_queue(state, Right::Read, binding.destination.name())?;
     state.check_binding_source(access, binding)
 }
 
@@ -93,7 +94,7 @@ impl VhostSession {
         self.principal.authorize(&self.access, check).await
     }
 
-    /// Checks that the user may replace the owner of a session, and delete or resume the session.
+    /// Checks that the user may delete or resume a session.
     async fn authorize_session(
         &self,
         exchange: &str,
@@ -101,17 +102,14 @@ impl VhostSession {
         clean_start: bool,
     ) -> Result<(), Error> {
         let Self { state, vhost, principal, access, .. } = self;
-        let is_foreign = state.client_claim(vhost, client_id).is_some_and(|it| {
-            it.user != principal.name || it.user_backend.as_deref() != principal.user_backend()
-        });
         let mut is_resumed = false;
         for name in session_queues(client_id) {
             let queue = state.queue(vhost, &name);
             is_resumed |=
                 !clean_start && queue.is_some_and(|queue| queue.exclusive_owner.is_none());
-            if is_foreign || queue.is_some() {
+            if queue.is_some() {
                 principal
-                    .authorize(access, |access| access.check_queue(Right::Configure, &name))
+                    .authorize(access, |access| access.check_queue(state, Right::Configure, &name))
                     .await?;
             }
         }
@@ -138,6 +136,7 @@ impl Gateway {
         if let Some(will) = &will {
             self.phase.session()?.authorize_publish(&will.publish).await?;
         }
+        let client_id = self.phase.session()?.claim_name(client_id).await?;
         // A client that may not have the session must not disconnect its owner.
         self.phase
             .session()?
@@ -228,6 +227,11 @@ impl Gateway {
                 // The messages are unwanted, so the queue's node need not agree.
                 self.change_metadata(delete_command(&queue, None)).await?;
             } else {
+                let VhostSession { state, access, .. } = self.phase.session()?;
+                if state.queue_owner(&queue).is_none() {
+                    let (queue, owner) = (queue.id, access.identity());
+                    self.change_metadata(Command::SetSessionOwner { queue, owner }).await?;
+                }
                 self.set_expiry(&queue, expiry).await?;
                 // This would cost a Raft group an entry. If it has just expired, the consumer fails.
                 if !queue.has_raft_group() {

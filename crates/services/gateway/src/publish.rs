@@ -92,6 +92,7 @@ impl Gateway {
         let mut target = None;
         if let Some(queue) = session.state.queue(&session.vhost, queue) {
             queue.check_client_access()?;
+            session.access.check_session(&session.state, &queue.name)?;
             target = Some(Target { id: queue.id, durable: queue.durable });
         }
         self.check_taps();
@@ -280,6 +281,13 @@ impl Gateway {
             && !targets.is_empty()
         {
             self.routing.cache(message, &targets);
+        }
+        if name.is_empty()
+            && mqtt::parse_session_queue(message.routing_key()).is_some()
+            && let Some(queue) = state.queue(vhost, message.routing_key())
+        {
+            access.check_session(state, &queue.name)?;
+            targets.push(Target { id: queue.id, durable: queue.durable });
         }
         if let Some(extra) = &publish.options {
             let key = message.routing_key();

@@ -130,7 +130,10 @@ pub(crate) async fn cancel_forbidden_consumers(
     let state = cx.router.state();
     access.refresh(&state);
     let (state, user, access) = (&*state, &user, &access);
-    if let Some(client_id) = &user.client_id {
+    if let Some(client_id) = &user.client_id
+        && (access.user.is_administrator()
+            || state.session_owner(&access.vhost, client_id) == Some(access.identity()))
+    {
         // Unlike an AMQP binding, an MQTT subscription belongs to its client.
         let exchange = &cx.config.mqtt_exchange;
         let bindings = mqtt::subscriptions(state, &access.vhost, exchange, client_id);
@@ -165,7 +168,7 @@ pub(crate) async fn cancel_forbidden_consumers(
         let check = |access: &Access| {
             let mut bindings =
                 state.bindings_to(&access.vhost, &destination).filter(|_| is_subscription);
-            access.check_queue(Right::Read, &name)?;
+            access.check_queue(state, Right::Read, &name)?;
             bindings.try_for_each(|binding| mqtt::check_subscription(state, access, binding))
         };
         user.reauthorize(access, check).await.is_err().then_some(id)

@@ -64,7 +64,7 @@ impl Plan {
         request: MoveRequest,
     ) -> Result<Self, Refusal> {
         let MoveRequest { vhost, source, destination, ids, limit, .. } = request;
-        check_permissions(&access, &source)?;
+        check_permissions(state, &access, &source)?;
         if destination.as_ref() == Some(&source) {
             return Err(Refusal::invalid(
                 "the source and the destination must be different queues",
@@ -100,7 +100,7 @@ impl Plan {
     async fn check_access(&mut self, state: &State) -> Result<(), Refusal> {
         self.user.check_not_expired()?;
         self.access.refresh(state);
-        let check = |access: &Access| check_permissions(access, &self.source.name);
+        let check = |access: &Access| check_permissions(state, access, &self.source.name);
         let interval = self.user.recheck_interval();
         if interval.is_some_and(|interval| self.authorized_at.elapsed() >= interval) {
             self.user.reauthorize_vhost(&self.access.vhost).await?;

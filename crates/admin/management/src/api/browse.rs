@@ -218,7 +218,7 @@ pub(super) async fn check_readable(
     if let Some(store) = state.queue(vhost, name).filter(|queue| queue.is_retained_store())
         && user.is_administrator()
     {
-        user.authorize(access, |access| access.check_queue(Right::Read, name)).await?;
+        user.authorize(access, |access| access.check_queue(state, Right::Read, name)).await?;
         return Ok(store.id);
     }
     let queue =

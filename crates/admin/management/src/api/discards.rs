@@ -125,7 +125,7 @@ pub(super) async fn may_read(
     routing_key: &str,
 ) -> bool {
     let check = |access: &access::Access| match source {
-        Source::Queue(queue) => access.check_queue(Right::Read, queue),
+        Source::Queue(queue) => access.check_queue(&cx.state, Right::Read, queue),
         Source::Exchange(exchange) => {
             access.check_exchange(Right::Read, exchange)?;
             // A deleted exchange may have been a topic exchange.

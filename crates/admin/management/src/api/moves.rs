@@ -63,7 +63,9 @@ async fn start(cx: RequestContext) -> ApiResult {
     let access = cx.user.access(&cx.state, vhost).await?;
     let access = cx
         .user
-        .prefetch_decisions(&access, |access| check_permissions(access, &request.source).is_ok())
+        .prefetch_decisions(&access, |access| {
+            check_permissions(&cx.state, access, &request.source).is_ok()
+        })
         .await?;
     let started = cx.node.start_move(cx.user.clone(), access, request)?;
     tracing::info!(

@@ -92,7 +92,9 @@ async fn delete(cx: RequestContext) -> ApiResult {
 async fn find_configurable(cx: &RequestContext) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
-    cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
+    cx.user
+        .authorize(&access, |access| access.check_queue(&cx.state, Right::Configure, name))
+        .await?;
     Ok(cx.state.check_use_queue(vhost, name, None, None)?.id)
 }
 

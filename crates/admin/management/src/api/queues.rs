@@ -203,7 +203,9 @@ async fn resume(cx: RequestContext) -> ApiResult {
 async fn set_paused(cx: &RequestContext, paused: bool) -> ApiResult {
     let [vhost, name] = cx.params();
     let access = cx.user.access(&cx.state, vhost).await?;
-    cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
+    cx.user
+        .authorize(&access, |access| access.check_queue(&cx.state, Right::Configure, name))
+        .await?;
     let queue = cx.state.check_pause_queue(vhost, name)?;
     cx.submit(Command::SetQueuePaused { vhost: vhost.into(), name: name.into(), paused }).await?;
     cx.node.wait_for_settings(queue.id).await?;

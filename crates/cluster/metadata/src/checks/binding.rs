@@ -76,9 +76,11 @@ impl State {
     fn check_binding_rights(&self, binding: &Binding, access: Option<&Access>) -> Result {
         if let Some(access) = access {
             match &binding.destination {
-                Destination::Queue(name) => access.check_queue(Right::Write, name)?,
+                Destination::Queue(name) => access.check_queue(self, Right::Write, name)?,
                 Destination::Exchange(name) => access.check_exchange(Right::Write, name)?,
             }
+            // A membership is a subscription of the member's session.
+            binding.member_queue().map_or(Ok(()), |queue| access.check_session(self, &queue))?;
         }
         if let Destination::Exchange(name) = &binding.destination {
             check_not_default_exchange(name)?;

@@ -35,7 +35,7 @@ impl State {
             check_not_reserved("queue", &declare.name)?;
         }
         if let Some(access) = access {
-            access.check_queue(Right::Configure, &declare.name)?;
+            access.check_queue(self, Right::Configure, &declare.name)?;
         }
         if let Some(existing) = self.queue(&declare.vhost, &declare.name) {
             existing.check_client_access()?;
@@ -59,7 +59,7 @@ impl State {
         access: Option<&Access>,
     ) -> Result<Arc<Queue>> {
         if let Some(access) = access {
-            access.check_queue_any(name)?;
+            access.check_queue_any(self, name)?;
         }
         self.check_existing_queue(vhost, name, connection)
     }
@@ -78,7 +78,7 @@ impl State {
         access: Option<&Access>,
     ) -> Result<Arc<Queue>> {
         if let Some(access) = access {
-            access.check_queue(Right::Read, name)?;
+            access.check_queue(self, Right::Read, name)?;
         }
         let queue = self.check_existing_queue(vhost, name, connection)?;
         queue.check_client_access()?;
@@ -99,7 +99,7 @@ impl State {
         let Some(store) = self.queue(vhost, name).filter(|queue| queue.is_retained_store()) else {
             return self.check_use_queue(vhost, name, connection, access);
         };
-        access.map_or(Ok(()), |access| access.check_queue(Right::Read, name))?;
+        access.map_or(Ok(()), |access| access.check_queue(self, Right::Read, name))?;
         check_policymaker(store, "purge", access)?;
         Ok(Arc::clone(store))
     }
@@ -133,7 +133,7 @@ impl State {
         access: Option<&Access>,
     ) -> Result<Option<Arc<Queue>>> {
         if let Some(access) = access {
-            access.check_queue(Right::Configure, name)?;
+            access.check_queue(self, Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
         if queue.is_retained_store() {
@@ -168,7 +168,7 @@ impl State {
         let object = quoted::queue(&declare.vhost, &declare.name);
         let exchange = string_argument(&declare.arguments, "x-dead-letter-exchange", &object)?;
         if let (Some(exchange), Some(access)) = (exchange, access) {
-            access.check_queue(Right::Read, &declare.name)?;
+            access.check_queue(self, Right::Read, &declare.name)?;
             access.check_exchange(Right::Write, &exchange)?;
             let key = arguments::string(&declare.arguments, "x-dead-letter-routing-key");
             access.check_forwarding(self, &exchange, key.as_deref())?;

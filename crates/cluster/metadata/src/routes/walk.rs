@@ -121,8 +121,11 @@ impl<'r> RouteSink<'r, '_> {
         }
     }
 
+    /// Skips the queues of MQTT sessions, because only their owners may address them by name.
     pub(crate) fn add_queue_by_name(&mut self, name: &str) {
-        if let Some(queue) = self.vhost.queues.get(name) {
+        if model::mqtt::parse_session_queue(name).is_none()
+            && let Some(queue) = self.vhost.queues.get(name)
+        {
             self.add_queue(Target { id: queue.id, durable: queue.durable });
         }
     }

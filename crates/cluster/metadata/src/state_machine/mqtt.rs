@@ -119,17 +119,17 @@ impl State {
         }
     }
 
-    pub(super) fn set_queue_expiry(
+    pub(super) fn set_queue_argument(
         &mut self,
         id: QueueId,
-        expires_ms: Option<u64>,
+        key: &str,
+        value: Option<AMQPValue>,
         out: &mut Outcome,
     ) {
         let Some(old) = self.queue_by_id(id).cloned() else { return };
         let mut arguments = old.arguments.inner().clone();
-        arguments.remove("x-expires");
-        let value = expires_ms.map(|ms| AMQPValue::LongLongInt(ms.cast_signed()));
-        arguments.extend(value.map(|value| ("x-expires".into(), value)));
+        arguments.remove(key);
+        arguments.extend(value.map(|value| (key.into(), value)));
         let queue =
             Arc::new(Queue { arguments: FieldTable::from(arguments), ..Queue::clone(&old) });
         out.put_record(Record::Queue(&queue));

@@ -105,7 +105,7 @@ pub(super) async fn delete(
     node.cluster.admit_client().await?;
     let state = node.router.state();
     let access = user.access(&state, vhost).await?;
-    user.authorize(&access, |access| access.check_queue(Right::Read, name)).await?;
+    user.authorize(&access, |access| access.check_queue(&state, Right::Read, name)).await?;
     let connection = node.gateway.connections.internal().id;
     let command = MoveCommand { connection, step: MoveStep::Delete, seqs };
     match browse::call(node, queue.id, QueueCommand::Move(command)).await {
