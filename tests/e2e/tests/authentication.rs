@@ -152,8 +152,7 @@ async fn external_user_cannot_disconnect_an_mqtt_client_with_the_same_user_name(
     let address = broker.node().listener("mqtt");
     let device = |password| e2e::mqtt::Options::new(address, "device").login("app", password);
     let mut owner = device("secret").connect().await.unwrap();
-    let error = device("external").connect().await.unwrap_err();
-    assert!(error.to_string().contains("NotAuthorized"), "{error}");
+    device("external").connect().await.unwrap().ping().await.unwrap();
     owner.ping().await.unwrap();
 }
 

@@ -53,6 +53,11 @@ impl ConnectionId {
     pub fn node(self) -> u16 {
         (self.0 >> 52) as u16
     }
+
+    /// Whether the node with this number accepted the connection in this boot.
+    pub fn is_of_boot(self, node: u16, boot: u64) -> bool {
+        Self::new(node, boot, self.0) == self
+    }
 }
 
 /// Identifies a consumer across the cluster; see [`unique_id`].

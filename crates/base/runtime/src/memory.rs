@@ -135,7 +135,7 @@ table! {
         reads: serving = limit / 16,
         /// Dead letters in flight to their target queues.
         dead_letters: serving = limit / 32,
-        /// Wills of MQTT clients that have disconnected.
+        /// Pending wills of MQTT clients, while they are published.
         mqtt_sessions: serving = limit / 64,
         /// Bodies of the HTTP requests and responses of administrators.
         http: serving = limit / 16,

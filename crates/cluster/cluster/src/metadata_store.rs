@@ -732,9 +732,8 @@ fn needs_sync(state: &State, command: &Command) -> bool {
                     Destination::Exchange(name) => is_durable_exchange(&binding.vhost, name),
                 }
         }
-        Command::DeleteExclusiveQueues { .. }
-        | Command::ClaimClientId(_)
-        | Command::ReleaseClientId { .. } => false,
+        Command::ClaimClientId(claim) => claim.will.is_some(),
+        Command::DeleteExclusiveQueues { .. } | Command::ReleaseClientId { .. } => false,
         _ => true,
     }
 }

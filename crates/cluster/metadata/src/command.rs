@@ -132,7 +132,7 @@ pub enum Command {
     /// Replaces any earlier claim to the client ID, and takes the state that its session has stored.
     ClaimClientId(ClientClaim),
     /// Removes the claim, and stores `state` for the next one if the session has a queue. A no-op if
-    /// the claim was replaced.
+    /// the claim was replaced. If `claim` has a will, it is stored instead of the removed one.
     ReleaseClientId {
         claim: ClientClaim,
         state: Vec<u8>,

@@ -19,6 +19,7 @@ use crate::checks::policy;
 use crate::command::{Command, JournalChange};
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
+use crate::objects::client_claim::ClientClaim;
 use crate::objects::exchange::Exchange;
 use crate::objects::limit::VhostLimit;
 use crate::objects::parameter::Parameter;
@@ -106,6 +107,7 @@ impl Command {
             Self::DeclareExchange(declare) => Some(&declare.vhost),
             Self::DeclareQueue(declare) => Some(&declare.vhost),
             Self::Bind(binding) => Some(&binding.vhost),
+            Self::ClaimClientId(claim) if claim.will.is_some() => Some(&claim.vhost),
             Self::PutPolicy(put) => Some(&put.vhost),
             Self::PutParameter(put) => Some(&put.vhost),
             _ => None,
@@ -176,6 +178,7 @@ impl State {
             Command::DeclareExchange(declare) => holders::user(&declare.user),
             Command::DeclareQueue(declare) => holders::user(&declare.user),
             Command::Bind(binding) => binding.holder(vhost),
+            Command::ClaimClientId(claim) => claim.holder(vhost),
             _ => vhost_holder(vhost),
         };
         for resource in [QUEUES, OBJECTS] {
@@ -338,6 +341,17 @@ impl Footprint for Binding {
             (Destination::Queue(_), Some(queue)) => queue.holder(vhost),
             _ => vhost_holder(vhost),
         }
+    }
+}
+
+impl Footprint for ClientClaim {
+    /// The limits on connections bound the claims without a will.
+    fn footprint(&self) -> usize {
+        self.will.as_ref().map_or(0, |will| OBJECT_BYTES + will.message.len())
+    }
+
+    fn holder(&self, _: &VhostState) -> Holder {
+        holders::user(&self.user)
     }
 }
 

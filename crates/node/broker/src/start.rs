@@ -661,6 +661,8 @@ impl OpenedStorage {
             .listeners
             .has(ClientProtocol::Mqtt)
             .then(|| Arc::clone(&gateway).close_replaced_connections());
+        let wills = Arc::clone(&gateway).publish_pending_wills(node.number.clone());
+        let sweeper = sweeper.map(|sweeper| async { _ = tokio::join!(sweeper, wills) });
         let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let stall_watch = crate::maintenance::leave_stalled_disk(Arc::clone(&node));
@@ -690,7 +692,7 @@ impl OpenedStorage {
             spawn_critical("evacuation", failed, crate::evacuation::run(Arc::clone(&node))),
             spawn_critical("capacity monitor", failed, capacity_monitor),
         ];
-        tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT takeovers", failed, sweeper)));
+        tasks.extend(sweeper.map(|sweeper| spawn_critical("MQTT sessions", failed, sweeper)));
         tasks.extend(components.tasks);
         let reconciler_task = spawn_critical("reconciler", failed, reconciler.run());
         let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);

@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use metadata::access::LoginRefusal;
+use metadata::objects::client_claim::{ClientClaim, StoredLogin};
 use metadata::objects::user::User;
+use metadata::refusal::Refusal;
 use metadata::state::State;
 
 use crate::config::{AuthConfig, Backend, ChainEntry};
@@ -150,6 +152,39 @@ impl Authenticator {
             refusals.push(LoginRefusal::Undecided);
         }
         Err(refusals.into_iter().max().unwrap_or(LoginRefusal::UnknownUser))
+    }
+
+    /// The user of `claim`, only for publishing its will. Scopes cannot change, and were checked when
+    /// the will was stored, so the user of a token is allowed everything.
+    ///
+    /// # Errors
+    /// 403 if the token has expired, the user was deleted, or this node lacks its backend.
+    pub fn restore(
+        &self,
+        state: &State,
+        claim: &ClientClaim,
+        login: &StoredLogin,
+    ) -> Result<Principal, Refusal> {
+        let (name, id) = (&*claim.user, claim.requested_id());
+        let refusal = |reason: &str| Refusal::access_refused(format!("user '{name}' {reason}"));
+        if login.expires_at_ms.is_some_and(|at| at <= runtime::clock::system_time_ms()) {
+            return Err(refusal("has a token that has expired"));
+        }
+        let account = state.user(name).filter(|it| Some(it.incarnation) == login.account).cloned();
+        let (user, authority) = match (&account, &login.http) {
+            (None, _) if login.account.is_some() => return Err(refusal("is deleted")),
+            (_, Some((tags, address))) => {
+                let remote = self.http.clone().zip(address.parse::<IpAddr>().ok());
+                let (backend, ip) = remote.ok_or_else(|| refusal("needs the HTTP backend"))?;
+                let remote = HttpUser::new(backend, name, tags, ip, Some(id));
+                (external_user(name, tags.clone()), Authority::Http(Arc::new(remote)))
+            }
+            _ if login.has_scopes => (external_user(name, Vec::new()), Authority::Unrestricted),
+            (Some(user), None) => (Arc::clone(user), Authority::Metadata),
+            (None, None) => return Err(refusal("is unknown")),
+        };
+        let client_id = Some(id.into());
+        Ok(Principal { user, authority, entry: None, account, token: None, client_id })
     }
 
     /// Replaces the token of a principal.

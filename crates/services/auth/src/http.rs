@@ -149,7 +149,7 @@ pub(crate) struct HttpUser {
     name: String,
     /// Separated by spaces.
     tags: String,
-    address: IpAddr,
+    pub(crate) address: IpAddr,
     client_id: Option<String>,
     cache: Mutex<Cache>,
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::access::{self, Access, ExternalPermissions, Resource, Right};
+use metadata::objects::client_claim::StoredLogin;
 use metadata::objects::user::{HashingAlgorithm, User};
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -144,6 +145,17 @@ impl Principal {
             return Err(Refusal::access_refused(text));
         }
         Ok(())
+    }
+
+    /// The inverse of [`crate::Authenticator::restore`].
+    pub fn to_stored(&self) -> StoredLogin {
+        let http = if let Authority::Http(remote) = &self.authority { Some(remote) } else { None };
+        StoredLogin {
+            account: self.account().map(|user| user.incarnation),
+            expires_at_ms: self.expires_at_ms(),
+            has_scopes: matches!(self.authority, Authority::Scopes(_)),
+            http: http.map(|remote| (self.tags.clone(), remote.address.to_string())),
+        }
     }
 
     /// The principal with its current tags; `None` if its internal user has been deleted.

@@ -44,6 +44,8 @@ pub struct Will {
     pub publish: Publish,
     /// The message is not published if the session is resumed within this many seconds.
     pub delay_secs: u32,
+    /// Other nodes publish the message if this one is down for 1.5 times as long.
+    pub keep_alive_secs: u16,
 }
 
 /// The session that a connection has taken.

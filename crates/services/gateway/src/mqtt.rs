@@ -16,6 +16,7 @@ mod outages;
 mod ownership;
 pub mod retained;
 pub mod turns;
+mod wills;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +43,6 @@ use queue_shard::rpc::command::QueueCommand;
 
 use crate::deletion::delete_command;
 use crate::mqtt::client_ids::HeldClientId;
-use crate::mqtt::closed_session::ClosedSession;
 use crate::{Gateway, VhostSession};
 
 /// The session of a connection, from the moment in which it asks for the client ID.
@@ -149,10 +149,16 @@ impl Gateway {
             owner: self.id(),
             user: Arc::clone(&principal.name),
             user_backend: principal.user_backend().map(Into::into),
+            will: None,
         };
+        let stored_will = will.as_ref().map(|will| wills::store(will, principal, expiry, true));
         let held = HeldClientId::new(Arc::clone(&self.cx), claim.clone(), Arc::clone(&self.record));
+        let claim = ClientClaim { will: stored_will, ..claim };
         let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;
         held.on_claimed();
+        if let Some(closed) = &outcome.closed_claim {
+            Box::pin(wills::settle_replaced(&self.cx, closed, clean_start)).await;
+        }
         let mut state = outcome.session_state.map(Bytes::from_owner).unwrap_or_default();
         let (mut has_ended, mut unresponsive) = (false, None);
         if let Some(previous) = outcome.previous_owner {
@@ -294,15 +300,13 @@ impl Gateway {
             );
         }
         let has_ended = is_replaced && expiry == SessionExpiry::AT_CLOSE;
-        let OpenedSession { mut client_id, will, state, .. } = *session;
+        let OpenedSession { mut client_id, will, state, was_accepted, .. } = *session;
         client_id.state = state;
         if let Ok(VhostSession { principal, .. }) = self.phase.session()
-            && (will.is_some() || !client_id.state.is_empty() || has_ended)
+            && (was_accepted || !client_id.state.is_empty() || has_ended)
         {
-            let turn = turn.filter(|_| will.as_ref().is_none_or(|will| will.delay_secs == 0));
-            let user = principal.clone();
-            let closed = ClosedSession { client_id, user, will, expiry, has_ended, memory: None };
-            runtime::task::spawn(closed.run().map(|()| drop(turn)));
+            client_id.claim.will = will.map(|will| wills::store(&will, principal, expiry, false));
+            runtime::task::spawn(client_id.finish(has_ended).map(|()| drop(turn)));
         }
     }
 

@@ -359,3 +359,22 @@ async fn retained_messages_and_shared_subscriptions_survive_the_loss_of_their_le
         assert_eq!(stored, ["s/0=last", "s/1=new"], "through n{node}");
     }
 }
+
+#[tokio::test]
+async fn other_nodes_publish_the_wills_of_a_killed_node() {
+    let mut cluster = start();
+    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
+    let device = |id: &str, keep_alive| {
+        let mut options = on(&cluster, 0, id).will(will("wills/d", id));
+        options.connect.keep_alive = keep_alive;
+        options
+    };
+    let _clients = [connect(&device("patient", 600)).await, connect(&device("gone", 2)).await];
+
+    cluster.kill(0);
+    assert_eq!(consume(&mut watcher, 1).await, ["gone"]);
+
+    // A restart proves that the other connection has ended. A will may be published twice.
+    cluster.start(0);
+    while consume(&mut watcher, 1).await != ["patient"] {}
+}

@@ -82,6 +82,31 @@ async fn wills_and_session_expiry() {
     a_session_expires_after_the_interval_that_was_set_last(&broker, address).await;
 }
 
+#[tokio::test]
+async fn wills_survive_a_crash_unless_their_user_was_deleted() {
+    let Some((mut broker, address)) = start() else { return };
+    let device = |id: &str| {
+        let will = LastWill { retain: true, ..will(&format!("wills/{id}"), "off") };
+        Options::new(address, id).will(will)
+    };
+    broker.add_user("former", ".*", ".*", ".*");
+    let mut delayed = device("deleted").login("former", "secret").session(HOUR);
+    delayed.connect.last_will.as_mut().unwrap().will_delay_interval_sec = Some(2);
+    let _clients = [connect(&delayed).await, connect(&device("crashed")).await];
+    broker.api.delete("users/former");
+    broker.add_user("former", ".*", ".*", ".*");
+
+    broker.node().kill();
+    broker.node().start();
+
+    until("the will of the deleted user is refused", || {
+        broker.node().log().contains("failed to publish an MQTT will")
+    });
+    let mut watcher =
+        subscriber(&Options::new(broker.node().listener("mqtt"), "watcher"), "wills/#").await;
+    assert_eq!(watcher.consume().await.unwrap().topic, "wills/crashed");
+}
+
 async fn wills_are_published_unless_the_client_disconnects_normally(address: SocketAddr) {
     let mut watcher = subscriber(&Options::new(address, "watcher"), "wills/#").await;
     let device = |payload: &str| Options::new(address, "device").will(will("wills/d", payload));
@@ -203,8 +228,10 @@ async fn subscriptions_are_authorised_again_on_resumption_and_revocation(
     let mut publisher = connect(&Options::new(address, "publisher")).await;
     let mut client = subscriber(&session("alice"), "private/#").await;
 
-    assert_not_authorized(session("bob").connect().await);
-    client.ping().await.expect("a refused client does not disconnect the owner");
+    let mut other = connect(&session("bob")).await;
+    assert!(!other.session_present);
+    assert_not_authorized(other.subscribe("public", QoS::AtLeastOnce).await);
+    client.ping().await.expect("the client of another user does not disconnect the owner");
 
     set_topic_permission(broker, "alice", ".*", "^public");
     assert_eq!(client.closed().await.unwrap(), Some(Reason::NotAuthorized));

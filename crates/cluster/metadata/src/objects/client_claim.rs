@@ -1,20 +1,63 @@
 //! The connection that holds an MQTT client ID.
 
+use std::sync::Arc;
+
 use model::id::ConnectionId;
 use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
 /// Orders the connections that use one client ID, across nodes and without clocks. Like an exclusive
-/// queue, a claim ends with the boot of its owner's node.
+/// queue, a claim without a will ends with the boot of its owner's node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientClaim {
     pub vhost: Name,
+    /// Followed by a null character and the user, if that may not have the session.
     pub client_id: Name,
-    /// It may have closed, if its node still keeps a will for it.
+    /// It may have closed, if its will is pending.
     pub owner: ConnectionId,
     pub user: Name,
     /// The authentication backend that defines the user; `None` for an internal user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_backend: Option<Name>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub will: Option<Arc<StoredWill>>,
+}
+
+impl ClientClaim {
+    /// The client ID as the client has sent it.
+    pub fn requested_id(&self) -> &str {
+        self.client_id.split('\0').next().unwrap_or_default()
+    }
+
+    /// Whether the connection has closed, and only its will remains.
+    pub fn is_closed(&self) -> bool {
+        self.will.as_ref().is_some_and(|will| will.keep_alive_secs.is_none())
+    }
+}
+
+/// A will that any node can publish (ADR 0118).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredWill {
+    /// Base64 of [`model::message::Message::encode_into`].
+    pub message: String,
+    pub retain: bool,
+    /// The Will Delay, or the session's expiry if that is shorter.
+    pub delay_secs: u32,
+    /// The client's Keep Alive; `None` once its connection has closed.
+    pub keep_alive_secs: Option<u16>,
+    pub login: StoredLogin,
+}
+
+/// What another node needs to authorise a user who has logged in. It contains no secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoredLogin {
+    /// The incarnation of the internal user that the login depends on.
+    pub account: Option<u64>,
+    /// When the token expires, in milliseconds since the Unix epoch.
+    pub expires_at_ms: Option<u64>,
+    /// Whether the permissions are the scopes of that token.
+    pub has_scopes: bool,
+    /// The user's tags and IP address, if the HTTP backend authorises it.
+    pub http: Option<(Vec<String>, String)>,
 }

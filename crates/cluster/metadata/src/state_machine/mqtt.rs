@@ -13,16 +13,26 @@ use crate::objects::node::Node;
 use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
 use crate::refusal::Result;
-use crate::state::State;
+use crate::state::{State, VhostState};
 use crate::store::record::Record;
+
+impl VhostState {
+    /// Returns the claim that `claim` replaces.
+    pub(crate) fn insert_claim(&mut self, claim: Arc<ClientClaim>) -> Option<Arc<ClientClaim>> {
+        self.charge(&*claim);
+        let previous = self.client_claims.insert(Arc::clone(&claim.client_id), claim);
+        previous.inspect(|previous| self.release(&**previous))
+    }
+}
 
 impl State {
     pub(super) fn claim_client_id(&mut self, claim: ClientClaim, out: &mut Outcome) -> Result {
         let [_, queue] = session_queues(&claim.client_id);
         out.session_state = self.take_session_state(&claim.vhost, &queue, out);
-        let claims = &mut self.require_vhost_mut(&claim.vhost)?.client_claims;
+        let vhost = self.require_vhost_mut(&claim.vhost)?;
         out.put_record(Record::ClientClaim(&claim));
-        let previous = claims.insert(Arc::clone(&claim.client_id), Arc::new(claim));
+        let mut previous = vhost.insert_claim(Arc::new(claim));
+        out.closed_claim = previous.take_if(|previous| previous.is_closed());
         out.previous_owner = previous.map(|previous| previous.owner);
         Ok(())
     }
@@ -44,8 +54,13 @@ impl State {
         if self.has_claim(claim)
             && let Some(vhost) = self.vhost_mut(&claim.vhost)
         {
-            vhost.client_claims.remove(&claim.client_id);
-            out.delete_record(Record::ClientClaim(claim));
+            if claim.will.is_some() {
+                vhost.insert_claim(Arc::new(claim.clone()));
+                out.put_record(Record::ClientClaim(claim));
+            } else if let Some(removed) = vhost.client_claims.remove(&claim.client_id) {
+                vhost.release(&*removed);
+                out.delete_record(Record::ClientClaim(claim));
+            }
             out.deleted = true;
             let [_, queue] = session_queues(&claim.client_id);
             if let Some(queue) = vhost.queues.get(queue.as_str()).filter(|_| !state.is_empty()) {
@@ -104,10 +119,14 @@ impl State {
         }
     }
 
-    /// The claims of the connections of a node.
+    /// The claims in all virtual hosts.
+    pub fn client_claims(&self) -> impl Iterator<Item = &Arc<ClientClaim>> {
+        self.vhosts.values().flat_map(|vhost| vhost.client_claims.values())
+    }
+
+    /// The claims that end with the boot of a node. The others remain until their wills are published.
     pub(super) fn claims_of(&self, node: &Node) -> impl Iterator<Item = &Arc<ClientClaim>> {
-        let claims = self.vhosts.values().flat_map(|vhost| vhost.client_claims.values());
-        claims.filter(|claim| claim.owner.node() == node.number)
+        self.client_claims().filter(|it| it.will.is_none() && it.owner.node() == node.number)
     }
 
     pub(super) fn end_clean_sessions(&mut self, node: NodeId, out: &mut Outcome) {

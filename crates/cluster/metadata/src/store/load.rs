@@ -132,7 +132,7 @@ pub(super) fn insert_record(state: &mut State, key: &[u8], value: &[u8]) -> Resu
             let claim: Arc<ClientClaim> = decode(key, value)?;
             let vhost = state.vhosts.get_mut(&claim.vhost);
             let vhost = vhost.ok_or_else(|| corrupt_record(key, &MISSING_VHOST))?;
-            Arc::make_mut(vhost).client_claims.insert(Arc::clone(&claim.client_id), claim);
+            Arc::make_mut(vhost).insert_claim(claim);
         }
         record::SESSION_STATE => {
             let (vhost, queue, session): (Name, Name, Arc<[u8]>) = decode(key, value)?;

@@ -41,7 +41,11 @@ impl Session {
         }
         let client_id =
             if is_assigned { self.core.generate_name("") } else { connect.client_id.to_string() };
-        let will = connect.last_will.take().map(|will| self.to_will(will)).transpose()?;
+        let will = connect
+            .last_will
+            .take()
+            .map(|will| self.to_will(will, connect.keep_alive))
+            .transpose()?;
         let name = connect.username.as_deref();
         let qualified =
             name.and_then(|name| name.rsplit_once(':')).filter(|_| self.config.vhost_in_user_name);
@@ -90,7 +94,7 @@ impl Session {
         Ok(())
     }
 
-    fn to_will(&self, will: v5::LastWill) -> Result<Will, Failure> {
+    fn to_will(&self, will: v5::LastWill, keep_alive_secs: u16) -> Result<Will, Failure> {
         let properties = v5::PublishProperties {
             correlation_data: will.correlation_data,
             message_expiry_interval: will.message_expiry_interval,
@@ -111,7 +115,7 @@ impl Session {
             properties: Some(properties),
         };
         let publish = message::to_publish(&packet, &self.config.exchange, None, &self.core)?;
-        Ok(Will { publish, delay_secs: will.will_delay_interval_sec.unwrap_or(0) })
+        Ok(Will { publish, delay_secs: will.will_delay_interval_sec.unwrap_or(0), keep_alive_secs })
     }
 
     pub(super) fn on_connect_refused(&mut self, error: &Error) {

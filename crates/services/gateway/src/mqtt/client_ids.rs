@@ -62,7 +62,7 @@ pub struct ClientIds {
 }
 
 impl ClientIds {
-    /// Publishes the delayed wills at once and releases the client IDs of closed connections.
+    /// Leaves the wills that are not confirmed soon to other nodes, or to the next boot.
     pub fn stop(&self) {
         self.is_stopping.send_replace(true);
     }
@@ -161,6 +161,7 @@ impl GatewayContext {
 #[derive(Debug)]
 pub(super) struct HeldClientId {
     pub(super) cx: Arc<GatewayContext>,
+    /// Has no will while the connection is open, because each of its commands repeats the claim.
     pub(super) claim: ClientClaim,
     /// Fails if the claim is lost and no handover is requested.
     takeover_rx: oneshot::Receiver<Takeover>,
@@ -202,8 +203,8 @@ impl HeldClientId {
     }
 
     /// Stores the state for the next owner. If that owner has already replaced the claim, waits until
-    /// it sets `takeover`.
-    pub(super) async fn release(&mut self) {
+    /// it sets `takeover`. Returns whether the release has taken effect.
+    pub(super) async fn release(&mut self) -> bool {
         let (cx, owner, command) = (Arc::clone(&self.cx), self.claim.owner, self.to_release());
         let store = async {
             if !cx.metadata_store.submit(command).await.is_ok_and(|outcome| outcome.deleted) {
@@ -213,8 +214,8 @@ impl HeldClientId {
         };
         tokio::select! {
             biased;
-            () = self.wait_for_takeover() => {}
-            _ = timeout(HANDOVER_TIMEOUT, store) => {}
+            () = self.wait_for_takeover() => false,
+            result = timeout(HANDOVER_TIMEOUT, store) => result.is_ok(),
         }
     }
 

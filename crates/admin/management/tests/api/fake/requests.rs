@@ -35,7 +35,8 @@ impl FakeNode {
         };
         let command = match request {
             Request::QueueDeclare(declare) => {
-                access.check_queue(Right::Configure, &declare.queue)?;
+                let state = self.inner.lock().state.clone();
+                access.check_queue(&state, Right::Configure, &declare.queue)?;
                 Command::DeclareQueue(DeclareQueue {
                     vhost,
                     name: declare.queue.into(),

@@ -1,14 +1,17 @@
 //! Tests of client IDs, session expiry and shared subscriptions.
 
 use model::id::{ConnectionId, NodeId};
-use model::mqtt::MEMBER_ARGUMENT;
+use model::mqtt::{MEMBER_ARGUMENT, OWNER_ARGUMENT};
 
 use super::*;
 use crate::access::{Access, Right};
 use crate::command::{Command, DeclareQueue};
 use crate::coordination::CoordinationCommand;
 use crate::fixture::{StateExt, exclusive, put_node, queue, records, state, table, text, to_queue};
+use crate::limits::Limits;
+use crate::objects::client_claim::{StoredLogin, StoredWill};
 use crate::objects::permission::TopicPermission;
+use crate::routes::content::NoContent;
 use crate::store::{WriteOp, dump};
 
 const GROUP: &str = "mqtt-shared-g/t";
@@ -33,6 +36,7 @@ fn claim(client_id: &str, node: u16) -> ClientClaim {
         owner: connection(node),
         user,
         user_backend: None,
+        will: None,
     }
 }
 
@@ -149,6 +153,104 @@ fn claims_end_with_their_boot_or_their_vhost() {
         assert_eq!(claims.map(|claim| state.has_claim(&claim)), remaining, "{context}");
         assert_eq!(state.has_transient_objects(state.node(NodeId(7)).unwrap()), remaining[0]);
     }
+}
+
+fn with_will(claim: ClientClaim, keep_alive_secs: Option<u16>) -> ClientClaim {
+    let (message, login) = ("A".repeat(4096), StoredLogin::default());
+    let will = StoredWill { message, retain: false, delay_secs: 0, keep_alive_secs, login };
+    ClientClaim { will: Some(Arc::new(will)), ..claim }
+}
+
+#[test]
+fn a_will_outlives_its_node_and_is_adopted_once() {
+    let open = with_will(claim("c", 1), Some(60));
+    let ended = Command::BootEnded { id: 7, boot: 1 };
+    for command in [ended, put_node(7, "a", 2), put_node(9, "a", 1), Command::ForgetNode { id: 7 }]
+    {
+        let mut state = two_nodes();
+        apply(&mut state, Command::ClaimClientId(open.clone()));
+        assert!(!state.has_transient_objects(state.node(NodeId(7)).unwrap()));
+        apply(&mut state, command);
+        let mut state = reloaded(&state);
+        assert_eq!(**state.client_claim("/", "c").unwrap(), open);
+        let command = Command::ClaimClientId(with_will(claim("c", 2), Some(2))).into();
+        let adopt = Command::Fenced { claim: claim("c", 1), command };
+        apply(&mut state, adopt.clone());
+        assert_eq!(state.expect_refusal(adopt).code, code::CONNECTION_FORCED);
+    }
+}
+
+#[test]
+fn a_pending_will_goes_to_the_next_claim_with_the_state_of_its_session() {
+    let (mut state, closed) = (two_nodes(), with_will(claim("c", 1), None));
+    state.add_queue(&session_queues("c")[1]);
+    apply(&mut state, Command::ClaimClientId(with_will(claim("c", 1), Some(60))));
+    let release = Command::ReleaseClientId { claim: closed.clone(), state: vec![1] };
+    assert!(apply(&mut state, release).deleted);
+    let outcome = apply(&mut state, Command::ClaimClientId(claim("c", 2)));
+    assert_eq!((outcome.closed_claim.as_deref(), outcome.previous_owner), (Some(&closed), None));
+    assert_eq!(outcome.session_state.as_deref(), Some(&[1][..]));
+}
+
+#[test]
+fn wills_count_towards_the_capacity_until_they_are_released() {
+    let mut state = two_nodes();
+    let before = state.vhosts["/"].holdings.clone();
+    let connect = |id| Command::ClaimClientId(with_will(claim(id, 1), Some(60)));
+    apply(&mut state, connect("c"));
+    assert_ne!(state.vhosts["/"].holdings, before);
+    assert_eq!(state.vhosts["/"].holdings, reloaded(&state).vhosts["/"].holdings);
+    let commands = [connect("c"), connect("d"), Command::ClaimClientId(claim("d", 1))];
+    let fits = commands.map(|command| state.check_limits(&command, Limits::Client, 1).is_ok());
+    assert_eq!(fits, [true, false, true]);
+    apply(&mut state, release(1));
+    assert_eq!(state.vhosts["/"].holdings, before);
+}
+
+#[test]
+fn only_its_owner_and_administrators_use_a_session() {
+    let (mut state, names) = (two_nodes(), session_queues("c"));
+    for user in ["alice", "bob"] {
+        state.add_user(user, ".*", ".*", ".*");
+    }
+    // As an MQTT client and through other protocols, for alice and then bob.
+    let allowed = |state: &State| {
+        [("alice", Some("c")), ("alice", None), ("bob", Some("c")), ("bob", None)].map(|it| {
+            let access = state.access(it.0, "/").unwrap().for_client(it.1.map(Arc::from));
+            let check = |name: &String| access.check_queue(state, Right::Read, name).is_ok();
+            assert_eq!(check(&names[0]), check(&names[1]));
+            check(&names[1])
+        })
+    };
+    let (nobody, alice) = ([true, false, true, false], [true, true, false, false]);
+    assert_eq!(allowed(&state), nobody);
+    let held = ClientClaim { user: "alice".into(), ..claim("c", 1) };
+    apply(&mut state, Command::ClaimClientId(held.clone()));
+    assert_eq!(allowed(&state), alice);
+    let external = ClientClaim { user_backend: Some("http".into()), ..held };
+    apply(&mut state, Command::ClaimClientId(external));
+    assert_eq!(allowed(&state), [false; 4]);
+    apply(&mut state, release(1));
+
+    let owned = table([(OWNER_ARGUMENT, text("internal:alice"))]);
+    for (user, arguments, expected) in
+        [("importer", table([]), nobody), ("alice", table([]), alice), ("bob", owned, alice)]
+    {
+        apply(&mut state, delete_queue(&names[1]));
+        let declare = DeclareQueue { user: user.into(), arguments, ..queue(&names[1]) };
+        apply(&mut state, Command::DeclareQueue(declare));
+        assert_eq!(allowed(&state), expected, "{user}");
+    }
+    assert!(state.route_to_names("", &names[1], &NoContent).is_empty());
+    state.add_exchange("e", "topic");
+    state.add_queue(GROUP);
+    let bob = state.access("bob", "/").unwrap();
+    for binding in [membership(&names[1]), to_queue("e", "t", &names[1])] {
+        assert_eq!(state.check_bind(&binding, None, Some(&bob)).unwrap_err().code, 403);
+    }
+    let (queue, owner) = (state.queue("/", &names[1]).unwrap().id, bob.identity());
+    apply(&mut state, Command::SetSessionOwner { queue, owner });
+    assert_eq!(allowed(&reloaded(&state)), [false, false, true, true]);
 }
 
 #[test]
