@@ -33,7 +33,8 @@ pub enum DiscardReason {
     QueueDeleted,
     /// Damaged on disk, with no intact replica.
     Unreadable,
-    /// Assigned to a `no_ack` consumer that left before the body was read from disk.
+    /// Assigned to a `no_ack` consumer that left before the body was read from disk, or due for a
+    /// redelivery to an MQTT client with QoS 0.
     ConsumerGone,
     /// A direct reply that could not be handed to its requester.
     DirectReply,

@@ -15,6 +15,9 @@ pub const MEMBER_ARGUMENT: &str = "x-mqtt-member";
 pub const FILTER_ARGUMENT: &str = "x-mqtt-filter";
 /// The argument of a session's queue that names its owner, as `BACKEND:USER`.
 pub const OWNER_ARGUMENT: &str = "x-mqtt-owner";
+/// RabbitMQ's argument for the options of a subscription. Its entry `qos` defaults to the last digit
+/// of the queue's name.
+pub const OPTIONS_ARGUMENT: &str = "x-mqtt-subscription-opts";
 /// Followed by `GROUP/FILTER` in the filter of a shared subscription.
 pub const SHARE_PREFIX: &str = "$share/";
 const SESSION_QUEUE_PREFIX: &str = "mqtt-subscription-";
@@ -26,8 +29,8 @@ pub const MAX_SESSION_STATE_BYTES: usize = 8 << 10;
 /// The dotted levels of a topic whose combinations [`alternative_keys`] lists.
 const MAX_DOTTED_LEVELS: usize = 4;
 
-/// The queues of a session's subscriptions with QoS 0, and with a higher QoS. The names are
-/// RabbitMQ's.
+/// The queue in which 0.3.0 and RabbitMQ kept a session's subscriptions with QoS 0, and the queue
+/// for all new subscriptions. The names are RabbitMQ's.
 pub fn session_queues(client_id: &str) -> [String; 2] {
     [0, 1].map(|qos| format!("{SESSION_QUEUE_PREFIX}{client_id}qos{qos}"))
 }

@@ -147,7 +147,7 @@ impl VhostRoutes {
         if let Some(exchange) = &queue.delayed_exchange
             && let Some(routes) = self.exchanges.get_mut(exchange)
         {
-            Arc::make_mut(routes).delay_queue = Some(Target { id: queue.id, durable: true });
+            Arc::make_mut(routes).delay_queue = Some(Target::new(queue.id, true));
         }
         if queue.is_internal() {
             return;
@@ -182,14 +182,14 @@ impl VhostRoutes {
     /// # Panics
     /// If the source or destination is missing. The state machine checks both first.
     pub(crate) fn bind(&mut self, binding: &Binding) {
-        let hop = self.hop(&binding.destination);
+        let hop = self.hop(binding);
         self.source_mut(binding).table.bind(hop, binding);
     }
 
     /// # Panics
     /// If the source or destination is missing. The state machine removes bindings first.
     pub(crate) fn unbind(&mut self, binding: &Binding) {
-        let hop = self.hop(&binding.destination);
+        let hop = self.hop(binding);
         self.source_mut(binding).table.unbind(&hop, binding);
     }
 
@@ -198,11 +198,15 @@ impl VhostRoutes {
         Arc::make_mut(source)
     }
 
-    fn hop(&self, destination: &Destination) -> Hop {
-        match destination {
+    fn hop(&self, binding: &Binding) -> Hop {
+        match &binding.destination {
             Destination::Queue(name) => {
                 let queue = self.queues.get(name).expect("the destination exists");
-                Hop::Queue(Target { id: queue.id, durable: queue.durable })
+                Hop::Queue(Target {
+                    id: queue.id,
+                    durable: queue.durable,
+                    mqtt_qos: binding.mqtt_qos(),
+                })
             }
             Destination::Exchange(name) => Hop::Exchange(Arc::clone(name)),
         }

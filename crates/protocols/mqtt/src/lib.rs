@@ -1,7 +1,7 @@
 //! The MQTT 3.1, 3.1.1 and 5 front end: a connection state machine without I/O.
 //!
 //! As in RabbitMQ, messages are routed by a topic exchange, a subscription is a binding, and a
-//! session has one queue for QoS 0 and one for the higher levels. [`model::mqtt`] defines the names.
+//! session has one queue. [`model::mqtt`] defines the names.
 
 mod message;
 mod packet;

@@ -6,21 +6,21 @@ use std::num::NonZeroU32;
 use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::table;
 use client_api::mqtt::StoredSubscription;
-use model::mqtt::{self, FILTER_ARGUMENT, MEMBER_ARGUMENT, SHARE_PREFIX, SHARED_QUEUE_PREFIX};
+use model::mqtt::{
+    self, FILTER_ARGUMENT, MEMBER_ARGUMENT, OPTIONS_ARGUMENT, SHARE_PREFIX, SHARED_QUEUE_PREFIX,
+};
 use rmqtt_codec::v5::{QoS, RetainHandling, SubscriptionOptions};
 
 use crate::message::Outgoing;
 use crate::packet::MAX_LENGTH;
 
-/// RabbitMQ's argument for the options of MQTT 5.
-const OPTIONS_ARGUMENT: &str = "x-mqtt-subscription-opts";
 /// Each delivery is compared with every wildcard filter, and a shared subscription has a consumer.
 const MAX_PATTERNS: usize = 1024;
 
 /// The queue from which a subscription is served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// The session's own queue for QoS 0 (index 0) or for the higher levels (index 1).
+    /// One of [`mqtt::session_queues`]. Index 0 is consumed if it exists, but never declared.
     Own(usize),
     /// The queue of the shared subscription with this filter, which starts with `$share/`.
     Shared(String),
@@ -71,7 +71,7 @@ impl Subscription {
             arguments.insert(MEMBER_ARGUMENT.into(), AMQPValue::LongString(member.into()));
             Source::Shared(filter.to_owned())
         } else {
-            Source::Own(usize::from(options.qos != QoS::AtMostOnce))
+            Source::Own(1)
         };
         let binding_key = mqtt::routing_key(topic_filter);
         if mqtt::filter_of_key(&binding_key) != filter {
@@ -242,7 +242,7 @@ impl Subscriptions {
             if matching().next().is_none() {
                 return Some(new_match(QoS::AtLeastOnce, false));
             }
-            // A subscription whose QoS has changed leaves messages in the other queue.
+            // A subscription that has left the former queue for QoS 0 still has messages there.
             matching().for_each(|subscription| add(subscription, true));
         }
         // A routing key does not say which of its dots belong to a level.

@@ -144,7 +144,12 @@ impl ClassicQueue {
             group: None,
             restored: enqueue.restored,
         };
-        let reply = self.state_machine.apply(cx.now, CoreCommand::Enqueue(entry), &mut cx.effects);
+        let command = if enqueue.is_expendable {
+            CoreCommand::EnqueueExpendable
+        } else {
+            CoreCommand::Enqueue
+        };
+        let reply = self.state_machine.apply(cx.now, command(entry), &mut cx.effects);
         let accepted = reply != CoreReply::Rejected;
         self.stats.counters.refused += u64::from(!accepted);
         // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.

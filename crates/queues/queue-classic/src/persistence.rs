@@ -312,7 +312,7 @@ impl ClassicQueue {
             return false;
         }
         let mut meta = self.state_machine.initial_meta(cx.now, entry);
-        if !accepted {
+        if !accepted || enqueue.is_expendable {
             // Otherwise it would be loaded with the page that surrounds it.
             meta.dead_letter_reason = self.state_machine.dead_letter_reason(seq);
         }

@@ -25,7 +25,7 @@ use queue_shard::credit::BaseCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
 use queue_shard::rpc::command::{
-    self, CommandBatch, CommandRequest, ConsumerSpec, PublishedMessage, QueueCommand,
+    self, Admission, CommandBatch, CommandRequest, ConsumerSpec, PublishedMessage, QueueCommand,
 };
 use queue_shard::rpc::reply_to::{RemoteClient, ReplyTo};
 use queue_shard::rpc::response::{QueueEvent, Reply};
@@ -253,9 +253,16 @@ impl ClassicQueues {
             restored.get_or_insert_default().delivered = true;
         }
         let content = Content::Owned(publish.message);
-        let confirm_target = ConfirmTarget::None;
-        let enqueue =
-            Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
+        let enqueue = Enqueue {
+            queue,
+            content,
+            persistent,
+            priority,
+            ttl,
+            restored,
+            is_expendable: publish.admission == Admission::Expendable,
+            confirm_target: ConfirmTarget::None,
+        };
         Some(classic.publish(cx, &enqueue, publish.is_forwarded))
     }
 
@@ -423,7 +430,7 @@ mod tests {
                 ttl: None,
                 restored: None,
                 is_forwarded: false,
-                is_moved: false,
+                admission: Admission::Normal,
                 message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
             })]
         };
@@ -461,7 +468,7 @@ mod tests {
                 ttl: None,
                 restored: None,
                 is_forwarded: false,
-                is_moved: false,
+                admission: Admission::Normal,
                 message,
             })
         };
@@ -494,7 +501,7 @@ mod tests {
                 ttl: None,
                 restored: None,
                 is_forwarded,
-                is_moved: false,
+                admission: Admission::Normal,
                 message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
             });
             command::write_batch(&mut encoded, command::LEADER_SENDER, 1, [publish].iter());

@@ -146,6 +146,7 @@ impl Fixture {
             priority: None,
             ttl: None,
             restored: None,
+            is_expendable: false,
             confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
         };
         let publisher = Publisher { connection: Some(&connection), is_charged: false };

@@ -202,6 +202,7 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
             priority: None,
             ttl: None,
             restored: None,
+            is_expendable: false,
             confirm_target: ConfirmTarget::None,
         };
         assert_eq!(

@@ -20,6 +20,9 @@ pub enum Command {
     ///
     /// The effects of the same command may already deliver, expire or drop an enqueued message.
     Enqueue(NewMessage),
+    /// Like `Enqueue`, but drops or dead-letters the message, as a length limit does, if 100,000
+    /// messages or 16 MiB of bodies are ready. Other messages are never dropped to make room.
+    EnqueueExpendable(NewMessage),
     /// Adds a consumer, or replies [`Reply::ExclusiveUse`]. No-op if the consumer ID exists.
     Consume(Subscription),
     /// Cancels a consumer. Its messages stay unsettled and can still be settled under its ID. No-op

@@ -208,7 +208,14 @@ impl Queue {
             self.catch_up(now, effects);
         }
         match command {
-            Command::Enqueue(incoming) => return self.enqueue(now, &incoming, effects),
+            Command::EnqueueExpendable(new) if self.is_backlogged() && self.is_new_seq(new.seq) => {
+                self.on_entered(new.seq);
+                self.discard(self.build_message(now, &new), DeadLetterReason::MaxLen, effects);
+                return Reply::Enqueued;
+            }
+            Command::Enqueue(incoming) | Command::EnqueueExpendable(incoming) => {
+                return self.enqueue(now, &incoming, effects);
+            }
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(now, consumer, first, last, outcome, more, effects);
             }
@@ -837,6 +844,11 @@ impl Queue {
             bytes += self.dead_letters.bytes();
         }
         self.is_over_limit(len, bytes)
+    }
+
+    /// Quorum queues replay their logs with these limits, so a change needs a new version.
+    fn is_backlogged(&self) -> bool {
+        self.ready.len() >= 100_000 || self.ready.bytes() >= 16 << 20
     }
 
     fn is_over_limit(&self, len: u64, bytes: u64) -> bool {

@@ -22,7 +22,7 @@ use queue_core::meta::MessageMeta;
 use queue_core::queue::Queue;
 use queue_shard::command::Settlement;
 use queue_shard::router::Router;
-use queue_shard::rpc::command::{self, PublishedMessage, QueueCommand};
+use queue_shard::rpc::command::{self, Admission, PublishedMessage, QueueCommand};
 use queue_shard::rpc::version::{self, FormatError};
 use queue_shard::settings::TypeSettings;
 use raft::offline::LogEnd;
@@ -207,7 +207,7 @@ impl FoundMessages {
                 ttl: None,
                 restored: None,
                 is_forwarded: false,
-                is_moved: false,
+                admission: Admission::Normal,
                 message,
             };
             // The time of the publish is unknown. A delay starts again, so that it cannot end early,

@@ -176,6 +176,8 @@ pub struct Enqueue {
     pub ttl: Option<Millis>,
     /// Set for a message from a backup.
     pub restored: Option<RestoredState>,
+    /// Whether a queue with a backlog drops the message, which an MQTT session gets with QoS 0.
+    pub is_expendable: bool,
     pub confirm_target: ConfirmTarget,
 }
 

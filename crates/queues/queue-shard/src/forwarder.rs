@@ -811,6 +811,7 @@ fn publish(
         priority: routed.options.priority,
         ttl: routed.options.ttl,
         restored: None,
+        is_expendable: false,
         confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
     };
     cx.shards.post(target, Batch::single(Command::Publish(enqueue)));

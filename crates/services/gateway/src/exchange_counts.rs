@@ -186,8 +186,7 @@ mod tests {
         let mut meter = ExchangeMeter::default();
         meter.switch_to(counts, &"/".into(), exchange);
         for queues in messages {
-            let targets: Vec<_> =
-                queues.iter().map(|id| Target { id: QueueId(*id), durable: true }).collect();
+            let targets: Vec<_> = queues.iter().map(|id| Target::new(QueueId(*id), true)).collect();
             meter.count_publish(&targets);
         }
         meter.flush();

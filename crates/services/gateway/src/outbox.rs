@@ -111,19 +111,20 @@ impl Outbox {
         confirm_target: ConfirmTarget,
     ) {
         let bytes = message.encoded_len() + Enqueue::OVERHEAD;
-        let enqueue = |queue, content, confirm_target| Enqueue {
-            queue,
+        let enqueue = |target: &Target, content, confirm_target| Enqueue {
+            queue: target.id,
             content,
             persistent: options.persistent,
             priority: options.priority,
             ttl: options.ttl,
             restored: None,
+            is_expendable: target.mqtt_qos.is_some_and(|qos| qos == 0 || !options.persistent),
             confirm_target,
         };
         if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
             (targets, &confirm_target)
         {
-            let enqueue = enqueue(target.id, Content::Owned(message), confirm_target);
+            let enqueue = enqueue(target, Content::Owned(message), confirm_target);
             return self.stage_command(target.id, bytes, Command::Publish(enqueue));
         }
         let exceeds_window = bytes * targets.len() > self.window();
@@ -134,7 +135,7 @@ impl Outbox {
                 ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
                 _ => ConfirmTarget::None,
             };
-            let command = Command::Publish(enqueue(target.id, content.clone(), confirm_target));
+            let command = Command::Publish(enqueue(target, content.clone(), confirm_target));
             // The queues in this node's journal share one copy of the body.
             let is_local = || state.queue_by_id(target.id).is_some_and(|it| it.is_local_to(node));
             if exceeds_window && !is_local() {

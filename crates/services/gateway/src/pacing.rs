@@ -82,6 +82,7 @@ mod tests {
             priority: None,
             ttl: None,
             restored: None,
+            is_expendable: false,
             confirm_target: ConfirmTarget::None,
         };
         paced.push(queue, Command::Publish(enqueue));

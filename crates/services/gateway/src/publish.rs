@@ -93,7 +93,7 @@ impl Gateway {
         if let Some(queue) = session.state.queue(&session.vhost, queue) {
             queue.check_client_access()?;
             session.access.check_session(&session.state, &queue.name)?;
-            target = Some(Target { id: queue.id, durable: queue.durable });
+            target = Some(Target::new(queue.id, queue.durable));
         }
         self.check_taps();
         self.select_exchange("");
@@ -287,7 +287,7 @@ impl Gateway {
             && let Some(queue) = state.queue(vhost, message.routing_key())
         {
             access.check_session(state, &queue.name)?;
-            targets.push(Target { id: queue.id, durable: queue.durable });
+            targets.push(Target::new(queue.id, queue.durable));
         }
         if let Some(extra) = &publish.options {
             let key = message.routing_key();
@@ -305,11 +305,10 @@ impl Gateway {
                         .queue_by_id(target.id)
                         .is_some_and(|it| mqtt::is_subscription_queue(&it.name))
                 }));
-                targets.sort_unstable();
-                targets.dedup();
+                Target::dedup(&mut targets);
             }
             let store = self.retained_store().filter(|_| extra.retain);
-            targets.extend(store.map(|id| Target { id, durable: true }));
+            targets.extend(store.map(|id| Target::new(id, true)));
         }
         self.dispatch_routed(publish, &options, &targets, mode)
     }

@@ -453,6 +453,7 @@ impl<H: MoveHost> Transfer<H> {
                 priority: options.priority,
                 ttl: options.ttl,
                 restored: None,
+                is_expendable: false,
                 confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
             }));
         }

@@ -545,3 +545,30 @@ async fn a_packet_id_is_released_before_its_reuse_even_if_its_message_is_gone() 
         client.disconnect().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_backlog_keeps_its_order_and_loses_only_messages_with_qos_0() {
+    let Some((broker, address)) = start() else { return };
+    let options = Options::new(address, "device").session(HOUR);
+    let mut client = subscriber(&options, "t/kept").await;
+    client.subscribe("t/#", QoS::AtMostOnce).await.unwrap();
+    client.disconnect().await.unwrap();
+    let path = broker.queue_path("mqtt-subscription-deviceqos1");
+    until_equal("the client has left", &json!(0), || {
+        broker.api.get_json(&path)["consumers"].clone()
+    });
+
+    let mut publisher = connect(&Options::new(address, "publisher")).await;
+    let large = "x".repeat(8 << 20);
+    for (topic, payload) in
+        [("t/1", &*large), ("t/kept", ""), ("t/2", &*large), ("t/lost", ""), ("t/kept", "")]
+    {
+        publish(&mut publisher, topic, payload).await;
+    }
+    let mut client = connect(&options).await;
+    for topic in ["t/1", "t/kept", "t/2", "t/kept"] {
+        let received = client.consume().await.unwrap();
+        assert_eq!(received.topic, topic);
+        assert_eq!(received.qos == QoS::AtLeastOnce, topic == "t/kept");
+    }
+}

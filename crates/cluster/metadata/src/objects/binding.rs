@@ -5,7 +5,7 @@ mod phash2;
 use amq_protocol_types::FieldTable;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use model::mqtt::{MEMBER_ARGUMENT, SHARED_QUEUE_PREFIX};
+use model::mqtt::{MEMBER_ARGUMENT, OPTIONS_ARGUMENT, SHARED_QUEUE_PREFIX, parse_session_queue};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -58,6 +58,14 @@ impl Binding {
         let member = is_shared.then(|| arguments::string(&self.arguments, MEMBER_ARGUMENT))??;
         // Otherwise a deletion could cascade without bound.
         (!member.starts_with(SHARED_QUEUE_PREFIX)).then(|| member.into())
+    }
+
+    /// The QoS of the subscription, if the destination is the main queue of an MQTT session.
+    pub(crate) fn mqtt_qos(&self) -> Option<u8> {
+        parse_session_queue(self.destination.name()).filter(|(_, index)| *index == 1)?;
+        let options = self.arguments.inner().get(OPTIONS_ARGUMENT);
+        let qos = options.and_then(|it| arguments::integer(it.as_field_table()?, "qos"));
+        Some(qos.and_then(|qos| qos.try_into().ok()).unwrap_or(1))
     }
 
     /// Returns RabbitMQ's key for the bindings with the same source and destination, which tools

@@ -9,6 +9,21 @@ use crate::objects::Name;
 pub struct Target {
     pub id: QueueId,
     pub durable: bool,
+    /// If a binding has routed the message to the queue of an MQTT session, the highest QoS of those
+    /// that match.
+    pub mqtt_qos: Option<u8>,
+}
+
+impl Target {
+    pub fn new(id: QueueId, durable: bool) -> Self {
+        Self { id, durable, mqtt_qos: None }
+    }
+
+    /// Sorts `targets`, and keeps the one with the highest QoS for each queue.
+    pub fn dedup(targets: &mut Vec<Self>) {
+        targets.sort_unstable_by_key(|it| (it.id, std::cmp::Reverse(it.mqtt_qos)));
+        targets.dedup_by_key(|it| it.id);
+    }
 }
 
 /// The distinct target queues of a message. Clear and reuse the set between messages to avoid
@@ -46,8 +61,7 @@ impl RouteSet {
     /// Removes duplicates, which can occur if more than one hop set was added.
     pub(super) fn dedup(&mut self) {
         if self.targets.len() > 1 {
-            self.targets.sort_unstable();
-            self.targets.dedup();
+            Target::dedup(&mut self.targets);
             // The set lives as long as its connection, so release the capacity used by duplicates.
             self.targets.shrink_to(1024.max(4 * self.targets.len()));
         }

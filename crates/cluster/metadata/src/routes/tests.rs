@@ -511,3 +511,25 @@ fn federation_upstream_drops_messages_that_would_loop() {
     assert!(is_routed(&[]) && is_routed(&[("down", "other")]));
     assert!(!is_routed(&[("down", "v")]) && !is_routed(&[("a", "v"), ("b", "v")]));
 }
+
+#[test]
+fn an_mqtt_session_is_one_target_with_the_highest_matching_qos() {
+    let (mut state, [_, name]) = (state(), model::mqtt::session_queues("c"));
+    state.add_exchange("t", "topic");
+    state.add_queue(&name);
+    let options = AMQPValue::FieldTable(table([("qos", AMQPValue::ShortShortUInt(0))]));
+    let qos_0 = table([(model::mqtt::OPTIONS_ARGUMENT, options)]);
+    for key in ["a.*", "b"] {
+        state.add_binding(Binding { arguments: qos_0.clone(), ..to_queue("t", key, &name) });
+    }
+    for key in ["a.b", "b"] {
+        state.add_binding(to_queue("t", key, &name));
+    }
+    let vhost = state.routes().vhost("/").unwrap();
+    for (key, expected) in [("a.a", 0), ("a.b", 1), ("b", 1)] {
+        let mut out = RouteSet::new();
+        vhost.route(vhost.exchange("t").unwrap(), key, &NoContent, &mut out);
+        let found: Vec<_> = out.targets().iter().map(|target| target.mqtt_qos).collect();
+        assert_eq!(found, [Some(expected)], "{key}");
+    }
+}

@@ -127,7 +127,7 @@ impl BindingMatcher<'_> {
         } else {
             ExchangeRoutes::new(exchange, None)
         };
-        single.table.bind(Hop::Queue(Target { id: QueueId(0), durable: false }), binding);
+        single.table.bind(Hop::Queue(Target::new(QueueId(0), false)), binding);
         let key_count = if matches_keys(exchange.routing_kind()) { usize::MAX } else { 1 };
         let (vhost, mut targets) = (VhostRoutes::default(), RouteSet::new());
         let (routing_keys, content) = (self.routing_keys, self.content);

@@ -126,7 +126,7 @@ impl<'r> RouteSink<'r, '_> {
         if model::mqtt::parse_session_queue(name).is_none()
             && let Some(queue) = self.vhost.queues.get(name)
         {
-            self.add_queue(Target { id: queue.id, durable: queue.durable });
+            self.add_queue(Target::new(queue.id, queue.durable));
         }
     }
 
@@ -156,6 +156,8 @@ impl<'r> RouteSink<'r, '_> {
         match hop {
             Hop::Queue(target) => {
                 self.queue_matches += 1;
+                // The same set may have the queue again, with another QoS.
+                self.set_count += usize::from(target.mqtt_qos.is_some());
                 self.out.push(*target);
             }
             Hop::Exchange(name) => self.pending_exchanges.push(name),

@@ -280,6 +280,7 @@ pub(super) async fn restore(
             priority: Router::delivery_options(&message).priority,
             ttl,
             restored: Some(RestoredState { delivered, delivery_count, dead_letter_reason }),
+            is_expendable: false,
             content: Content::Owned(message.detach()),
             confirm_target: ConfirmTarget::Fanout(Arc::clone(&confirm)),
         })

@@ -223,6 +223,11 @@ impl Session {
         let qos = if no_ack { QoS::AtMostOnce } else { outgoing.qos.min(found.qos) };
         let mut envelope =
             Envelope { retain: found.retain, subscription_ids: found.ids, ..Envelope::default() };
+        if qos == QoS::AtMostOnce && is_redeliverable && delivery.redelivered {
+            // An earlier connection may have sent it.
+            self.discard(Some(*queue), message, DiscardReason::ConsumerGone);
+            return Ok(Some(Outcome::Accept));
+        }
         if qos == QoS::AtMostOnce {
             self.counts.delivered_no_ack += 1;
             return Ok(Some(if self.write_publish(&outgoing, &envelope) {

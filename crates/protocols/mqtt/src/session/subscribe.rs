@@ -18,11 +18,9 @@ use super::{Action, Session};
 use crate::packet::{self, Failure, Version};
 use crate::subscription::{Source, Subscription};
 
-/// A client that does not read loses its oldest messages with QoS 0, instead of filling the disk.
-const QOS_0_LIMITS: [(&str, i64); 2] =
-    [("x-max-length", 100_000), ("x-max-length-bytes", 16 << 20)];
-/// The prefetch count of a shared subscription with QoS 0, which the session itself acknowledges.
-const SHARED_QOS_0_PREFETCH: u16 = 256;
+/// The part of a prefetch count that is for messages with QoS 0, which the session itself
+/// acknowledges. Other messages may take it up, and then wait for the window.
+const QOS_0_PREFETCH: u16 = 256;
 
 impl Session {
     pub(super) fn on_subscribe(&mut self, subscribe: v5::Subscribe) -> Result<(), Failure> {
@@ -55,7 +53,7 @@ impl Session {
             return self.reason_codes.push(SubscribeAckReason::QuotaExceeded.into());
         }
         // A membership in a shared subscription lasts as long as the session's own queue.
-        let own = if matches!(source, Source::Shared(_)) { &Source::Own(1) } else { source };
+        let own = &Source::Own(1);
         let mut actions = Vec::new();
         if !is_served(own) {
             actions.push(Action::Declare(own.clone()));
@@ -205,8 +203,7 @@ impl Session {
             Source::Own(_) => (self.client.expiry, self.config.replicates_sessions),
         };
         let durable = expiry != SessionExpiry::AT_CLOSE;
-        let mut numbers =
-            if *source == Source::Own(0) { QOS_0_LIMITS.to_vec() } else { Vec::new() };
+        let mut numbers: Vec<(&str, i64)> = Vec::new();
         numbers.extend(
             expiry.queue_expiry().filter(|_| durable).map(|ms| ("x-expires", ms.cast_signed())),
         );
@@ -232,7 +229,8 @@ impl Session {
     pub(super) fn consume_action(&self, source: Source, qos: Option<QoS>) -> Action {
         let prefetch = match (&source, qos) {
             (Source::Own(0), _) => 0,
-            (_, Some(QoS::AtMostOnce)) => SHARED_QOS_0_PREFETCH,
+            (Source::Own(_), _) => self.window.limit.saturating_add(QOS_0_PREFETCH),
+            (_, Some(QoS::AtMostOnce)) => QOS_0_PREFETCH,
             _ => self.window.limit,
         };
         Action::Consume { source, prefetch }

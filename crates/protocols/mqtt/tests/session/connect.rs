@@ -19,7 +19,7 @@ const USER: &[u8] = b"\0\x01u";
 #[test]
 fn the_expiry_decides_whether_the_session_is_stored() {
     let stored =
-        |seconds| format!("{seconds}s; declare qos1 {seconds}000ms; consume qos1 Prefetch(10)");
+        |seconds| format!("{seconds}s; declare qos1 {seconds}000ms; consume qos1 Prefetch(266)");
     for (level, flags, properties, id, expected) in [
         (3, 0x82, &[][..], "c", "clean=true 0s".to_owned()),
         (4, 0x82, &[], "", "clean=true 0s".to_owned()),

@@ -1,6 +1,6 @@
 //! Messages to the client: the window, QoS 2 across connections, and retained messages.
 
-use crate::harness::{Harness, PERSISTENT, QOS_0, QOS_1, message};
+use crate::harness::{Harness, PERSISTENT, QOS_1, message};
 
 const RECEIVE_MAXIMUM_2: &[u8] = b"\x21\0\x02";
 
@@ -21,6 +21,19 @@ fn receive_maximum_withholds_deliveries_in_order() {
 }
 
 #[test]
+fn qos_0_passes_a_full_window_and_is_never_sent_again() {
+    let mut harness = Harness::connect(5, &[PERSISTENT, RECEIVE_MAXIMUM_2].concat());
+    harness = harness.with_subscription("a", 1).with_subscription("b", 0);
+    let (a, b) = (message("a", 1, "x"), message("b", 1, "x"));
+    harness.deliver(QOS_1, 1, &a).deliver(QOS_1, 2, &a).deliver(QOS_1, 3, &b);
+    assert_eq!(harness.responses(), "a=x q1 #1; a=x q1 #2; b=x");
+    assert_eq!(harness.requests(), "Accept [3]");
+    harness.crash().redeliver(2, &a).redeliver(3, &b);
+    assert_eq!(harness.responses(), "CONNACK 0x0 present; a=x q1 #2 dup");
+    assert!(harness.requests().ends_with("consumer_gone; Accept [3]"));
+}
+
+#[test]
 fn a_message_that_the_client_refuses_or_cannot_receive_is_discarded() {
     let mut harness = Harness::connect(5, b"\x27\0\0\0\x40").with_subscription("a", 2);
     for (seq, (qos, size)) in (1..).zip([(1, 57), (1, 56), (2, 1)]) {
@@ -32,12 +45,14 @@ fn a_message_that_the_client_refuses_or_cannot_receive_is_discarded() {
 }
 
 #[test]
-fn a_large_message_is_recorded_even_if_it_needs_no_settlement() {
+fn a_large_message_with_qos_0_is_recorded() {
     let mut harness = Harness::connect(5, b"\x27\0\0\0\x40");
     let large = message("a", 0, &"x".repeat(64));
     harness.retained.push(large.clone());
-    assert_eq!(harness.subscribe("a", 0, &[]).deliver(QOS_0, 1, &large).responses(), "SUBACK [0]");
-    assert!(harness.requests().ends_with("read a>; packet_too_large; packet_too_large"));
+    assert_eq!(harness.subscribe("a", 0, &[]).deliver(QOS_1, 1, &large).responses(), "SUBACK [0]");
+    assert!(
+        harness.requests().ends_with("read a>; packet_too_large; packet_too_large; Discard [1]")
+    );
 }
 
 #[test]
@@ -55,7 +70,7 @@ fn the_first_topics_get_the_aliases_that_the_client_allows() {
     let mut harness = Harness::connect(5, b"\x22\0\x01").with_subscription("#", 0);
     let alias = &b"\x23\0\x01"[..];
     for (topic, expected, properties) in [("a", "a=", alias), ("b", "b=", &[]), ("a", "=", alias)] {
-        assert_eq!(harness.deliver(QOS_0, 1, &message(topic, 0, "")).responses(), expected);
+        assert_eq!(harness.deliver(QOS_1, 1, &message(topic, 0, "")).responses(), expected);
         assert_eq!(harness.properties, properties);
     }
 }
@@ -237,8 +252,8 @@ fn with_retained(properties: &[u8], qos: u8) -> Harness {
 #[test]
 fn retained_messages_are_read_page_by_page_and_precede_live_ones() {
     let mut harness = with_retained(&[], 1);
-    harness.subscribe("#", 0, &[]).deliver(QOS_0, 1, &message("c", 0, "new"));
-    assert!(harness.requests().ends_with("bind qos0 #; read #>"), "unread output delays the next");
+    harness.subscribe("#", 0, &[]).deliver(QOS_1, 1, &message("c", 0, "new"));
+    assert!(harness.requests().ends_with("bind qos1 #; read #>"), "unread output delays the next");
     assert!(harness.session.resumes_when_written());
     assert_eq!(harness.responses(), "SUBACK [0]; a=old retain; b=old retain");
     assert_eq!(harness.write(&[]).requests(), "read #>b");

@@ -1,5 +1,7 @@
 //! Subscriptions, their options and their stored form.
 
+use amq_protocol_types::FieldTable;
+use client_api::mqtt::StoredSubscription;
 use model::discards::DiscardReason;
 use mqtt::Config;
 
@@ -13,21 +15,53 @@ const NO_RETAINED: u8 = 0x20;
 fn a_subscription_is_a_binding_that_a_later_one_replaces() {
     let mut harness = Harness::connect(5, &[]);
     for (qos, expected) in [
-        (0, "declare qos0 exclusive; consume qos0 Prefetch(0); bind qos0 a.*"),
-        (0, "bind qos0 a.*"),
-        (1, "declare qos1 exclusive; consume qos1 Prefetch(10); bind qos1 a.*; unbind qos0 a.*"),
+        (0, "declare qos1 exclusive; consume qos1 Prefetch(266); bind qos1 a.*"),
+        (0, "bind qos1 a.*"),
+        (1, "bind qos1 a.*; unbind qos1 a.*"),
         (2, "bind qos1 a.*; unbind qos1 a.*"),
     ] {
         assert_eq!(harness.subscribe("a/+", NO_RETAINED | qos, &[]).requests(), expected);
         assert_eq!(harness.responses(), format!("SUBACK [{qos}]"));
     }
     let message = message("a/b", 2, "x");
-    assert_eq!(harness.deliver(QOS_0, 1, &message).responses(), "a/b=x", "it was queued before");
     harness.checked = Err(DiscardReason::Unsubscribed);
     harness.unsubscribe("a/+").unsubscribe("a/+").deliver(QOS_1, 1, &message);
     assert_eq!(harness.responses(), "UNSUBACK [0]; UNSUBACK [11]");
     assert_eq!(harness.requests(), "unbind qos1 a.*; check a.b; unsubscribed; Accept [1]");
     assert!(harness.stored.subscriptions.is_empty());
+}
+
+#[test]
+fn overlapping_filters_give_one_copy_with_the_highest_stored_qos() {
+    let mut harness = Harness::connect(4, &[]).with_subscription("a/#", 0);
+    harness.subscribe("a/b", 1, &[]).reconnect().responses();
+    for (seq, topic) in (1..).zip(["a/b", "a/c", "a/b"]) {
+        harness.deliver(QOS_1, seq, &message(topic, 2, "x"));
+    }
+    assert_eq!(harness.responses(), "a/b=x q1 #1; a/c=x; a/b=x q1 #3");
+}
+
+#[test]
+fn a_former_queue_for_qos_0_keeps_its_subscriptions_until_they_are_renewed() {
+    let mut harness = Harness::new(4, Config::default());
+    harness.stored.has_queues = [true; 2];
+    harness.stored.subscriptions.push(StoredSubscription {
+        queue: "mqtt-subscription-cqos0".to_owned(),
+        binding_key: "a".to_owned(),
+        arguments: FieldTable::default(),
+    });
+    let message = message("a", 1, "x");
+    let responses = harness.log_in(&[]).deliver(QOS_0, 1, &message).responses();
+    assert_eq!(responses, "CONNACK 0x0 present; a=x");
+    assert!(harness.requests().ends_with("consume qos0 Prefetch(0); consume qos1 Prefetch(266)"));
+    // The first attempt is interrupted.
+    harness.refusals.push(("unbind", 541));
+    harness.subscribe("a", 0, &[]).reconnect().responses();
+    assert_eq!(harness.stored.subscriptions.len(), 2);
+    harness.subscribe("a", 0, &[]).responses();
+    assert!(harness.stored.subscriptions.iter().all(|it| it.queue.ends_with("qos1")));
+    let responses = harness.deliver(QOS_0, 2, &message).deliver(QOS_1, 1, &message).responses();
+    assert_eq!(responses, "a=x; a=x");
 }
 
 #[test]

@@ -488,7 +488,10 @@ impl Model {
             self.catch_up();
         }
         match command {
-            Command::Enqueue(incoming) => self.enqueue(incoming),
+            // No scenario reaches the backlog at which they differ.
+            Command::Enqueue(incoming) | Command::EnqueueExpendable(incoming) => {
+                self.enqueue(incoming)
+            }
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),

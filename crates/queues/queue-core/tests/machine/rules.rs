@@ -163,6 +163,30 @@ fn releases_are_merged_across_commands() {
     assert_eq!(effects, [deliver(1, 1), deliver(1, 2), deliver(1, 3), release(1, 3)]);
 }
 
+#[test]
+fn a_backlog_drops_only_expendable_messages() {
+    for (settings, bytes, room) in [(classic(), 0, 100_000), (quorum(), 8 << 20, 2)] {
+        let mut fixture = Fixture::new(settings);
+        let new = |seq| NewMessage {
+            seq: Seq(seq),
+            bytes,
+            properties_bytes: 0,
+            priority: None,
+            ttl: None,
+            group: None,
+            restored: None,
+        };
+        let mut effects = Vec::new();
+        let expendable = (1..=room + 1).map(|seq| Command::EnqueueExpendable(new(seq)));
+        for command in expendable.chain([Command::Enqueue(new(room + 2))]) {
+            let reply = fixture.queue.apply(Timestamp(1_000), command, &mut effects);
+            assert_eq!(reply, Reply::Enqueued);
+        }
+        assert_eq!(effects, [release(room + 1, room + 1)]);
+        assert_eq!(fixture.queue.ready_count(), room + 1);
+    }
+}
+
 // Flow control
 
 #[test]

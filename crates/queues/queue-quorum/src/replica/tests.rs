@@ -4,7 +4,7 @@ use client_api::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
 use queue_core::settings::{Semantics, Settings};
-use queue_shard::rpc::command::{AckMode, ConsumerSpec};
+use queue_shard::rpc::command::{AckMode, Admission, ConsumerSpec};
 use queue_shard::rpc::version::LATEST;
 use queue_shard::spec::Placement;
 
@@ -197,7 +197,7 @@ fn new_leader_takes_over_pending_dead_letters() {
             ttl: None,
             restored: None,
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message,
         }),
         QueueCommand::Settle {
@@ -397,7 +397,7 @@ impl DeferringLeader {
             ttl,
             restored,
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message,
         };
         self.submit(&QueueCommand::Publish(publish));

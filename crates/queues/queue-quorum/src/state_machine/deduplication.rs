@@ -11,7 +11,7 @@ use amqp_codec::table;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::{Millis, Timestamp};
-use queue_shard::rpc::command::PublishedMessage;
+use queue_shard::rpc::command::{Admission, PublishedMessage};
 use serde::{Deserialize, Serialize};
 
 use super::QueueStateMachine;
@@ -35,7 +35,7 @@ impl PublishKey {
         let headers = publish.message.headers()?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
         // `x-death` also covers dead letters that a client publishes back.
-        let is_exempt = publish.is_moved
+        let is_exempt = publish.admission == Admission::Moved
             || publish.restored.is_some()
             || table::get(headers, "x-death").is_some();
         Some(Self { key: MessageKey::new(&key), is_exempt })

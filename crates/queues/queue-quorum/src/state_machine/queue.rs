@@ -20,7 +20,7 @@ use queue_shard::command::{
 use queue_shard::forwarder::{Backlog, Cause};
 use queue_shard::group_key::{group_id, group_key};
 use queue_shard::rpc::command::{
-    AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+    AckMode, Admission, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_shard::rpc::response::Reply;
 use queue_shard::settings::TypeSettings;
@@ -223,7 +223,11 @@ impl MessageStore for QueueStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        let enqueue = Command::Enqueue(new_message(&self.queue, seq, &publish));
+        let new = new_message(&self.queue, seq, &publish);
+        let enqueue = match publish.admission {
+            Admission::Expendable => Command::EnqueueExpendable(new),
+            Admission::Normal | Admission::Moved => Command::Enqueue(new),
+        };
         let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
         {
             Published::Refused

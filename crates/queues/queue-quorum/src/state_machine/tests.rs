@@ -5,7 +5,7 @@ use client_api::request::{Flow, Outcome};
 use model::message::Message;
 use model::time::Millis;
 use queue_shard::command::{MoveCommand, MoveStep, Settlement};
-use queue_shard::rpc::command::AckMode;
+use queue_shard::rpc::command::{AckMode, Admission};
 use queue_shard::rpc::version::{INITIAL, LATEST};
 
 use super::*;
@@ -84,7 +84,7 @@ fn publish() -> QueueCommand {
         ttl: None,
         restored: None,
         is_forwarded: false,
-        is_moved: false,
+        admission: Admission::Normal,
         message,
     })
 }

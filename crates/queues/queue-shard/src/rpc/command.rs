@@ -187,9 +187,18 @@ pub struct PublishedMessage {
     /// A dead letter or a moved message. A classic queue that dead-letters it instead of enqueueing
     /// it does not report a refusal.
     pub is_forwarded: bool,
-    /// Forwarded or shovelled from another queue. It is never dropped as a duplicate.
-    pub is_moved: bool,
+    pub admission: Admission,
     pub message: Message,
+}
+
+/// When a queue may drop a new message. Logs of 0.3.0 have a boolean for the first two variants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Admission {
+    Normal,
+    /// Forwarded or shovelled from another queue. It is never dropped as a duplicate.
+    Moved,
+    /// See [`Enqueue::is_expendable`](crate::command::Enqueue::is_expendable).
+    Expendable,
 }
 
 /// A subscription. Every replica stores it, so that any of them can take over as leader.

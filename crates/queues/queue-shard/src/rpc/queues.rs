@@ -12,7 +12,7 @@ use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::client::{PendingPublish, Waiter};
-use crate::rpc::command::{PublishedMessage, QueueCommand};
+use crate::rpc::command::{Admission, PublishedMessage, QueueCommand};
 use crate::rpc::proxy::QueueProxy;
 use crate::rpc::transport::QueueTransport;
 use crate::spec::QueueSpec;
@@ -113,8 +113,13 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             connection.in_flight.mark_stalled(outage);
         }
         let is_forwarded = enqueue.is_forwarded();
-        let is_moved =
-            is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel());
+        let admission = if enqueue.is_expendable {
+            Admission::Expendable
+        } else if is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel()) {
+            Admission::Moved
+        } else {
+            Admission::Normal
+        };
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;
@@ -124,7 +129,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             ttl,
             restored,
             is_forwarded,
-            is_moved,
+            admission,
             message: content.message().clone(),
         };
         let publish = PendingPublish { connection: publisher.connection.cloned(), bytes, confirm };

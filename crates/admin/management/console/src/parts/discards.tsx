@@ -90,7 +90,7 @@ export const REASONS = new Map<string, [title: string, explanation: string]>(
     ],
     consumer_gone: [
       "Consumer gone",
-      "The message was assigned to a consumer with automatic acknowledgement that then left; use manual acknowledgement.",
+      "The message was assigned to a consumer with automatic acknowledgement or QoS 0 that then left; use manual acknowledgement or QoS 1.",
     ],
     direct_reply: [
       "Undeliverable reply",

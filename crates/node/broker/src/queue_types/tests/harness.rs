@@ -833,6 +833,7 @@ impl TestClient {
             priority: None,
             ttl: None,
             restored: None,
+            is_expendable: false,
             confirm_target: ConfirmTarget::Confirm { channel: 1, number, requires_queue: false },
         };
         let size = enqueue.in_flight_bytes();

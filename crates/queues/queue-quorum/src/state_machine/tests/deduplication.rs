@@ -123,7 +123,7 @@ fn returning_messages_are_not_duplicates() {
     let commands = [
         keyed("a"),
         publish_with_headers(&[("id", "a"), ("x-death", "")]),
-        QueueCommand::Publish(PublishedMessage { is_moved: true, ..original.clone() }),
+        QueueCommand::Publish(PublishedMessage { admission: Admission::Moved, ..original.clone() }),
         QueueCommand::Publish(PublishedMessage { restored, ..original }),
     ];
     fixture.apply_next(A, &commands);

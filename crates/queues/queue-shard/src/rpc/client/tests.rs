@@ -14,7 +14,7 @@ use super::*;
 use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
-use crate::rpc::command::PublishedMessage;
+use crate::rpc::command::{Admission, PublishedMessage};
 use crate::spec::Placement;
 
 const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
@@ -168,7 +168,7 @@ impl Fixture {
             ttl: None,
             restored: None,
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message,
         });
         let confirm =

@@ -26,7 +26,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             ttl: Some(Millis(5)),
             restored: None,
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message: message.clone(),
         }),
         QueueCommand::Publish(PublishedMessage {
@@ -35,7 +35,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             ttl: None,
             restored: None,
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message,
         }),
         QueueCommand::Settle {
@@ -243,7 +243,7 @@ fn commands_match_golden() {
             ttl: None,
             restored: Some(state),
             is_forwarded: false,
-            is_moved: false,
+            admission: Admission::Normal,
             message: golden::sample_message(),
         }));
     }
