@@ -22,6 +22,8 @@ pub(crate) const DISCONNECT: u8 = 14;
 /// The largest remaining length of a packet.
 pub(crate) const MAX_LENGTH: usize = (1 << 28) - 1;
 
+/// Mosquitto's bridges set this bit of the protocol level in MQTT 3.
+const BRIDGE: u8 = 0x80;
 const CLEAN_START: u8 = 0x02;
 const WILL: u8 = 0x04;
 const WILL_OPTIONS: u8 = 0x38;
@@ -148,13 +150,14 @@ pub(crate) fn put_string(out: &mut Vec<u8>, bytes: &[u8]) {
     out.put_slice(&bytes[..length.into()]);
 }
 
-/// The version that the complete `CONNECT` at the start of `input` asks for.
-pub(crate) fn version(header: Header, input: &[u8]) -> Result<Version, Failure> {
+/// The version that the complete `CONNECT` at the start of `input` asks for, and whether it comes
+/// from a bridge.
+pub(crate) fn version(header: Header, input: &[u8]) -> Result<(Version, bool), Failure> {
     let mut body = &input[header.body_start..header.len];
     match (take_string(&mut body), body.first()) {
-        (Some(b"MQIsdp"), Some(3)) => Ok(Version::V3_1),
-        (Some(b"MQTT"), Some(4)) => Ok(Version::V3_1_1),
-        (Some(b"MQTT"), Some(5)) => Ok(Version::V5),
+        (Some(b"MQIsdp"), Some(level @ (3 | 0x83))) => Ok((Version::V3_1, level & BRIDGE != 0)),
+        (Some(b"MQTT"), Some(level @ (4 | 0x84))) => Ok((Version::V3_1_1, level & BRIDGE != 0)),
+        (Some(b"MQTT"), Some(5)) => Ok((Version::V5, false)),
         (Some(b"MQTT" | b"MQIsdp"), Some(level)) => {
             let text = format!("protocol level {level} is not supported");
             Err(Failure::new(ConnectAckReason::UnsupportedProtocolVersion, text))
@@ -227,6 +230,7 @@ fn decode_connect(
 ) -> Result<Packet, Failure> {
     let flags_at = header.body_start + if version == Version::V3_1 { 9 } else { 7 };
     let flags = *packet.get(flags_at).ok_or_else(|| Failure::malformed("CONNECT is truncated"))?;
+    packet[flags_at - 1] &= !BRIDGE;
     if flags & WILL == 0 && flags & WILL_OPTIONS != 0 {
         return Err(Failure::malformed("will flags are set without a will"));
     }

@@ -64,6 +64,8 @@ struct Client {
     keep_alive: u16,
     max_packet_size: usize,
     max_topic_alias: u16,
+    /// Whether its subscriptions have No Local and Retain As Published, which MQTT 3 cannot ask for.
+    is_bridge: bool,
     /// The topics that have been given an alias, starting with alias 1.
     aliased_topics: Vec<String>,
     expiry: SessionExpiry,
@@ -127,6 +129,7 @@ impl Session {
                 keep_alive: 0,
                 max_packet_size: usize::MAX,
                 max_topic_alias: 0,
+                is_bridge: false,
                 aliased_topics: Vec::new(),
                 expiry: SessionExpiry::AT_CLOSE,
                 has_session: false,
@@ -171,7 +174,7 @@ impl Session {
         }
         self.core.frames_in += 1;
         if self.phase == Phase::Opening {
-            self.version = packet::version(header, input)?;
+            (self.version, self.client.is_bridge) = packet::version(header, input)?;
         }
         let packet = packet::decode(self.version, header, input, self.core.limits.frame_size)?;
         match packet {

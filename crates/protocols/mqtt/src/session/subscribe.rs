@@ -25,11 +25,13 @@ const QOS_0_PREFETCH: u16 = 256;
 impl Session {
     pub(super) fn on_subscribe(&mut self, subscribe: v5::Subscribe) -> Result<(), Failure> {
         packet::check_strings(&subscribe.user_properties, [])?;
-        for (filter, options) in subscribe.topic_filters {
+        for (filter, mut options) in subscribe.topic_filters {
             check_syntax(&filter)?;
             if options.no_local && filter.starts_with(SHARE_PREFIX) {
                 return Err(Failure::protocol_error("a shared subscription cannot have No Local"));
             }
+            options.no_local |= self.client.is_bridge && !filter.starts_with(SHARE_PREFIX);
+            options.retain_as_published |= self.client.is_bridge;
             self.actions.push_back(Action::Subscribe(filter.to_string(), options, subscribe.id));
         }
         self.actions.push_back(Action::SubscribeAck(subscribe.packet_id));

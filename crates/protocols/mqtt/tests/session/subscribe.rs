@@ -151,6 +151,20 @@ fn no_local_skips_only_the_own_messages_of_that_subscription() {
 }
 
 #[test]
+fn a_bridge_gets_the_retain_flag_but_not_its_own_messages() {
+    for (name, level) in [("MQIsdp", 0x83), ("MQTT", 0x84)] {
+        let mut harness = Harness::new(4, Config::default());
+        let head = [string(name), vec![level, 0x80, 0, 0]].concat();
+        assert_eq!(harness.send(0x10, &head, &[], b"\0\x01c\0\x01u").responses(), "CONNACK 0x0");
+        harness = harness.with_subscription("#", 1);
+        let own = harness.publish(0, 0, "a", &[], "own").published.remove(0).message;
+        let other = Harness::connect(4, &[]).publish(1, 0, "a", &[], "x").published.remove(0);
+        harness.deliver(QOS_1, 1, &own).deliver(QOS_1, 2, &other.message);
+        assert_eq!(harness.responses(), "a=x retain");
+    }
+}
+
+#[test]
 fn a_shared_subscription_has_a_consumer_of_its_own() {
     let (mut harness, group) = (Harness::connect(5, PERSISTENT), "mqtt-shared-g/a/+");
     harness.retained.push(message("a/b", 1, "old"));
