@@ -196,13 +196,13 @@ impl ConnectionHandler for Acceptor {
     }
 
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary) {
-        let address = peer.address;
+        let (address, client_id) = (peer.address, summary.client_id.as_deref());
         match (&summary.reason, summary.was_open) {
             (Some(reason), _) => {
-                tracing::warn!(peer = %address, user = %summary.user, vhost = %summary.vhost, reason, "connection lost");
+                tracing::warn!(peer = %address, user = %summary.user, vhost = %summary.vhost, client_id, reason, "connection lost");
             }
             (None, true) => {
-                tracing::info!(peer = %address, user = %summary.user, vhost = %summary.vhost, "connection closed");
+                tracing::info!(peer = %address, user = %summary.user, vhost = %summary.vhost, client_id, "connection closed");
             }
             (None, false) => {
                 tracing::debug!(peer = %address, "connection closed before it was opened");

@@ -102,6 +102,8 @@ pub struct CloseSummary {
     pub user: String,
     /// Empty if the client did not name a virtual host.
     pub vhost: String,
+    /// The ID of an MQTT client.
+    pub client_id: Option<String>,
 }
 
 /// Serves a connection until it closes. Marks `permit` as authenticated once the client has logged
@@ -735,6 +737,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
             was_open: self.was_open,
             user: self.session.core().user.clone(),
             vhost: self.session.core().vhost.clone(),
+            client_id: self.session.core().client_id.clone(),
         };
         // The connection must not count against limits or appear in listings while it lingers.
         drop((self.broker, self.session));

@@ -279,6 +279,8 @@ pub struct Core {
     pub user: String,
     /// Empty until the client has named it.
     pub vhost: String,
+    /// The ID of an MQTT client, for the log.
+    pub client_id: Option<String>,
     pub frames_in: u64,
     /// Why the connection ended, for the log; `None` if the client closed it cleanly.
     pub close_reason: Option<String>,
@@ -307,6 +309,7 @@ impl Core {
             timers: Timers::new(now_ms, limits.handshake_timeout_ms),
             user: String::new(),
             vhost: String::new(),
+            client_id: None,
             frames_in: 0,
             close_reason: None,
             channel_failures: Vec::new(),

@@ -57,6 +57,7 @@ impl Session {
         let expiry =
             SessionExpiry(connect.session_expiry_interval_secs).min(self.config.max_session_expiry);
         self.core.vhost = vhost.to_owned();
+        self.core.client_id = Some(client_id.clone());
         self.client.id.clone_from(&client_id);
         (self.client.mechanism, self.client.keep_alive, self.client.expiry) =
             (mechanism.mechanism(), connect.keep_alive, expiry);
