@@ -42,7 +42,7 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(summary: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(summary: impl Into<Cow<'static, str>>, detail: impl Into<String>) -> Self {
         Self { summary: summary.into(), detail: detail.into(), is_fatal: false }
     }
 
@@ -108,7 +108,7 @@ impl<'a> Frame<'a> {
     pub(crate) fn required(&self, name: &str) -> Result<&str, Failure> {
         self.header(name).ok_or_else(|| {
             Failure::new(
-                "Missing header",
+                format!("Missing {name}"),
                 format!("\"{}\" must include a \"{name}\" header\n", self.command),
             )
         })

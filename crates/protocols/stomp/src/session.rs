@@ -330,8 +330,10 @@ impl Protocol for Session {
     }
 
     fn step(&mut self, input: &mut BytesMut) -> Step {
-        // Line breaks between frames are heartbeats. Nothing counts after `DISCONNECT`.
-        let is_skipped = |byte: &&u8| self.phase == Phase::Closing || matches!(byte, b'\r' | b'\n');
+        // Line breaks between frames are heartbeats, and some clients add a NUL. Nothing counts
+        // after `DISCONNECT`.
+        let is_skipped =
+            |byte: &&u8| self.phase == Phase::Closing || matches!(byte, b'\r' | b'\n' | 0);
         let skipped = input.iter().take_while(is_skipped).count();
         if skipped > 0 {
             input.advance(skipped);

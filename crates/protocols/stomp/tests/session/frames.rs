@@ -45,7 +45,7 @@ fn any_failure_before_the_login_closes_the_connection() {
 
 #[test]
 fn frames_may_be_split_at_any_byte() {
-    let stream = b"\r\n\nSEND\r\ndestination:q\r\n\r\none\n\n\0\n\
+    let stream = b"\r\n\nSEND\r\ndestination:q\r\n\r\none\n\n\0\0\n\
         SEND\ndestination:q\ncontent-length:3\ncontent-length:9\n\n\0\n\0\0\
         SEND\ndestination:q\n\n\0";
     for size in 1..=stream.len() {

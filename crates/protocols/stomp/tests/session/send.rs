@@ -39,7 +39,7 @@ fn a_destination_selects_the_route() {
 fn an_invalid_send_is_refused_without_closing_the_connection() {
     let long = "x".repeat(256);
     for (headers, expected) in [
-        ("a:b", "Missing header"),
+        ("a:b", "Missing destination"),
         ("destination:", "Invalid destination"),
         ("destination:/queue/", "Invalid destination"),
         ("destination:/queue/a/b", "Invalid destination"),
@@ -166,7 +166,7 @@ fn transactions_are_independent() {
     harness.send("BEGIN|transaction:t").send("COMMIT|transaction:u").send("BEGIN");
     assert_eq!(
         harness.responses(),
-        "ERROR Bad transaction; ERROR Bad transaction; ERROR Missing header"
+        "ERROR Bad transaction; ERROR Bad transaction; ERROR Missing transaction"
     );
     harness.send("BEGIN|transaction:u").send("NACK|id:1-1|transaction:u");
     assert_eq!(harness.send("COMMIT|transaction:u").requests(), "commit Nack [7]");

@@ -49,7 +49,7 @@ fn an_invalid_subscription_is_refused() {
         ("destination:q|prefetch-count:65536", "Invalid header"),
         ("destination:q|x-stream-offset:offset=x", "Invalid header"),
         ("destination:/topic/a|x-queue-name:", "Invalid header"),
-        ("destination:/topic/a|durable:true", "Missing header"),
+        ("destination:/topic/a|durable:true", "Missing id"),
     ] {
         let mut harness = Harness::connect("1.2");
         harness.send("SUBSCRIBE|id:taken|destination:q").requests();
