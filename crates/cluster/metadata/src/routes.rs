@@ -201,12 +201,8 @@ impl VhostRoutes {
     fn hop(&self, binding: &Binding) -> Hop {
         match &binding.destination {
             Destination::Queue(name) => {
-                let queue = self.queues.get(name).expect("the destination exists");
-                Hop::Queue(Target {
-                    id: queue.id,
-                    durable: queue.durable,
-                    mqtt_qos: binding.mqtt_qos(),
-                })
+                let QueueRoute { id, durable, .. } = self.queues[name];
+                Hop::Queue(Target { id, durable, mqtt_qos: binding.mqtt_qos() })
             }
             Destination::Exchange(name) => Hop::Exchange(Arc::clone(name)),
         }

@@ -223,11 +223,9 @@ impl MessageStore for QueueStore {
     }
 
     fn publish(&mut self, cx: &mut Context<'_>, seq: Seq, publish: PublishedMessage) -> Published {
-        let new = new_message(&self.queue, seq, &publish);
-        let enqueue = match publish.admission {
-            Admission::Expendable => Command::EnqueueExpendable(new),
-            Admission::Normal | Admission::Moved => Command::Enqueue(new),
-        };
+        let is_expendable = publish.admission == Admission::Expendable;
+        let command = if is_expendable { Command::EnqueueExpendable } else { Command::Enqueue };
+        let enqueue = command(new_message(&self.queue, seq, &publish));
         let result = if self.queue.apply(cx.now, enqueue, &mut self.effects) == CoreReply::Rejected
         {
             Published::Refused

@@ -113,13 +113,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             connection.in_flight.mark_stalled(outage);
         }
         let is_forwarded = enqueue.is_forwarded();
-        let admission = if enqueue.is_expendable {
-            Admission::Expendable
-        } else if is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel()) {
-            Admission::Moved
-        } else {
-            Admission::Normal
-        };
+        let is_shovel = publisher.connection.is_some_and(|client| client.is_shovel());
+        let source = if is_forwarded || is_shovel { Admission::Moved } else { Admission::Normal };
+        let admission = if enqueue.is_expendable { Admission::Expendable } else { source };
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;
