@@ -58,6 +58,7 @@ pub struct Session {
 
 /// The options that the client has sent in `CONNECT`.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties of the client")]
 struct Client {
     id: String,
     mechanism: &'static str,

@@ -256,7 +256,7 @@ fn retained_messages_are_read_page_by_page_and_precede_live_ones() {
     assert!(harness.requests().ends_with("bind qos1 #; read #>"), "unread output delays the next");
     assert!(harness.session.resumes_when_written());
     assert_eq!(harness.responses(), "SUBACK [0]; a=old retain; b=old retain");
-    assert_eq!(harness.write(&[]).requests(), "read #>b");
+    assert_eq!(harness.write(&[]).requests(), "read #>b; Accept [1]");
     assert_eq!(harness.responses(), "c=old retain; c=new");
     assert_eq!(harness.session.withheld_bytes(), 0);
 }
