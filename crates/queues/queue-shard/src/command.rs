@@ -245,8 +245,8 @@ pub enum ConfirmTarget {
 }
 
 impl ConfirmTarget {
-    /// Reports that the queue has not stored the message. An MQTT publisher is not told of a full
-    /// session, because one subscriber must not stop it.
+    /// Reports that the queue has not stored the message. An MQTT publisher is not told of a
+    /// session's length limit, because one subscriber must not stop it.
     pub(crate) fn refuse(self, connection: Option<&ConnectionHandle>, cause: FlowCause) {
         let is_skipped = connection.is_some_and(|connection| connection.is_mqtt)
             && cause.reason == FlowReason::QueueFull

@@ -400,6 +400,7 @@ impl Gateway {
         let online = if options.persistent { None } else { self.skip_offline_sessions(targets) };
         if let ConfirmMode::DryRun(found) = mode {
             found.extend_from_slice(online.as_deref().unwrap_or(targets));
+            found.retain(|target| options.persistent || self.marked_session(*target).is_none());
             return Ok(());
         }
         if let Some((cause, others)) = self.shortage_refusal(&publish, targets) {
@@ -432,7 +433,11 @@ impl Gateway {
             self.discard(&publish.message, DiscardReason::SessionOffline, skipped);
         }
         let targets = online.as_deref().unwrap_or(targets);
-        let with_room = self.skip_full_sessions(&publish.message, targets);
+        let with_room = if options.persistent {
+            None
+        } else {
+            self.skip_marked_sessions(&publish.message, targets)
+        };
         let targets = with_room.as_deref().unwrap_or(targets);
         if targets.is_empty() {
             if publish.mandatory {

@@ -17,33 +17,30 @@ impl Gateway {
             && self.wait_current().await.is_ok()
     }
 
-    /// Whether this is an MQTT client, whose messages skip `queue` because it is a session that takes
-    /// too much memory or disk space.
-    pub(crate) fn skips_full_session(&self, queue: &Queue) -> bool {
-        let Some(VhostSession { state, access, .. }) = self.phase.as_open() else { return false };
-        let hold = || self.cx.cluster.queue_hold(state, queue);
-        access.is_mqtt_client()
+    /// The queue of `target`, if it is a session that takes too much memory or disk space and this is
+    /// an MQTT client. Only messages with QoS 0 may skip it.
+    pub(crate) fn marked_session(&self, target: Target) -> Option<&Queue> {
+        let VhostSession { state, access, .. } = self.phase.as_open()?;
+        let queue = state.queue_by_id(target.id)?;
+        let is_marked = access.is_mqtt_client()
             && parse_session_queue(&queue.name).is_some()
-            && hold().is_some_and(|it| it.reason.is_shortage() || state.rejects_in_shortage(queue))
+            && self.cx.cluster.queue_hold(state, queue).is_some_and(|it| it.reason.is_shortage());
+        is_marked.then_some(&**queue)
     }
 
-    /// Records the `targets` that `message` skips for a shortage, and returns the others. Returns
-    /// `None` if no queue has a shortage.
+    /// Records the `targets` that the transient `message` skips for a shortage, and returns the
+    /// others. Returns `None` if no queue has a shortage.
     #[inline]
-    pub(crate) fn skip_full_sessions(
+    pub(crate) fn skip_marked_sessions(
         &self,
         message: &Message,
         targets: &[Target],
     ) -> Option<Vec<Target>> {
         self.cx.cluster.alarms.may_hold_queues().then_some(())?;
-        let state = &self.phase.as_open()?.state;
-        let mut others = Vec::new();
+        let (discards, mut others) = (&self.cx.totals.discards, Vec::new());
         for target in targets {
-            if let Some(queue) = state.queue_by_id(target.id)
-                && self.skips_full_session(queue)
-            {
-                let discards = &self.cx.totals.discards;
-                discards.record_copy((&**queue).into(), DiscardReason::Shortage, Some(message));
+            if let Some(queue) = self.marked_session(*target) {
+                discards.record_copy(queue.into(), DiscardReason::Shortage, Some(message));
             } else {
                 others.push(*target);
             }
