@@ -136,7 +136,8 @@ impl Gateway {
         if let Some(will) = &will {
             self.phase.session()?.authorize_publish(&will.publish).await?;
         }
-        let client_id = self.phase.session()?.claim_name(client_id).await?;
+        let asks_to_store = expiry != SessionExpiry::AT_CLOSE;
+        let client_id = self.phase.session()?.claim_name(client_id, asks_to_store).await?;
         // A client that may not have the session must not disconnect its owner.
         self.phase
             .session()?

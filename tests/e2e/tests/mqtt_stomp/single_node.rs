@@ -228,7 +228,8 @@ async fn subscriptions_are_authorised_again_on_resumption_and_revocation(
     let mut publisher = connect(&Options::new(address, "publisher")).await;
     let mut client = subscriber(&session("alice"), "private/#").await;
 
-    let mut other = connect(&session("bob")).await;
+    assert_not_authorized(session("bob").connect().await);
+    let mut other = connect(&Options::new(address, "device").login("bob", "secret")).await;
     assert!(!other.session_present);
     assert_not_authorized(other.subscribe("public", QoS::AtLeastOnce).await);
     client.ping().await.expect("the client of another user does not disconnect the owner");

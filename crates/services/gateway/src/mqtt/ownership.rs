@@ -11,15 +11,22 @@ use crate::{Gateway, VhostSession};
 impl VhostSession {
     /// The name under which the user claims `client_id`. A user who may not have its session gets
     /// a private one, and thus neither replaces another user's client nor is locked out by it.
-    pub(super) async fn claim_name(&self, client_id: String) -> Result<String, Error> {
+    /// Fails with 403 if the client `asks_to_store` a session that belongs to another user.
+    pub(super) async fn claim_name(
+        &self,
+        client_id: String,
+        asks_to_store: bool,
+    ) -> Result<String, Error> {
         let Self { state, vhost, principal, access, .. } = self;
         let ([_, queue], identity) = (session_queues(&client_id), access.identity());
-        if state.session_owner(vhost, &client_id).as_ref() == Some(&identity) {
+        let owner = state.session_owner(vhost, &client_id);
+        if owner.as_ref() == Some(&identity) {
             return Ok(client_id);
         }
         let check = |access: &Access| access.check_queue(state, Right::Configure, &queue);
+        let may_be_private = owner.is_none() || !asks_to_store;
         match principal.authorize(access, check).await {
-            Err(error) if error.code == code::ACCESS_REFUSED => {
+            Err(error) if may_be_private && error.code == code::ACCESS_REFUSED => {
                 Ok(format!("{client_id}\0{identity}"))
             }
             result => result.map(|()| client_id),
