@@ -277,13 +277,18 @@ impl Connections {
 
     /// Creates a record for a management request. The record has a unique ID but is not registered.
     pub fn internal(&self) -> ConnectionRecord {
+        self.internal_for(false)
+    }
+
+    /// Like [`Self::internal`]. With `is_mqtt`, queues treat it like an MQTT client.
+    pub(crate) fn internal_for(&self, is_mqtt: bool) -> ConnectionRecord {
         let handle = ConnectionHandle {
             id: self.next_id(),
             sink: EventSink::new(Mailbox::new()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
-            is_mqtt: false,
+            is_mqtt,
         };
         let peer = ClientEndpoint::without_socket(Ipv4Addr::UNSPECIFIED);
         ConnectionRecord::new("operator".to_owned(), peer, handle, 0)

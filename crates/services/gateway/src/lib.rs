@@ -208,7 +208,8 @@ impl Gateway {
         user: &Principal,
         vhost: &str,
     ) -> Result<Self, Error> {
-        let record = Arc::new(cx.connections.internal());
+        // Only a will is published for a user with a client ID.
+        let record = Arc::new(cx.connections.internal_for(user.client_id.is_some()));
         let state = cx.router.state();
         user.check_not_expired()?;
         let access = user.access(&state, vhost).await?;
@@ -615,6 +616,9 @@ impl Drop for Gateway {
         if self.kind != Kind::Admin {
             self.meters.on_connection_closed(&self.cx);
             self.cx.connections.remove(self.record.id);
+        } else if let Some(mailbox) = self.record.handle.sink.mailbox() {
+            // Ends the wait of a will for an unavailable queue.
+            mailbox.close();
         }
     }
 }

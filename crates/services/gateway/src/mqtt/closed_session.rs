@@ -35,12 +35,12 @@ impl HeldClientId {
         let (cx, claim) = (Arc::clone(&self.cx), self.claim.clone());
         let mut is_stopping = cx.client_ids.is_stopping.subscribe();
         let give_up = async {
+            tokio::time::sleep(CONFIRM_TIMEOUT).await;
             tokio::select! {
                 biased;
                 () = self.wait_for_takeover() => {}
                 () = async { drop(is_stopping.wait_for(|it| *it).await) } => {}
             }
-            tokio::time::sleep(CONFIRM_TIMEOUT).await;
         };
         let is_settled = tokio::select! {
             biased;

@@ -27,9 +27,11 @@ use crate::Gateway;
 use crate::context::GatewayContext;
 use crate::mqtt::client_ids::HeldClientId;
 
-/// How long the next connection, or a node that stops, waits for the confirm of a will.
+/// How long after the publish of a will the next connection, or a node that stops, waits for it.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const REPLACED: &str = "the client ID was taken over before the will was confirmed";
+/// How long a will waits for an unavailable queue. This outlasts the restart of a node.
+const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5 * 60);
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Estimated memory for publishing a will, without its message.
@@ -108,7 +110,7 @@ impl GatewayContext {
         self: Arc<Self>,
         old: Arc<ClientClaim>,
         will: Arc<StoredWill>,
-        _memory: runtime::memory::Reservation,
+        memory: runtime::memory::Reservation,
     ) {
         let refusal = Box::pin(prepare(&self, &old, &will)).await.err();
         if refusal.is_some_and(|it| it.kind == RefusalKind::Unavailable) {
@@ -128,7 +130,12 @@ impl GatewayContext {
         let Ok(state) = result.map(|outcome| outcome.session_state) else { return };
         held.on_claimed();
         held.state = state.map(bytes::Bytes::from_owner).unwrap_or_default();
-        held.finish(false).await;
+        let mut finish = std::pin::pin!(held.finish(false));
+        if timeout(SCAN_INTERVAL / 2, &mut finish).await.is_err() {
+            // A will that waits for one queue must not keep the others from healthy subscribers.
+            drop(memory);
+            finish.await;
+        }
     }
 }
 
@@ -156,7 +163,7 @@ pub(super) async fn publish(cx: &Arc<GatewayContext>, claim: &ClientClaim) -> bo
     }
     let result = async {
         let (mut gateway, publish) = prepare(cx, claim, will).await?;
-        let outcome = timeout(cx.config.request_timeout, gateway.complete_publish(publish)).await;
+        let outcome = timeout(MAX_QUEUE_WAIT, gateway.complete_publish(publish)).await;
         outcome.unwrap_or(Ok(PublishOutcome::TimedOut))
     };
     // The other queues have the message, so a retry would duplicate it for them.
