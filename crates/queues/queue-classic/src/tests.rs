@@ -226,6 +226,7 @@ fn transient_messages_of_a_moving_queue_are_stored_and_recovered() {
         priority: None,
         ttl: None,
         restored: None,
+        is_expendable: false,
         confirm_target: ConfirmTarget::None,
     };
     assert!(!queue.publish(&mut cx, &enqueue, false).needs_sync);

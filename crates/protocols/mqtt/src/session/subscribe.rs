@@ -205,14 +205,12 @@ impl Session {
             Source::Own(_) => (self.client.expiry, self.config.replicates_sessions),
         };
         let durable = expiry != SessionExpiry::AT_CLOSE;
-        let expires_ms = expiry.queue_expiry().filter(|_| durable).into_iter();
-        let mut numbers: Vec<_> = expires_ms.map(|ms| ("x-expires", ms.cast_signed())).collect();
         let mut arguments = FieldTable::default();
         if let Some(is_replicated) = is_replicated.filter(|_| durable) {
             client_api::mqtt::set_queue_type(&mut arguments, is_replicated);
         }
-        for (name, value) in numbers {
-            arguments.insert(name.into(), AMQPValue::LongLongInt(value));
+        if let Some(ms) = expiry.queue_expiry().filter(|_| durable) {
+            arguments.insert("x-expires".into(), AMQPValue::LongLongInt(ms.cast_signed()));
         }
         let queue = source.queue_name(&self.client.id);
         Request::QueueDeclare(QueueDeclare {

@@ -31,7 +31,7 @@ use crate::mqtt::client_ids::HeldClientId;
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const REPLACED: &str = "the client ID was taken over before the will was confirmed";
 /// How long a will waits for an unavailable queue. This outlasts the restart of a node.
-const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5 * 60);
+const MAX_QUEUE_WAIT: Duration = Duration::from_mins(5);
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Estimated memory for publishing a will, without its message.
