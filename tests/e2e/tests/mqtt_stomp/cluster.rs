@@ -220,12 +220,14 @@ async fn clients_of_running_nodes_wait_for_the_node_of_a_classic_session() {
     assert_eq!(consume(&mut dashboard, 1).await, ["once"]);
     device.ping().await.unwrap();
     archiver.ping().await.unwrap();
+    drop(connect(&on(&cluster, 0, "sensor").will(will("t", "will"))).await);
+    assert_eq!(consume(&mut dashboard, 1).await, ["will"]);
 
     cluster.start(2);
     assert_accepted(device.await_ack(id).await.unwrap());
     publish(&mut device, "t", "end").await;
     assert_eq!(consume(&mut dashboard, 1).await, ["end"]);
-    assert_eq!(consume(&mut archiver, 2).await, ["once", "end"]);
+    assert_eq!(consume(&mut archiver, 3).await, ["once", "will", "end"]);
 }
 
 #[tokio::test]
