@@ -1,17 +1,27 @@
-# Number of nodes. Use 1, 3 or 5. Read docs/kubernetes.md before you reduce it.
+# Number of nodes. Use 1, 3 or 5. Retire nodes before you reduce it; see docs/runbooks/kubernetes.md.
 replicas: 3
+
+# Pods that start without their node, by ordinal, such as [1], or [all]. Delete a pod to apply this.
+maintenance: []
+
+# Replace the chart's name, or the whole name, in the names of objects. Set them only at
+# installation: the names of the nodes and volumes depend on them.
+nameOverride: ""
+fullnameOverride: ""
 
 image:
   repository: leveret
   # Defaults to the chart's appVersion.
   tag: ""
+  # Such as sha256:…. Takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 auth:
-  # The administrator that is created on first boot. Later changes have no effect.
+  # The administrator that is created on first boot. Do not change it later.
   username: admin
-  # Generated if empty.
+  # Generated if empty. The pods apply a changed password within about two minutes.
   password: ""
   # A Secret with the keys `password` and `cluster-secret` (at least 16 characters), used instead
   # of a generated one. Required with tools that only render the chart, such as Argo CD.
@@ -23,6 +33,39 @@ config: {}
 extraEnv: []
 extraVolumes: []
 extraVolumeMounts: []
+# Containers beside the node.
+extraContainers: []
+# They also run before the check, in which the volume `data` is empty.
+initContainers: []
+
+check:
+  # Refuses an invalid configuration, or the removal of a member, before a release changes.
+  # Disable it if the same release creates Secrets or volumes that the nodes read.
+  enabled: true
+
+backup:
+  # In cron syntax, such as "0 3 * * *". Empty disables scheduled backups.
+  schedule: ""
+  # Number of backups to keep.
+  keep: 7
+  # A volume source, such as `persistentVolumeClaim: {claimName: backups}`.
+  volume: {}
+  # Runs the pod NAME-backups, from which you can list and copy the backups.
+  reader: false
+
+# The pods of the check and of backups. They log in to the HTTP API as `auth.username`.
+jobs:
+  # Defaults to the service's full name. With TLS, the certificate must be valid for this host, and
+  # be issued by a public CA or by `ca.crt` in its Secret.
+  url: ""
+  podAnnotations: {}
+  podLabels: {}
+  resources:
+    requests:
+      cpu: 100m
+      memory: 128Mi
+    limits:
+      memory: 1Gi
 
 # Definitions to import at boot: either inline, or in a Secret with the key `definitions.json`.
 definitions:
@@ -65,7 +108,34 @@ service:
   type: ClusterIP
   annotations: {}
 
+# Exposes the console and the HTTP API. If only their TLS port is open, tell the ingress controller
+# to use HTTPS with an annotation.
+ingress:
+  enabled: false
+  host: ""
+  className: ""
+  annotations: {}
+  # A Secret with the certificate for `host`.
+  tlsSecret: ""
+
+# Restricts incoming connections. Only the nodes can then reach the peer port.
+networkPolicy:
+  enabled: false
+  # NetworkPolicy peers that may use the service's ports. The default is all pods of the namespace.
+  clients:
+    - podSelector: {}
+  # NetworkPolicy peers that may read metrics.
+  metrics: []
+
+# The pods do not use the Kubernetes API, and mount no token.
+serviceAccount:
+  create: false
+  # Defaults to the name of the StatefulSet with `create`, and otherwise to the namespace's default.
+  name: ""
+  annotations: {}
+
 persistence:
+  # To increase it later, see docs/runbooks/kubernetes.md.
   size: 10Gi
   # Empty selects the default storage class.
   storageClass: ""

@@ -1,10 +1,22 @@
 {{/* Kubernetes appends 11 characters to a StatefulSet's name in a label of at most 63. */}}
 {{- define "leveret.name" -}}
-{{- ternary .Release.Name (printf "%s-leveret" .Release.Name) (contains "leveret" .Release.Name) | trunc 51 | trimSuffix "-" -}}
+{{- $app := include "leveret.app" . }}
+{{- $default := ternary .Release.Name (print .Release.Name "-" $app) (contains $app .Release.Name) }}
+{{- .Values.fullnameOverride | default $default | trunc 51 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "leveret.app" -}}
+{{ .Values.nameOverride | default "leveret" }}
 {{- end }}
 
 {{- define "leveret.selector" -}}
-app.kubernetes.io/name: leveret
+app.kubernetes.io/name: {{ include "leveret.app" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/* The pods that run no node. The services and the disruption budget must not select them. */}}
+{{- define "leveret.jobSelector" -}}
+app.kubernetes.io/name: {{ include "leveret.app" . }}-job
 app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
@@ -20,6 +32,15 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{ include "leveret.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
+{{- define "leveret.host" -}}
+{{ include "leveret.name" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{/* Empty for the namespace's default account. */}}
+{{- define "leveret.serviceAccountName" -}}
+{{ .Values.serviceAccount.name | default (ternary (include "leveret.name" .) "" .Values.serviceAccount.create) }}
+{{- end }}
+
 {{- define "leveret.secretName" -}}
 {{ .Values.auth.existingSecret | default (include "leveret.name" .) }}
 {{- end }}
@@ -33,6 +54,17 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- else -}}
 {{ .Values.definitions.existingSecret }}
 {{- end -}}
+{{- end }}
+
+{{/* The Secrets that a node mounts at /etc/leveret-KEY. */}}
+{{- define "leveret.secrets" -}}
+auth: {{ include "leveret.secretName" . | quote }}
+{{- if .Values.tls.enabled }}
+tls: {{ required "tls.enabled requires tls.existingSecret" .Values.tls.existingSecret | quote }}
+{{- end }}
+{{- with include "leveret.definitionsSecretName" . }}
+definitions: {{ quote . }}
+{{- end }}
 {{- end }}
 
 {{/* The ports for clients, by the name of their listener. A port's name cannot have underscores. */}}

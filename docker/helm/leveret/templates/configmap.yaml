@@ -1,14 +1,9 @@
-{{- $name := include "leveret.name" . }}
-{{- $peers := list }}
-{{- range until (int .Values.replicas) }}
-  {{- $peers = append $peers (printf "%s-%d@%s-%d.%s:25672" $name . $name . (include "leveret.domain" $)) }}
-{{- end }}
+# These keys are outside the pod template, so changing them restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}
+  name: {{ include "leveret.name" . }}
   labels: {{- include "leveret.labels" . | nindent 4 }}
 data:
-  peers: {{ join "," $peers | quote }}
-  leveret.toml: |
-    {{- include "leveret.config" . | trim | nindent 4 }}
+  peers: {{ include "leveret.peers" . | quote }}
+  maintenance: {{ join "," .Values.maintenance | quote }}

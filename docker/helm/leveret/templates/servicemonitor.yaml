@@ -2,7 +2,7 @@
 {{- if not .Values.metrics.enabled }}{{ fail "metrics.serviceMonitor.enabled requires metrics.enabled" }}{{ end }}
 {{- /* The alert rules select jobs by suffix and treat each job as one cluster. */}}
 {{- $job := print (include "leveret.name" . | trimSuffix "-leveret") "-leveret" }}
-{{- if eq .Release.Name "leveret" }}{{ $job = "leveret" }}{{ end }}
+{{- if eq (include "leveret.name" .) "leveret" }}{{ $job = "leveret" }}{{ end }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

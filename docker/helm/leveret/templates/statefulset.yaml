@@ -1,16 +1,17 @@
 {{- $name := include "leveret.name" . }}
-{{- $secrets := dict "auth" (include "leveret.secretName" .) }}
-{{- if .Values.tls.enabled }}
-  {{- $_ := set $secrets "tls" (required "tls.enabled requires tls.existingSecret" .Values.tls.existingSecret) }}
-{{- end }}
-{{- with include "leveret.definitionsSecretName" . }}
-  {{- $_ := set $secrets "definitions" . }}
+{{- /* Kubernetes would refuse this too, but only after the other objects have changed. */}}
+{{- $size := .Values.persistence.size }}
+{{- $current := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "metadata" "annotations" "leveret/volume-size" $size }}
+{{- if ne $current $size }}
+{{- fail (printf "persistence.size cannot change from %s to %s in place; follow 'Enlarge the volumes' in docs/runbooks/kubernetes.md" $current $size) }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "leveret.labels" . | nindent 4 }}
+  annotations:
+    leveret/volume-size: {{ quote $size }}
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-nodes
@@ -24,18 +25,14 @@ spec:
         {{- include "leveret.selector" . | nindent 8 }}
         {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
       annotations:
-        checksum/config: {{ print (include "leveret.config" .) (toJson .Values.definitions.inline) | sha256sum | quote }}
+        {{- include "leveret.configAnnotation" . | nindent 8 }}
+        checksum/definitions: {{ toJson .Values.definitions.inline | sha256sum | quote }}
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
-      automountServiceAccountToken: false
-      # Service variables would start with LEVERET_, like configuration keys.
-      enableServiceLinks: false
+      {{- include "leveret.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "leveret.serviceAccountName" . | quote }}
       terminationGracePeriodSeconds: {{ int .Values.terminationGracePeriodSeconds }}
-      securityContext: {{- toYaml .Values.podSecurityContext | nindent 8 }}
-      {{- with .Values.image.pullSecrets }}
-      imagePullSecrets: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- range $key, $value := pick .Values "affinity" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
+      {{- range $key, $value := pick .Values "affinity" "topologySpreadConstraints" "initContainers" }}
       {{- if $value }}
       {{ $key }}: {{- toYaml $value | nindent 8 }}
       {{- end }}
@@ -55,13 +52,30 @@ spec:
       {{- end }}
       containers:
         - name: leveret
-          image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+          {{- include "leveret.container" . | nindent 10 }}
           command:
             - sh
             - -c
-            # A node advertises its own entry, which the list lacks after `kubectl scale`.
             - |
+              rm -f /dev/shm/maintenance
+              case ,$MAINTENANCE, in *,all,* | *,"${LEVERET_NODE__NAME##*-}",*)
+                echo "maintenance mode: the node is not started"
+                touch /dev/shm/maintenance
+                trap exit TERM
+                sleep infinity & wait
+              esac
+
+              # Applies a changed password of the Secret. The last one is remembered on the volume,
+              # so that a restart neither misses a change nor reverts one that was made elsewhere.
+              password=/etc/leveret-auth/password applied=/var/lib/leveret/password.sha256
+              [ -s $applied ] || (umask 007 && sha256sum $password >$applied)
+              while sleep 5; do
+                sum=$(sha256sum $password)
+                [ "$sum" != "$(cat $applied)" ] || continue
+                leveretctl change_password {{ squote .Values.auth.username }} <$password && echo "$sum" >$applied || sleep 25
+              done &
+
+              # A node advertises its own entry, which the list lacks after `kubectl scale`.
               self=$LEVERET_NODE__NAME@$LEVERET_NODE__NAME.{{ include "leveret.domain" . }}:25672
               case ,$LEVERET_CLUSTER__PEERS, in
                 *,"$self",*) ;;
@@ -69,27 +83,28 @@ spec:
               esac
               exec leveret
           env:
-            - name: LEVERET_CONFIG
-              value: /etc/leveret/leveret.toml
             - name: LEVERET_NODE__NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - name: LEVERET_CLUSTER__PEERS
               valueFrom:
                 configMapKeyRef: {name: {{ $name }}, key: peers}
-            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+            - name: MAINTENANCE
+              valueFrom:
+                configMapKeyRef: {name: {{ $name }}, key: maintenance, optional: true}
+            {{- include "leveret.nodeEnv" . | nindent 12 }}
           ports:
             {{- range $listener, $port := include "leveret.ports" . | fromYaml }}
             - {name: {{ $listener }}, containerPort: {{ $port }}}
             {{- end }}
           # `ping` succeeds while the node waits for a majority, when a restart would not help.
           startupProbe:
-            exec: {command: [leveretctl, -q, ping]}
+            exec: {command: [sh, -c, test -e /dev/shm/maintenance || exec leveretctl -q ping]}
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 360
           livenessProbe:
-            exec: {command: [leveretctl, -q, ping]}
+            exec: {command: [sh, -c, test -e /dev/shm/maintenance || exec leveretctl -q ping]}
             periodSeconds: 30
             timeoutSeconds: 20
             failureThreshold: 4
@@ -98,29 +113,23 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
-            # The pod stops even if the wait fails, so drain in any case. A restart ends maintenance mode.
+            # The pod stops even if the wait fails, so drain in any case. A restart ends the drain.
             preStop:
               exec:
                 command:
                   - sh
                   - -c
                   - |
+                    [ ! -e /dev/shm/maintenance ] || exit 0
                     leveretctl --timeout {{ sub (int .Values.terminationGracePeriodSeconds) 90 }} await_online_quorum_plus_one
                     status=$?
                     leveretctl --timeout 60 drain && exit $status
           resources: {{- toYaml .Values.resources | nindent 12 }}
-          securityContext: {{- toYaml .Values.securityContext | nindent 12 }}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/leveret}
-            - {name: config, mountPath: /etc/leveret, readOnly: true}
-            {{- range $volume, $_ := $secrets }}
-            - {name: {{ $volume }}, mountPath: /etc/leveret-{{ $volume }}, readOnly: true}
-            {{- end }}
-            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
+          volumeMounts: {{- include "leveret.nodeMounts" . | nindent 12 }}
+        {{- with .Values.extraContainers }}{{ toYaml . | nindent 8 }}{{ end }}
       volumes:
-        - name: config
-          configMap: {name: {{ $name }}}
-        {{- range $volume, $secret := $secrets }}
+        {{- include "leveret.configVolume" . | nindent 8 }}
+        {{- range $volume, $secret := include "leveret.secrets" . | fromYaml }}
         - name: {{ $volume }}
           secret: {secretName: {{ quote $secret }}, defaultMode: 288} # 0440
         {{- end }}
@@ -135,4 +144,4 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.persistence.size }}
+            storage: {{ $size }}
