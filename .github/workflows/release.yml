@@ -11,7 +11,15 @@ defaults:
   run:
     shell: bash
 
+env:
+  # Digests of the indexes for all architectures. Update them before a release.
+  BUILD_IMAGE: rust:1.95-bookworm@sha256:6258907abe69656e41cd992e0b705cdcfabcbbe3db374f92ed2d47121282d4a1
+  BASE_IMAGE: debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
+
 jobs:
+  checks:
+    uses: ./.github/workflows/ci.yml
+
   build:
     strategy:
       matrix:
@@ -23,7 +31,7 @@ jobs:
     env:
       ARCH: ${{ matrix.arch }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
       - name: Check that the tag matches the version
         run: |
           version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
@@ -45,23 +53,41 @@ jobs:
             tar -cz -C /out leveret leveretctl leveret-perf LICENSE >"dist/leveret-$VERSION-linux-$ARCH.tar.gz"
           docker tag leveret:latest "leveret:$VERSION"
           docker save "leveret:$VERSION" | gzip >"dist/leveret-$VERSION-image-$ARCH.tar.gz"
-      - uses: actions/upload-artifact@v4
+          # The binaries do not name their libraries, so the lock files are added to the image's files.
+          mkdir components
+          docker export "$(docker create leveret:latest)" | tar -x -C components --exclude 'dev/*'
+          cp Cargo.lock crates/admin/management/console/package-lock.json components
+      - name: List the components
+        uses: anchore/sbom-action@e22c389904149dbc22b58101806040fa8d37a610 # v0.24.0
+        with:
+          path: components
+          format: cyclonedx-json
+          output-file: dist/leveret-${{ env.VERSION }}-${{ matrix.arch }}.cdx.json
+          upload-artifact: false
+          upload-release-assets: false
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: dist-${{ matrix.arch }}
           path: dist
           if-no-files-found: error
 
   publish:
-    needs: build
+    needs: [checks, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
+      attestations: write
       contents: write
+      id-token: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           pattern: dist-*
           merge-multiple: true
+      - name: Sign the provenance
+        uses: actions/attest-build-provenance@977bb373ede98d70efdf65b84cb5f73e068dcc2a # v3
+        with:
+          subject-path: leveret*
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}

@@ -1,21 +1,16 @@
 name: Set up the build environment
-description: Installs Rust and cargo-nextest, and restores the RocksDB and Cargo caches.
+description: Installs Rust, and restores the RocksDB and Cargo caches. `make` installs the other tools.
 runs:
   using: composite
   steps:
-    - uses: dtolnay/rust-toolchain@master
-      with:
-        toolchain: "1.95"
-        components: clippy, rustfmt
-    - uses: taiki-e/install-action@v2
-      with:
-        tool: cargo-nextest
-    - uses: actions/cache@v4
+    - run: rustup toolchain install 1.95 --profile minimal --component clippy,rustfmt && rustup default 1.95
+      shell: bash
+    - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830 # v4.3.0
       with:
         path: ~/.cache/leveret/rocksdb
         key: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-${{ hashFiles('Cargo.lock') }}
         restore-keys: rocksdb-${{ runner.arch }}-${{ hashFiles('crates/tools/xtask/scripts/rocksdb.sh') }}-
-    - uses: Swatinem/rust-cache@v2
+    - uses: Swatinem/rust-cache@779680da715d629ac1d338a641029a2f4372abb5 # v2.8.2
       with:
         key: ${{ matrix.target }}
         cache-on-failure: true
