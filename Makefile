@@ -151,8 +151,9 @@ deb: $(if $(LEVERET_BIN_DIR),,build) ## build the Debian package in target/debia
 deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it under systemd (needs root)
 	$(scripts)/package-test.sh deb $(binaries)
 
-chart-test: $(if $(LEVERET_BIN_DIR),,build) ## validate the Helm chart and run its pods without Kubernetes (needs root)
-	$(scripts)/package-test.sh chart $(binaries)
+chart-test: $(if $(KUBECONFIG)$(LEVERET_BIN_DIR),,build) ## operate the Helm chart under load in KUBECONFIG, or in a private cluster (needs root): make chart-test ONLY=scale
+	python=$$($(scripts)/python.sh PyYAML==6.0.2); \
+		$(if $(KUBECONFIG),,$(scripts)/package-test.sh chart $(binaries)) "$$python" -uB tests/packages/chart_test.py $(ONLY)
 
 release-check: ## run every check of a release, or resume, and print a table: make release-check ONLY=fuzz
 	@$(scripts)/release-check.py $(target)/release-check $(ARGS)

@@ -31,7 +31,6 @@ RUN leveret-perf --help >/dev/null
 USER nobody
 ENTRYPOINT ["leveret-perf"]
 
-# `make chart-test` interprets this stage, and fails on an instruction that it does not know.
 FROM ${BASE_IMAGE}
 COPY --from=binaries /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=binaries /out/leveret /out/leveretctl /out/busybox* /usr/local/bin/

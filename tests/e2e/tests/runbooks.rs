@@ -68,6 +68,11 @@ fn every_runbook_has_a_test() {
                 let call = format!("run_runbook(\"{step}\"");
                 assert!(include_str!("backup.rs").contains(&call), "untested step: {step}");
             }
+        } else if file == "kubernetes.md" {
+            let test = include_str!("../../packages/chart_test.py");
+            for step in Runbook::open(&file).pending() {
+                assert!(test.contains(&format!("follow(\"{step}\"")), "untested step: {step}");
+            }
         } else {
             let call = format!("follow(\"{file}\"");
             assert!(include_str!("runbooks.rs").contains(&call), "untested runbook: {file}");

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs a test of tests/packages in its own network and mount namespaces. Requires root.
-# Usage: package-test.sh deb|chart BINARY_DIRECTORY
+# Runs a test of tests/packages in its own namespaces. Requires root.
+# Usage: package-test.sh deb|chart BINARY_DIRECTORY [COMMAND...]
+# For the chart, COMMAND is what runs against the private Kubernetes cluster.
 set -euo pipefail
 LEVERET_BIN_DIR=$(realpath "$2")
 cd "$(dirname "$0")/../../../.."
@@ -23,20 +24,8 @@ mkdir -p "$cache"
   fi
 ) 9>"$DEBIAN_ROOT.lock"
 
-python=$($scripts/python.sh)
-case $1 in
-  deb) $scripts/apt-install.sh build-essential debhelper lintian systemd-container ;;
-  chart)
-    python=$($scripts/python.sh kubernetes-validate==1.37.0)
-    PATH=$PATH:$cache/helm/bin
-    if ! command -v helm >/dev/null; then
-      if ! command -v micromamba >/dev/null; then
-        echo "helm is missing: install it (https://helm.sh) or micromamba, then try again" >&2
-        exit 1
-      fi
-      micromamba create -y -q -p "$cache/helm" -c conda-forge kubernetes-helm >&2
-    fi
-    ;;
-esac
 export DEBIAN_ROOT LEVERET_BIN_DIR
-exec unshare --net --mount "$python" -uB "tests/packages/$1_test.py"
+if [ "$1" = chart ]; then exec $scripts/kubernetes.sh "$LEVERET_BIN_DIR" "${@:3}"; fi
+$scripts/apt-install.sh build-essential debhelper lintian systemd-container
+python=$($scripts/python.sh)
+exec unshare --net --mount "$python" -uB tests/packages/deb_test.py

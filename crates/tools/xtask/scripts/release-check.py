@@ -28,6 +28,7 @@ OVERRIDES = re.compile(r"MAKE.*|MFLAGS|ONLY|ARGS|CRATE|SEED|SCALE|STAGE|MINUTES|
 AS_ROOT = ("[ $(id -u) = 0 ] && unshare --mount --net true", "needs root and namespaces")
 DOCKER = ("docker version", "needs a Docker engine")
 REGISTRY = ("docker pull debian:bookworm-slim", "cannot pull base images")
+MICROMAMBA = ("micromamba --version", "needs micromamba")
 DENY = ("cargo deny --version", "needs cargo-deny")
 ADVISORIES = ("cargo deny --locked fetch db", "cannot fetch the advisory database")
 
@@ -41,7 +42,7 @@ def checks(revision):
     for target in ("test", "proptest", "console-test", "build", "e2e-full", "activation-check", "api-fuzz"):
         yield target, [], [f"make {target}"]
     yield "deb-test", [AS_ROOT], ["make deb-test"]
-    yield "chart-test", [AS_ROOT], ["make chart-test"]
+    yield "chart-test", [AS_ROOT, MICROMAMBA], ["make chart-test KUBECONFIG="]
     binaries = "LEVERET_BIN_DIR=${CARGO_TARGET_DIR:-target}/release"
     yield "docker-test", [DOCKER], [f"make build && make docker-test {binaries}"]
     yield "image-from-source", [DOCKER, REGISTRY], ["make image"]
