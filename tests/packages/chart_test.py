@@ -11,6 +11,7 @@ import json
 import os
 import re
 import secrets
+import socket
 import subprocess
 import sys
 import tempfile
@@ -30,6 +31,7 @@ IMAGE = os.environ.get("IMAGE", f"leveret:{VERSION}")
 NODES = "--selector=app.kubernetes.io/name=leveret"
 # The longest time without a confirm, in seconds, that is not an outage.
 MAX_PAUSE = 20
+CLIENT_ERRORS = (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException)
 VALUES = {
     "image": dict(zip(("repository", "tag"), IMAGE.rsplit(":", 1))),
     "resources": {"requests": {"cpu": "50m", "memory": "256Mi"}},
@@ -133,7 +135,7 @@ def connect(password):
 def can_log_in(password):
     try:
         connect(password).close()
-    except pika.exceptions.ProbableAuthenticationError:
+    except CLIENT_ERRORS:
         return False
     return True
 
@@ -164,7 +166,7 @@ class Publisher(threading.Thread):
                         number = next(numbers)
                         channel.basic_publish("amq.direct", self.queue, str(number), persistent, mandatory=True)
                         self.confirmed[number] = time.monotonic()
-            except (pika.exceptions.AMQPError, pika.adapters.utils.connection_workflow.AMQPConnectorException) as error:
+            except CLIENT_ERRORS as error:
                 self.returned += isinstance(error, pika.exceptions.UnroutableError)
             if self.stopping.wait(0.2):
                 return
@@ -265,7 +267,7 @@ def install(replicas=3):
     kubectl("delete", "pvc,secret", NODES)
     helm("install", values={**VALUES, "replicas": replicas})
     await_cluster(replicas)
-    wait_until("the service has a node", lambda: execute("relay", "bash", "-c", ":</dev/tcp/leveret/5672", check=False).returncode == 0)
+    wait_until("the service has a node", lambda: can_log_in(secret("password")))
 
 
 def growth():
@@ -350,7 +352,8 @@ def password():
     with load(passwords=[new]):
         follow("Change the administrator's password", PASSWORD=new)
         wait_until("the new password is accepted", lambda: can_log_in(new))
-        assert not can_log_in(old) and secret("password") == new
+        assert ctl("authenticate_user", "admin", old, check=False).returncode in (65, 67)
+        assert secret("password") == new
     assert containers() == before
 
 
@@ -451,15 +454,16 @@ def namespace():
         kubectl("wait", "--for=create", "serviceaccount/default")
         kubectl("run", "relay", "--image", IMAGE, "--command", "--", *relay.split())
         kubectl("wait", "pod/relay", "--for=condition=Ready", "--timeout=5m")
-        log = work / "forward.log"
-        forward = subprocess.Popen(["kubectl", "port-forward", "relay", ":5672"], stdout=log.open("w"), stderr=subprocess.STDOUT)
-        cleanup.callback(forward.kill)
-        wait_until("the port is forwarded", lambda: "->" in log.read_text())
+        with socket.create_server(("127.0.0.1", 0)) as unused:
+            local = unused.getsockname()[1]
+        # kubectl exits whenever a forwarded connection is reset.
+        loop = f"trap 'kill $!; exit' TERM; while :; do kubectl port-forward relay {local}:5672 & wait; done"
+        cleanup.callback(subprocess.Popen(["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).terminate)
         try:
-            yield int(re.search(r":(\d+) ->", log.read_text())[1])
+            yield local
         except Exception:
-            print(kubectl("get", "pods,pvc"), log.read_text()[-500:])
-            print(kubectl("logs", "--selector=app.kubernetes.io/instance", "--prefix", "--tail=30", "--ignore-errors", check=False))
+            print(kubectl("get", "pods,pvc"))
+            print(kubectl("logs", "--selector=app.kubernetes.io/instance", "--prefix", "--tail=20", "--ignore-errors", check=False))
             raise
 
 

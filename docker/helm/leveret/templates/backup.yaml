@@ -34,14 +34,16 @@ spec:
                 - -euc
                 - |
                   {{- include "leveret.login" . | nindent 18 }}
+                  # A job that was created by hand can overlap a scheduled one.
+                  exec 9>>.{{ $name }}.lock
+                  flock 9
                   # Only a verified file gets its final name, and only then are older ones deleted.
-                  file={{ $name }}_$(date -u +%Y%m%dT%H%M%SZ).backup
-                  rm -rf .{{ $name }}_*
-                  mkdir ".$file"
-                  leveretctl backup ".$file/new"
-                  leveretctl restore --verify-only ".$file/new"
-                  mv ".$file/new" "$file"
-                  rmdir ".$file"
+                  file={{ $name }}_$(date -u +%Y%m%dT%H%M%SZ).backup scratch=.{{ $name }}.partial
+                  rm -rf $scratch
+                  mkdir $scratch
+                  leveretctl backup $scratch/new
+                  leveretctl restore --verify-only $scratch/new
+                  mv $scratch/new "$file"
                   sync .
                   ls {{ $name }}_*.backup | head -n -{{ int .Values.backup.keep }} | xargs -r rm -v
               env: {{- include "leveret.passwordEnv" . | nindent 16 }}

@@ -53,7 +53,7 @@ spec:
               {{- include "leveret.login" . | nindent 14 }}
               replicas={{ int .Values.replicas }}
               if members=$(leveretctl --timeout 20 cluster_status); then
-                for ordinal in $(sed -n 's/^leveret@{{ $name }}-\([0-9]*\)\t.*/\1/p' <<<"$members"); do
+                for ordinal in $(sed -n 's/^leveret@{{ $name }}-\([0-9]*\)\t.*/\1/p' <<<"$members" | sort -rn); do
                   [ "$ordinal" -lt $replicas ] ||
                     refuse "replicas is $replicas, but {{ $name }}-$ordinal is a member; first run: leveretctl retire_node leveret@{{ $name }}-$ordinal"
                 done
