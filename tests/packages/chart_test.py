@@ -292,6 +292,17 @@ def assert_refused(result, reason):
     assert result.returncode != 0 and reason in result.stdout + log, result.stdout + log
 
 
+def revision():
+    return json.loads(run("helm", "status", "leveret", "-o", "json").stdout)["version"]
+
+
+def assert_rollback_refused(target, reason):
+    deployed = revision()
+    assert_refused(run("helm", "rollback", "leveret", target, check=False), reason)
+    # Helm leaves the refused rollback pending, which would block upgrades.
+    run("helm", "rollback", "leveret", deployed)
+
+
 def refusals():
     before = containers()
     with load():
@@ -318,10 +329,11 @@ def rollback():
 
 
 def scale():
+    earlier = revision()
     follow("Scale up", REPLICAS=4)
     await_cluster(4)
     with load(home="leveret-3"):
-        assert_refused(run("helm", "rollback", "leveret", check=False), "leveret-3 is a member")
+        assert_rollback_refused(earlier, "leveret-3 is a member")
         follow("Retire the node", ORDINAL=3)
         follow("Remove the pod", ORDINAL=3)
         await_cluster()
@@ -358,13 +370,12 @@ def password():
 
 
 def rotation():
-    old = secret("cluster-secret")
-    revision = json.loads(run("helm", "status", "leveret", "-o", "json").stdout)["version"]
+    old, earlier = secret("cluster-secret"), revision()
     with load(home_restarts=True):
         follow("Introduce the new secret", SECRET="leveret")
         follow("Drop the old secret", SECRET="leveret")
         await_cluster()
-        assert_refused(run("helm", "rollback", "leveret", revision, check=False), "replace the cluster secret")
+        assert_rollback_refused(earlier, "replace the cluster secret")
     assert secret("cluster-secret") != old
     for ordinal in range(3):
         assert old not in execute(f"leveret-{ordinal}", "sh", "-c", "env; cat /etc/leveret-auth/*").stdout
