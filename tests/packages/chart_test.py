@@ -244,7 +244,8 @@ def templates():
     objects = render(OTHER_VALUES)
     assert [port["port"] for port in objects["Service", "shop-broker"]["spec"]["ports"]] == [5671, 15671]
     pod = objects["StatefulSet", "shop-broker"]["spec"]["template"]["spec"]
-    assert [container["name"] for container in pod["initContainers"] + pod["containers"]] == ["before", "leveret", "beside"]
+    names = [container["name"] for container in pod["initContainers"] + pod["containers"]]
+    assert names == ["before", "leveret", "beside"]
     assert pod["containers"][0]["image"].endswith("@" + OTHER_VALUES["image"]["digest"])
 
     selectors = set(re.findall(r'job=~"(.*?)"', (REPOSITORY / "config/monitoring/alerts.yml").read_text()))
@@ -426,7 +427,8 @@ def recovery():
     began = time.monotonic()
     kubectl("delete", "pod", *others, "--grace-period=1")
     ended = time.monotonic()
-    wait_until("doctor names a wiped node", lambda: "node_wiped" in ctl("doctor", "--formatter=json", check=False).stdout)
+    doctor = ("doctor", "--formatter=json")
+    wait_until("doctor names a wiped node", lambda: "node_wiped" in ctl(*doctor, check=False).stdout)
     variables = {"SURVIVOR": "leveret-0", "OTHERS": " ".join(others)}
     follow("Stop all nodes", **variables)
     follow("Preview the recovery", **variables)
@@ -469,12 +471,13 @@ def namespace():
             local = unused.getsockname()[1]
         # kubectl exits whenever a forwarded connection is reset.
         loop = f"trap 'kill $!; exit' TERM; while :; do kubectl port-forward relay {local}:5672 & wait; done"
-        cleanup.callback(subprocess.Popen(["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).terminate)
+        forward = subprocess.Popen(["sh", "-c", loop], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        cleanup.callback(forward.terminate)
         try:
             yield local
         except Exception:
             print(kubectl("get", "pods,pvc"))
-            print(kubectl("logs", "--selector=app.kubernetes.io/instance", "--prefix", "--tail=20", "--ignore-errors", check=False))
+            print(kubectl("logs", "--selector=app.kubernetes.io/instance", "--prefix", "--ignore-errors", check=False))
             raise
 
 

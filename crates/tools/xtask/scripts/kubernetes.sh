@@ -114,6 +114,7 @@ for program in kube-{controller-manager,scheduler}; do daemon "$program" --kubec
 daemon kube-proxy --kubeconfig "$KUBECONFIG" --conntrack-{max-per-core,tcp-timeout-{established,close-wait}}=0
 daemon kubelet --kubeconfig "$KUBECONFIG" --config kubelet.yaml --root-dir "$WORK/kubelet" --node-ip $host
 kubelet=$!
+disown $kubelet
 daemon coredns
 # The end of the PID namespace would leave the cgroups of the containers behind.
 trap 'kill -KILL $kubelet; ctr tasks list -q | xargs -r ctr tasks delete --force &>/dev/null || true' EXIT

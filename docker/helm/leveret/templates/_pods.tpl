@@ -40,9 +40,6 @@ leveret/config: |
 {{/* The variables and mounts that a node shares with the check of its configuration. */}}
 {{- define "leveret.nodeEnv" -}}
 - {name: LEVERET_CONFIG, value: /etc/leveret/leveret.toml}
-- name: LEVERET_CLUSTER__ACCEPTED_SECRET
-  valueFrom:
-    secretKeyRef: {name: {{ include "leveret.secretName" . | quote }}, key: accepted-cluster-secret, optional: true}
 {{- with .Values.extraEnv }}{{ toYaml . | nindent 0 }}{{ end }}
 {{- end }}
 
@@ -53,6 +50,12 @@ leveret/config: |
 - {name: {{ $volume }}, mountPath: /etc/leveret-{{ $volume }}, readOnly: true}
 {{- end }}
 {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 0 }}{{ end }}
+{{- end }}
+
+{{/* Shell commands that configure the second cluster secret, which exists only during a rotation. */}}
+{{- define "leveret.acceptedSecret" -}}
+accepted=/etc/leveret-auth/accepted-cluster-secret
+[ ! -s $accepted ] || export LEVERET_CLUSTER__ACCEPTED_SECRET_FILE=$accepted
 {{- end }}
 
 {{- define "leveret.peers" -}}
@@ -68,6 +71,8 @@ leveret/config: |
 {{- $url := print (ternary "https://" "http://" $tls) (include "leveret.host" .) (ternary ":15671" ":15672" $tls) -}}
 export LEVERET_URL={{ .Values.jobs.url | default (print $url (get .Values.config "management.path_prefix")) | squote }}
 export LEVERET_USER={{ squote .Values.auth.username }}
+# The node ignores a final line break too.
+LEVERET_PASSWORD=$(printf %s "${LEVERET_PASSWORD:-}")
 [ ! -s /etc/leveret-tls/ca.crt ] || export LEVERET_CA_CERT=/etc/leveret-tls/ca.crt
 {{- end }}
 

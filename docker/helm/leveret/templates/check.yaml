@@ -41,13 +41,14 @@ spec:
             - -euc
             - |
               refuse() { echo "refused: $*" >&2; exit 1; }
+              {{- include "leveret.acceptedSecret" . | nindent 14 }}
               leveret config check >/dev/null || refuse "the configuration is invalid"
 
               # A cluster that is down has nothing left to protect, and this change may repair it.
               serves() { timeout 5 bash -c ": </dev/tcp/{{ include "leveret.host" . }}/$1" 2>/dev/null; }
               serves 5672 || serves 5671 || { echo "no node serves clients; checked only the configuration"; exit; }
 
-              [ "${CURRENT_SECRET:-}" = "$(cat /etc/leveret-auth/cluster-secret)" ] || [ -z "${CURRENT_SECRET:-}" ] ||
+              [ -z "${CURRENT_SECRET:-}" ] || printf %s "$CURRENT_SECRET" | cmp -s - /etc/leveret-auth/cluster-secret ||
                 refuse "this would replace the cluster secret; upgrade instead of rolling back, or set auth.existingSecret if the chart is only rendered"
 
               {{- include "leveret.login" . | nindent 14 }}

@@ -81,6 +81,7 @@ spec:
                 *,"$self",*) ;;
                 *) LEVERET_CLUSTER__PEERS=$LEVERET_CLUSTER__PEERS,$self ;;
               esac
+              {{- include "leveret.acceptedSecret" . | nindent 14 }}
               exec leveret
           env:
             - name: LEVERET_NODE__NAME
