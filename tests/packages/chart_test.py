@@ -260,11 +260,16 @@ def templates():
     assert list(scrape_jobs(perQueue=False)) == ["shop-leveret"]
 
 
+def stop_nodes():
+    """Nodes that stop together wait for each other, unless their first deletion has a short grace period."""
+    kubectl("delete", "statefulsets", NODES, "--cascade=orphan")
+    kubectl("delete", "pods", NODES, "--grace-period=1")
+
+
 def install(replicas=3):
     """Replaces any release with an empty one."""
+    stop_nodes()
     run("helm", "uninstall", "leveret", "--ignore-not-found")
-    # Nodes that stop together would wait for each other.
-    kubectl("delete", "pods", NODES, "--grace-period=1")
     kubectl("delete", "pvc,secret", NODES)
     helm("install", values={**VALUES, "replicas": replicas})
     await_cluster(replicas)
@@ -453,7 +458,7 @@ def namespace():
     kubectl("create", "namespace", name)
     with contextlib.ExitStack() as cleanup:
         cleanup.callback(kubectl, "delete", "namespace", name, "--wait=false")
-        cleanup.callback(kubectl, "delete", "statefulsets,pods", "--all", "--grace-period=1")
+        cleanup.callback(stop_nodes)
         request = f"req -x509 -newkey rsa:2048 -nodes -subj /CN=leveret -keyout {work}/key -out {work}/crt"
         request += f" -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:leveret.{name}.svc.cluster.local"
         run("openssl", *request.split())
