@@ -27,6 +27,7 @@ use crate::connection_limits::Permit;
 type LoginTimers = [Option<AbortOnDrop>; 2];
 
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a connection spends its life in the largest")]
 pub(crate) enum Phase {
     /// It is not yet known whether the node can check a login.
     Accepted,

@@ -36,7 +36,8 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         node.spawn();
     }
     cluster.await_formed();
-    let old_version = cluster.api(0).get_json("overview")["product_version"].clone();
+    let overview = cluster.api(0).get_json("overview");
+    let old_version = overview["product_version"].as_str().expect("version");
     let loads = start_load(&cluster, backlog, 50);
     fill_other_queue_types(&cluster);
     let names = exercise(&cluster, &loads, 0);
