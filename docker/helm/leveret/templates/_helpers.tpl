@@ -105,6 +105,7 @@ metrics: 15692
   "listeners.amqp" "none"
   "listeners.http" "none"
   "listeners.metrics" "none"
+  "mqtt.durable_queue_type" "quorum"
   "quorum_queue.continuous_membership_reconciliation.enabled" true
 }}
 {{- range $name, $port := include "leveret.ports" . | fromYaml }}
