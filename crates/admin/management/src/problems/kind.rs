@@ -33,6 +33,7 @@ pub(super) enum ProblemKind {
     MetadataNoMajority,
     MetadataOutdated,
     UpgradeNotFinalised,
+    RestoreUnfinished,
     JournalDamaged,
     JournalNotServed,
     JournalCopyBlocked,
@@ -156,6 +157,9 @@ impl ProblemKind {
             }
             Self::CertificateExpired | Self::CertificateExpiring => "tls.html#renew-a-certificate",
             Self::UpgradeNotFinalised => "runbooks/upgrade.html#rolling-upgrade",
+            Self::RestoreUnfinished => {
+                "runbooks/backup-and-restore.html#repeat-an-interrupted-restore"
+            }
             Self::NodeDrained
             | Self::StopNotAssessed
             | Self::StopLosesMetadataMajority
@@ -293,6 +297,14 @@ impl ProblemKind {
                 "An upgrade is not finalised in",
                 "Finalise it once you no longer need to undo it.",
                 "enable_feature_flag all",
+            ),
+            Self::RestoreUnfinished => (
+                Warning,
+                Cluster,
+                "A restore is unfinished in",
+                "Wait if it is still running. Otherwise repeat `leveretctl restore` with \
+                 `--restart`. Keep clients away until it has finished.",
+                "",
             ),
             Self::ClockSkew => (
                 Warning,

@@ -17,6 +17,7 @@ use admin_api::view::queue::{QueueState, QueueStats};
 use journal_activation::status::NodeCopies;
 use metadata::effective::QueueSettings;
 use metadata::objects::member::MemberStage;
+use metadata::objects::parameter::RESTORE_PARAMETER;
 use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::flow::FlowReason;
@@ -363,6 +364,10 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
 }
 
 fn check_metadata(facts: &Facts, findings: &mut Findings) {
+    if facts.state.global_parameter(RESTORE_PARAMETER).is_some() {
+        let cause = "A part of the backup may be missing. Shovels do not run, and backups fail.";
+        findings.add(ProblemKind::RestoreUnfinished, cause, ProblemExample::default());
+    }
     let voters = facts.health.voters(None).count();
     let down = facts.health.voters(None).filter(|(_, voter)| voter.health == MemberHealth::Down);
     let missing: Vec<&str> = down.map(|(node, _)| facts.names.name_of(node)).collect();

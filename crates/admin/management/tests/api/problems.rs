@@ -6,6 +6,7 @@ use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
+use metadata::objects::parameter::{GlobalParameter, RESTORE_PARAMETER};
 use model::counters::MessageCounters;
 use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
@@ -91,6 +92,15 @@ async fn healthy_single_node_has_no_problems() {
     api.node.register_node(LOCAL_ID, LOCAL_NAME);
     declare(&api, "q", &[LOCAL_ID], RaftRole::Leader);
     assert_eq!(problems(&api).await, json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_restore_is_a_problem() {
+    let api = test_api();
+    api.node.register_node(LOCAL_ID, LOCAL_NAME);
+    let marker = GlobalParameter { name: RESTORE_PARAMETER.into(), value: json!("run") };
+    api.node.apply(Command::PutGlobalParameter(marker)).unwrap();
+    assert_eq!(kinds(&problems(&api).await), ["restore_unfinished"]);
 }
 
 #[tokio::test(start_paused = true)]
