@@ -81,6 +81,11 @@ fn drained_node_switches_over_and_can_be_forgotten() {
         (Some(1), &true.into())
     );
     publish(&cluster, 1, "still available");
+    // A journal without a backup does not prevent maintenance.
+    for command in ["check_if_journals_are_in_sync", "drain"] {
+        let output = leveretctl(&cluster.api(1), &[command]);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
 }
 
 #[test]

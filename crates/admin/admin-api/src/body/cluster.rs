@@ -232,6 +232,7 @@ pub struct DrainReport {
     pub leaders_stayed: Vec<DrainFailure>,
     /// The number of journals that were switched over.
     pub journals_moved: usize,
+    /// Omits journals that have no backup configured.
     pub journals_stayed: Vec<DrainFailure>,
 }
 

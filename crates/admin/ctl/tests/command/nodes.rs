@@ -22,10 +22,13 @@ fn a_node_is_drained_and_revived() {
     assert_eq!(requests, ["POST /api/nodes/leveret%40b/drain {}"]);
     let stayed = r#"{"connections":0,"leaders_moved":0,
         "leaders_stayed":[{"vhost":"/","name":"q","reason":"non_stable_members"}],
-        "journals_stayed":[{"name":"orders","reason":"it has no backup"}]}"#;
+        "journals_stayed":[{"name":"orders","reason":"its backup is not in sync"}]}"#;
     let (exit, out, err, _) = run_ctl(&["-s", "drain"], &[overview(), ok::<DrainReport>(stayed)]);
     assert_eq!(exit, Exit::Unavailable);
-    assert!(out.ends_with("/\tq\tnon_stable_members\norders\tit has no backup\n"), "{out}");
+    assert!(
+        out.ends_with("/\tq\tnon_stable_members\norders\tits backup is not in sync\n"),
+        "{out}"
+    );
     assert_eq!(
         err,
         "Error:\n1 quorum queues are still led by the node; 1 journals are still served by the node\n"

@@ -9,14 +9,13 @@ use tokio::sync::oneshot;
 use crate::driver::Driver;
 use crate::transport::PairSession;
 
-/// `Ok(true)` after a switchover, or `Ok(false)` if the journal was not active on this node.
+/// `Ok(true)` after a switchover, or `Ok(false)` if the journal was not active on this node or has
+/// no backup configured.
 pub type SwitchoverResult = Result<bool, SwitchoverError>;
 
 /// The reason a journal was not switched over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SwitchoverError {
-    #[error("it has no backup")]
-    NoBackup,
     #[error("its backup is not in sync")]
     NotInSync,
     #[error("the backup was lost during the switchover")]
@@ -47,12 +46,16 @@ impl Driver {
                 self.switchover.waiters.push(reply_tx);
                 return self.step(Event::StepDown { rejoin: true });
             }
-            Phase::Active { .. } | Phase::Incrementing { .. } => match self.peer() {
-                Some(_) => Err(SwitchoverError::NotInSync),
-                None => Err(SwitchoverError::NoBackup),
-            },
-            Phase::Unpaired { .. } | Phase::Pairing(_) => Err(SwitchoverError::NoBackup),
-            // The journal is not active on this node.
+            Phase::Active { .. }
+            | Phase::Incrementing { .. }
+            | Phase::Unpaired { .. }
+            | Phase::Pairing(_)
+                if self.peer().is_some() =>
+            {
+                Err(SwitchoverError::NotInSync)
+            }
+            // A journal without a backup stays, like the node's own classic queues. Any other is
+            // not active on this node.
             _ => Ok(false),
         };
         command::send_reply(reply_tx, result);
