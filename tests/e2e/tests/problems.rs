@@ -91,8 +91,12 @@ fn doctor_recognises_wiped_nodes_from_both_sides() {
     until("the wiped node refers to the survivor", || {
         let output = doctor.output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout);
-        output.status.code() == Some(69) && text.contains("`leveretctl doctor` on leveret@n0")
+        output.status.code() == Some(69)
+            && text.contains("`leveretctl doctor` on leveret@n0")
+            && !text.contains("Missing: unknown")
     });
+    let refused = leveretctl(&cluster.api(1), &["doctor"]);
+    assert!(refused.code == 69 && refused.error.contains("no metadata yet"), "{refused:?}");
 }
 
 #[test]

@@ -176,6 +176,10 @@ async fn check_credentials(
             ApiError::not_authorised("User can only log in via localhost")
         }
         _ if refusal.is_temporary() => ApiError::unavailable(refusal.reason(user)),
+        _ if has_no_metadata(node) => ApiError::unavailable(
+            "this node has no metadata yet, so it knows no users: it is new or wiped, and has not \
+             joined its cluster; ask another node, or use this node's control socket",
+        ),
         _ => ApiError::not_authenticated("Not_Authorized"),
     })?;
     if !user.is_management() {
@@ -184,4 +188,9 @@ async fn check_credentials(
         return Err(ApiError::not_authorised("Not management user"));
     }
     Ok(user)
+}
+
+fn has_no_metadata(node: &dyn AdminApi) -> bool {
+    let state = node.state();
+    state.nodes().next().is_none() && state.users().next().is_none()
 }

@@ -373,11 +373,19 @@ fn check_metadata(facts: &Facts, findings: &mut Findings) {
     let missing: Vec<&str> = down.map(|(node, _)| facts.names.name_of(node)).collect();
     let running = voters - missing.len();
     if running * 2 <= voters {
-        let cause = format!(
-            "Declarations and other changes fail: {running} of {voters} voters are running. \
-             Missing: {}.",
-            missing.join(", ")
-        );
+        // The names of the voters are in the metadata.
+        let cause = if facts.state.nodes().next().is_none() {
+            format!(
+                "{} has no metadata yet, and sees no majority. Ask another node.",
+                facts.local.name
+            )
+        } else {
+            format!(
+                "Declarations and other changes fail: {running} of {voters} voters are running. \
+                 Missing: {}.",
+                missing.join(", ")
+            )
+        };
         let (root, object) = (facts.failure_of(missing), ProblemExample::default());
         findings.add_consequence(root, ProblemKind::MetadataNoMajority, cause, object);
         return;
