@@ -122,7 +122,7 @@ impl ProblemKind {
             Self::CapacityLow => "problems.html#find-a-leak",
             Self::NodeWiped => "runbooks/lost-majority.html#recover-the-cluster",
             Self::NodeRejoining => "clustering.html#add-a-node",
-            Self::NodeUnreachable => "runbooks/replace-node.html",
+            Self::NodeUnreachable => "monitoring.html#node-down",
             Self::NodeUnresponsive
             | Self::LinkBroken
             | Self::MetadataOutdated
@@ -266,7 +266,8 @@ impl ProblemKind {
                 Critical,
                 Node,
                 "No connection to",
-                "Start the node or repair the network. Replace a node that is permanently lost.",
+                "Start the node or repair the network. If it is permanently lost, replace it, or \
+                 recover the cluster if no majority is left.",
                 "cluster_status",
             ),
             Self::NodeUnresponsive => (

@@ -140,6 +140,7 @@ async fn recovery_is_advised_only_if_wiped_nodes_leave_no_majority() {
     api.node.add_wiped(C, "leveret@c");
     let list = problems(&api).await;
     assert_eq!(kinds(&list), ["node_unreachable", "metadata_no_majority", "node_wiped"]);
+    assert_eq!(list[0]["manual"], "docs/monitoring.html#node-down");
     assert_eq!(list[1]["severity"], "warning");
 
     api.node.add_wiped(B, "leveret@b");
