@@ -25,7 +25,7 @@ pub struct MoveRequest {
 }
 
 /// Requires read permission on the source, write permission on the default exchange, which covers
-/// every queue of the virtual host, and a management tag.
+/// every queue of the virtual host but the MQTT sessions of others, and a management tag.
 pub fn check_permissions(state: &State, access: &Access, source: &str) -> Result<(), Refusal> {
     access.check_queue(state, Right::Read, source)?;
     access.check_exchange(Right::Write, "")?;
@@ -102,6 +102,8 @@ pub struct SkipReasons {
     pub queue_deleted: u64,
     /// Replay only: the source itself dead-lettered the message.
     pub same_queue: u64,
+    /// Replay only: the queue that dead-lettered the message is the MQTT session of another user.
+    pub access_refused: u64,
 }
 
 impl MoveStatus {
@@ -114,6 +116,7 @@ impl MoveStatus {
             (&mut reasons.not_dead_lettered, skipped.not_dead_lettered),
             (&mut reasons.queue_deleted, skipped.queue_deleted),
             (&mut reasons.same_queue, skipped.same_queue),
+            (&mut reasons.access_refused, skipped.access_refused),
         ] {
             *sum += count;
             self.skipped += count;

@@ -22,6 +22,7 @@ use super::*;
 use crate::transfer::BATCH_MESSAGES;
 
 const ID: ConnectionId = ConnectionId(7);
+const SESSION: &str = "mqtt-subscription-victimqos1";
 
 /// The queues `source` and `target`. The body of a message is its sequence number.
 #[derive(Default)]
@@ -173,7 +174,7 @@ impl Fixture {
         Self::with_arguments(count, &FieldTable::default())
     }
 
-    /// Like [`Self::new`], and declares both queues with `arguments`.
+    /// Like [`Self::new`], and declares the queues with `arguments`.
     fn with_arguments(count: u64, arguments: &FieldTable) -> Self {
         let tags = vec!["administrator".into()];
         let user = DefaultUser {
@@ -199,7 +200,7 @@ impl Fixture {
         };
         let mut state = State::new();
         for command in
-            boot::commands("/", user).into_iter().chain(["source", "target"].map(declare))
+            boot::commands("/", user).into_iter().chain(["source", "target", SESSION].map(declare))
         {
             state.apply(command).unwrap();
         }
@@ -412,4 +413,15 @@ async fn invalid_and_excess_moves_are_refused() {
         sleep(Duration::from_secs(1)).await;
     }
     assert_eq!(fixture.mover.list().len(), MAX_FINISHED + MAX_RUNNING);
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_an_administrator_moves_messages_into_the_session_of_another_user() {
+    let fixture = Fixture::new(0);
+    let request = || MoveRequest { destination: Some(SESSION.into()), ..request() };
+    let mut access = MoveHost::state(&*fixture.queues).access("guest", "/").unwrap();
+    access.user = Arc::new(User { tags: vec!["management".into()], ..User::clone(&access.user) });
+    let (queues, user) = (Arc::clone(&fixture.queues), Principal::internal(&access.user));
+    assert_eq!(fixture.mover.start(queues, ID, user, access, request()).unwrap_err().code, 403);
+    fixture.start(ID, request()).unwrap();
 }

@@ -79,6 +79,7 @@ impl Plan {
             )));
         }
         let find = |name: String| {
+            access.check_session(state, &name)?;
             let missing = || Refusal::not_found(format!("no queue '{name}' in vhost '{vhost}'"));
             let queue = state.queue(&vhost, &name).ok_or_else(missing)?;
             queue.check_client_access().map(|()| Arc::clone(queue))
@@ -100,6 +101,9 @@ impl Plan {
     async fn check_access(&mut self, state: &State) -> Result<(), Refusal> {
         self.user.check_not_expired()?;
         self.access.refresh(state);
+        if let Some(destination) = &self.destination {
+            self.access.check_session(state, &destination.name)?;
+        }
         let check = |access: &Access| check_permissions(state, access, &self.source.name);
         let interval = self.user.recheck_interval();
         if interval.is_some_and(|interval| self.authorized_at.elapsed() >= interval) {
@@ -167,6 +171,9 @@ impl Plan {
         match state.queue(&self.source.vhost, origin.queue) {
             None => skipped.queue_deleted += 1,
             Some(target) if target.id == self.source.id => skipped.same_queue += 1,
+            Some(target) if self.access.check_session(state, &target.name).is_err() => {
+                skipped.access_refused += 1;
+            }
             Some(target) => return copy(target, Some(origin)),
         }
         None

@@ -30,6 +30,7 @@ const SKIP_REASONS = new Map([
   ["not_dead_lettered", "not dead-lettered by the broker"],
   ["queue_deleted", "the original queue no longer exists"],
   ["same_queue", "dead-lettered by this queue itself"],
+  ["access_refused", "the original queue is the MQTT session of another user"],
 ]);
 
 /** A move of this browser tab. The broker forgets a move with its node, so the request is kept. */
