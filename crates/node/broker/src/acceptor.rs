@@ -179,6 +179,7 @@ impl ConnectionHandler for Acceptor {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt,
+            is_will: false,
         });
         Some(Connection {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),

@@ -328,6 +328,7 @@ impl ClassicQueues {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         // The consumer's own node reserves its credit.
         let credit = BaseCredit::default();

@@ -138,6 +138,7 @@ impl Fixture {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         let enqueue = Enqueue {
             queue: QUEUE,
@@ -381,6 +382,7 @@ async fn a_cut_off_consumer_is_cancelled_before_its_paired_queue_expires() {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         let spec = ConsumerSpec {
             node_boot: NodeBoot { node: NodeId(2), boot: 1 },

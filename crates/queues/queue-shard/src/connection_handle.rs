@@ -33,6 +33,8 @@ pub struct ConnectionHandle {
     pub is_shovel: AtomicBool,
     /// Whether the client speaks MQTT.
     pub is_mqtt: bool,
+    /// Whether it only publishes an MQTT will, which closing the mailbox withdraws.
+    pub is_will: bool,
 }
 
 impl ConnectionHandle {

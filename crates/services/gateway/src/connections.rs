@@ -280,15 +280,16 @@ impl Connections {
         self.internal_for(false)
     }
 
-    /// Like [`Self::internal`]. With `is_mqtt`, queues treat it like an MQTT client.
-    pub(crate) fn internal_for(&self, is_mqtt: bool) -> ConnectionRecord {
+    /// Like [`Self::internal`]. With `is_will`, queues treat it like an MQTT client.
+    pub(crate) fn internal_for(&self, is_will: bool) -> ConnectionRecord {
         let handle = ConnectionHandle {
             id: self.next_id(),
             sink: EventSink::new(Mailbox::new()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
-            is_mqtt,
+            is_mqtt: is_will,
+            is_will,
         };
         let peer = ClientEndpoint::without_socket(Ipv4Addr::UNSPECIFIED);
         ConnectionRecord::new("operator".to_owned(), peer, handle, 0)

@@ -71,6 +71,7 @@ impl LocalConnection {
             in_flight: InFlightBytes::default(),
             is_shovel: true.into(),
             is_mqtt: false,
+            is_will: false,
         });
         let mut this = Self {
             gateway: Box::new(Gateway::new(cx, record)),

@@ -101,6 +101,7 @@ impl Fixture {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         let origin = Arc::clone(&record.handle);
         let gateway = Gateway::new(Arc::clone(&node.gateway), record);

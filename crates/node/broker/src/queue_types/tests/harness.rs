@@ -802,6 +802,7 @@ impl TestNode {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         TestClient { local: self.local, shards: Arc::clone(&self.shards), origin, mailbox }
     }

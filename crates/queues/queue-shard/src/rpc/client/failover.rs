@@ -83,6 +83,9 @@ impl QueueClient {
 
     /// Records the current leader, or that there is none, and applies the failover policy.
     pub fn set_leader(&mut self, now: Timestamp, outboxes: &mut Outboxes, leader: Option<Leader>) {
+        if leader != self.leader() {
+            self.fail_withdrawn_wills();
+        }
         match self.failover {
             Failover::Resubscribe(_) if leader != self.leader() => {
                 self.prepare_for_next_active(outboxes);

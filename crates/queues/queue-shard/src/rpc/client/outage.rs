@@ -2,12 +2,27 @@
 //! that await a confirm, and the consumers of stored sessions.
 
 use model::cancel::CancelReason;
+use model::flow::FlowReason::QueueUnavailable;
 
-use super::{QueueClient, Request, Waiter};
+use super::{PendingCommand, QueueClient, Request, Waiter};
 use crate::outboxes::Outboxes;
 use crate::rpc::response::Reply;
 
 impl QueueClient {
+    /// Fails the wills that no longer wait. Their clients may have returned, and the next leader
+    /// could store them after newer messages.
+    pub(super) fn fail_withdrawn_wills(&mut self) {
+        for pending in self.parked.iter_mut().chain(self.resend_buffer.pending_mut()) {
+            let Waiter::Publisher(publish) = &pending.waiter else { continue };
+            if publish.connection.as_ref().is_some_and(|it| it.is_will && !it.outwaits_queues())
+                && let (command, Waiter::Publisher(publish)) = pending.withdraw()
+            {
+                publish.fail(&self.destination, &command, QueueUnavailable);
+            }
+        }
+        self.parked.retain(PendingCommand::is_publish);
+    }
+
     /// Fails the commands and cancels the consumers that do not wait for the home node.
     pub(super) fn fail_without_home(&mut self, outboxes: &mut Outboxes) {
         let mut failed = Vec::new();

@@ -68,6 +68,7 @@ impl Fixture {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
             is_mqtt: false,
+            is_will: false,
         });
         Self { client: new_client(), outboxes: Outboxes::default(), connection, mailbox }
     }
@@ -266,6 +267,23 @@ fn mqtt_publishes_expire_once_their_publisher_has_left() {
         fixture.mailbox.close();
         assert_eq!(fixture.client.expire_publishes(cutoff), 1);
         assert_eq!(fixture.client.oldest_publish(), None);
+    }
+}
+
+#[test]
+fn only_a_withdrawn_will_is_not_sent_to_the_next_leader() {
+    for (is_will, is_closed) in [(true, true), (true, false), (false, true)] {
+        for failover in [Failover::Fail, Failover::Resend { hint: None }] {
+            let mut fixture = Fixture::for_mqtt(failover);
+            Arc::get_mut(&mut fixture.connection).unwrap().is_will = is_will;
+            fixture.publish(1);
+            fixture.set_leader(NOW, None);
+            if is_closed {
+                fixture.mailbox.close();
+            }
+            fixture.set_leader(NOW, Some(NEXT_LEADER));
+            assert_eq!(fixture.client.oldest_publish().is_none(), is_will && is_closed);
+        }
     }
 }
 
