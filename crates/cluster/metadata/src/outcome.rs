@@ -26,8 +26,8 @@ pub struct Outcome {
     pub queue: Option<Arc<Queue>>,
     /// The connection whose claim [`crate::command::Command::ClaimClientId`] has replaced.
     pub previous_owner: Option<ConnectionId>,
-    /// The claim that it has replaced instead, if that [was closed](ClientClaim::is_closed).
-    pub closed_claim: Option<Arc<ClientClaim>>,
+    /// The replaced claim. If it [was closed](ClientClaim::is_closed), there is no previous owner.
+    pub replaced_claim: Option<Arc<ClientClaim>>,
     /// The state that the same command has taken from the session.
     pub session_state: Option<Arc<[u8]>>,
     /// The result of a lock or register command.

@@ -616,10 +616,8 @@ impl Drop for Gateway {
         if self.kind != Kind::Admin {
             self.meters.on_connection_closed(&self.cx);
             self.cx.connections.remove(self.record.id);
-        } else if let Some(mailbox) = self.record.handle.sink.mailbox() {
-            // Ends the wait of a will for an unavailable queue.
-            mailbox.close();
         }
+        self.keep_will();
     }
 }
 

@@ -26,12 +26,11 @@ use client_api::mqtt::{
     CloseSession, OpenSession, SessionExpiry, StoredSession, StoredSubscription, Will,
 };
 use client_api::request::{Error, Publish, Reply};
-use futures_util::FutureExt as _;
 use metadata::access::{Access, Right};
 use metadata::arguments;
 use metadata::command::Command;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::client_claim::ClientClaim;
+use metadata::objects::client_claim::{ClientClaim, StoredWill};
 use metadata::objects::queue::Queue;
 use metadata::routes::targets::Target;
 use metadata::state::State;
@@ -50,6 +49,8 @@ use crate::{Gateway, VhostSession};
 pub(crate) struct OpenedSession {
     client_id: HeldClientId,
     will: Option<Will>,
+    /// The replaced claim, if its will is unsettled. Only an accepted connection cancels that will.
+    inherited: Option<Arc<ClientClaim>>,
     expiry: SessionExpiry,
     /// Passed on unchanged if the connection is not accepted after all.
     state: Bytes,
@@ -157,19 +158,22 @@ impl Gateway {
         let claim = ClientClaim { will: stored_will, ..claim };
         let outcome = self.change_metadata(Command::ClaimClientId(claim)).await?;
         held.on_claimed();
-        if let Some(closed) = &outcome.closed_claim {
-            Box::pin(wills::settle_replaced(&self.cx, closed, clean_start)).await;
+        let mut is_settled = false;
+        if let Some(closed) = outcome.replaced_claim.as_ref().filter(|it| it.is_closed()) {
+            is_settled = Box::pin(wills::settle_replaced(&self.cx, closed, clean_start)).await;
         }
         let mut state = outcome.session_state.map(Bytes::from_owner).unwrap_or_default();
         let (mut has_ended, mut unresponsive) = (false, None);
         if let Some(previous) = outcome.previous_owner {
             match self.cx.take_over(previous, clean_start).await {
-                Some(handover) => (has_ended, state) = (handover.0, handover.1.into()),
+                Some(it) => (has_ended, state, is_settled) = (it.0, it.1.into(), it.2),
                 None => unresponsive = Some(previous),
             }
         }
         let clean_start = clean_start || has_ended;
-        let session = OpenedSession { client_id: held, will, expiry, state, was_accepted: false };
+        let inherited = outcome.replaced_claim.filter(|it| !is_settled && it.will.is_some());
+        let session =
+            OpenedSession { client_id: held, will, inherited, expiry, state, was_accepted: false };
         self.mqtt = Some(Box::new(session));
         self.refresh_metadata();
         // Even if this connection fails, because the next one cannot learn of the previous owner.
@@ -280,6 +284,7 @@ impl Gateway {
     pub(super) fn on_session_closed(&mut self, close: CloseSession) {
         if let Some(session) = &mut self.mqtt {
             session.will.take_if(|_| !close.publish_will);
+            session.inherited = None;
             (session.expiry, session.state, session.was_accepted) =
                 (close.expiry, close.state, true);
         }
@@ -291,8 +296,11 @@ impl Gateway {
         let (client_id, expiry) = (Arc::clone(&session.client_id.claim.client_id), session.expiry);
         let result =
             if session.was_accepted { self.leave_queues(&client_id, expiry).await } else { Ok(()) };
-        let Some(mut session) = self.mqtt.take() else { return };
-        session.will.take_if(|_| !session.was_accepted);
+        if let Some(session) = self.mqtt.as_mut().filter(|session| !session.was_accepted) {
+            session.will = None;
+        }
+        self.keep_will();
+        let Some(session) = self.mqtt.take() else { return };
         let is_replaced = result.as_ref().is_err_and(|it| it.code == code::CONNECTION_FORCED);
         if let (Err(error), false) = (result, is_replaced) {
             tracing::warn!(
@@ -301,13 +309,23 @@ impl Gateway {
             );
         }
         let has_ended = is_replaced && expiry == SessionExpiry::AT_CLOSE;
-        let OpenedSession { mut client_id, will, state, was_accepted, .. } = *session;
+        let OpenedSession { mut client_id, state, .. } = *session;
         client_id.state = state;
-        if let Ok(VhostSession { principal, .. }) = self.phase.session()
-            && (was_accepted || !client_id.state.is_empty() || has_ended)
-        {
-            client_id.claim.will = will.map(|will| wills::store(&will, principal, expiry, false));
-            runtime::task::spawn(client_id.finish(has_ended).map(|()| drop(turn)));
+        runtime::task::spawn(client_id.finish(has_ended, turn));
+    }
+
+    /// Puts the pending will into the claim, whose release would otherwise delete it. Also runs for
+    /// a connection that is aborted.
+    pub(super) fn keep_will(&mut self) {
+        let Some(session) = self.mqtt.as_deref_mut() else { return };
+        let claim = &mut session.client_id.claim;
+        if let (Some(will), Some(open)) = (&session.will, self.phase.as_open()) {
+            claim.will = Some(wills::store(will, &open.principal, session.expiry, false));
+        } else if let Some(old) = &session.inherited {
+            let close = |it: &StoredWill| StoredWill { keep_alive_secs: None, ..it.clone() };
+            let will = old.will.as_deref().map(close).map(Arc::new);
+            // It keeps its user, whose permissions apply to the will.
+            *claim = ClientClaim { owner: claim.owner, will, ..ClientClaim::clone(old) };
         }
     }
 

@@ -606,11 +606,19 @@ impl Gateway {
         }
     }
 
-    /// Like [`Self::publish_and_wait`]. A message that is not mandatory always counts as routed.
-    pub(crate) async fn complete_publish(
+    /// Posts a will, and returns the wait for its refusal, which does not need the gateway.
+    pub(crate) async fn post_will(
         &mut self,
         publish: Publish,
-    ) -> Result<PublishOutcome, Error> {
+    ) -> Result<impl Future<Output = Option<FlowCause>> + Send + use<>, Error> {
+        let mut mode = ConfirmMode::Transaction(Vec::new());
+        self.wait_for_lease().await;
+        self.prepare_and_publish(publish, &mut mode).await?;
+        self.flush_all().await;
+        Ok(wait_for_refusal(mode))
+    }
+
+    async fn complete_publish(&mut self, publish: Publish) -> Result<PublishOutcome, Error> {
         let mut mode = ConfirmMode::Transaction(Vec::new());
         self.wait_for_lease().await;
         self.prepare_and_publish(publish, &mut mode).await?;

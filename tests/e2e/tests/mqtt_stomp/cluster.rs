@@ -363,6 +363,21 @@ async fn retained_messages_and_shared_subscriptions_survive_the_loss_of_their_le
 }
 
 #[tokio::test]
+async fn a_refused_connect_keeps_the_will_of_a_killed_node() {
+    let mut cluster = ClusterBuilder::new().listeners(&["mqtt"]).start();
+    let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;
+    let mut device = on(&cluster, 0, "device").session(HOUR).will(will("wills/d", "gone"));
+    device.connect.keep_alive = 600;
+    let _device = subscriber(&device, "commands").await;
+
+    cluster.kill(0);
+
+    // Its classic session is on the killed node.
+    assert!(on(&cluster, 1, "device").session(HOUR).connect().await.is_err());
+    assert_eq!(consume(&mut watcher, 1).await, ["gone"]);
+}
+
+#[tokio::test]
 async fn other_nodes_publish_the_wills_of_a_killed_node() {
     let mut cluster = start();
     let mut watcher = subscriber(&on(&cluster, 2, "watcher"), "wills/#").await;

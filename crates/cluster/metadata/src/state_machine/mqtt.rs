@@ -31,9 +31,9 @@ impl State {
         out.session_state = self.take_session_state(&claim.vhost, &queue, out);
         let vhost = self.require_vhost_mut(&claim.vhost)?;
         out.put_record(Record::ClientClaim(&claim));
-        let mut previous = vhost.insert_claim(Arc::new(claim));
-        out.closed_claim = previous.take_if(|previous| previous.is_closed());
-        out.previous_owner = previous.map(|previous| previous.owner);
+        let previous = vhost.insert_claim(Arc::new(claim));
+        out.previous_owner = previous.as_ref().filter(|it| !it.is_closed()).map(|it| it.owner);
+        out.replaced_claim = previous;
         Ok(())
     }
 

@@ -32,8 +32,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The sweeps after which the new owner of a lost claim is not expected to ask for a handover.
 const SWEEPS_UNTIL_REMOVAL: u8 = 3;
 
-/// Whether the session has ended with its connection, and the state that this has left.
-pub(super) type Handover = (bool, Vec<u8>);
+/// Whether the session has ended with its connection, the state that this has left, and whether
+/// it has settled its will.
+pub(super) type Handover = (bool, Vec<u8>, bool);
 
 /// A request to hand over a session. Dropping it reports that nothing is left to hand over.
 #[derive(Debug)]

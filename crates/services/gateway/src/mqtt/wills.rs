@@ -10,8 +10,9 @@ use std::time::Duration;
 use amqp_codec::properties::Properties;
 use auth::Principal;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use client_api::mailbox::Mailbox;
 use client_api::mqtt::{SessionExpiry, Will};
-use client_api::request::{Error, Publish, PublishOptions, PublishOutcome};
+use client_api::request::{Error, Publish, PublishOptions};
 use metadata::command::Command;
 use metadata::objects::client_claim::{ClientClaim, StoredWill};
 use model::id::ConnectionId;
@@ -20,6 +21,7 @@ use model::refusal::RefusalKind;
 use model::time::Millis;
 use rand::seq::SliceRandom as _;
 use runtime::clock;
+use runtime::memory::{Pool, Reservation};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -36,6 +38,28 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// Estimated memory for publishing a will, without its message.
 const OVERHEAD_BYTES: usize = 32 << 10;
+/// The same while it waits for its queues.
+const WAITING_BYTES: usize = 4 << 10;
+
+/// Ends the wait of a will for unavailable queues on drop.
+struct Withdrawal(Option<Mailbox>);
+
+impl Drop for Withdrawal {
+    fn drop(&mut self) {
+        if let Some(mailbox) = &self.0 {
+            mailbox.close();
+        }
+    }
+}
+
+/// Leaves a quarter of `pool` to the wills that healthy subscribers have yet to get. Those fill the
+/// node's pool for moments, which must not end a wait.
+fn reserve_wait(pool: &Pool, bytes: usize) -> Option<Reservation> {
+    let waiting = pool.share("waiting");
+    let has_room = waiting.used() < pool.capacity() / 4 * 3
+        && pool.with_ancestors().all(|it| it.used() / 3 < it.capacity() / 2);
+    has_room.then(|| waiting.charge(bytes as u64))
+}
 
 /// The stored form of a will, while its connection is open or after it has closed.
 pub(super) fn store(
@@ -110,7 +134,7 @@ impl GatewayContext {
         self: Arc<Self>,
         old: Arc<ClientClaim>,
         will: Arc<StoredWill>,
-        memory: runtime::memory::Reservation,
+        memory: Reservation,
     ) {
         let refusal = Box::pin(prepare(&self, &old, &will)).await.err();
         if refusal.is_some_and(|it| it.kind == RefusalKind::Unavailable) {
@@ -130,47 +154,55 @@ impl GatewayContext {
         let Ok(state) = result.map(|outcome| outcome.session_state) else { return };
         held.on_claimed();
         held.state = state.map(bytes::Bytes::from_owner).unwrap_or_default();
-        let mut finish = std::pin::pin!(held.finish(false));
-        if timeout(SCAN_INTERVAL / 2, &mut finish).await.is_err() {
-            // A will that waits for one queue must not keep the others from healthy subscribers.
-            drop(memory);
-            finish.await;
-        }
+        held.finish(false, Some(memory)).await;
     }
 }
 
 /// Publishes the pending will of a claim that a connection has replaced, unless resuming the session
-/// cancels it.
+/// cancels it. Returns whether the will is settled, which includes that only some queues have it.
 pub(super) async fn settle_replaced(
     cx: &Arc<GatewayContext>,
     claim: &ClientClaim,
     clean_start: bool,
-) {
-    let is_due = claim.will.as_ref().is_some_and(|will| clean_start || will.delay_secs == 0);
-    if is_due && timeout(CONFIRM_TIMEOUT, publish(cx, claim)).await != Ok(true) {
+) -> bool {
+    if claim.will.as_ref().is_some_and(|will| !clean_start && will.delay_secs > 0) {
+        return false;
+    }
+    let result = timeout(CONFIRM_TIMEOUT, publish(cx, claim, ())).await;
+    if result != Ok(true) {
         report_failure(claim, REPLACED);
     }
+    result != Ok(false)
 }
 
 /// Publishes the will of `claim` with the current permissions of its user, or reports why it cannot.
-/// Returns `false` if it must be tried again.
-pub(super) async fn publish(cx: &Arc<GatewayContext>, claim: &ClientClaim) -> bool {
+/// Returns `false` if it must be tried again. Drops `permit` before it waits for the queues, so that
+/// one of them cannot keep other wills from healthy subscribers.
+pub(super) async fn publish(
+    cx: &Arc<GatewayContext>,
+    claim: &ClientClaim,
+    permit: impl Send,
+) -> bool {
     let Some(will) = &claim.will else { return true };
-    if cx.memory.account(&claim.vhost).wait_for_routing().await
-        && !cx.router.state().has_claim(claim)
-    {
+    let account = cx.memory.account(&claim.vhost);
+    if account.wait_for_routing().await && !cx.router.state().has_claim(claim) {
         return false;
     }
     let result = async {
-        let (mut gateway, publish) = prepare(cx, claim, will).await?;
-        let outcome = timeout(MAX_QUEUE_WAIT, gateway.complete_publish(publish)).await;
-        outcome.unwrap_or(Ok(PublishOutcome::TimedOut))
+        let (mut gateway, publish) = Box::pin(prepare(cx, claim, will)).await?;
+        let _withdrawal = Withdrawal(gateway.record.handle.sink.mailbox().cloned());
+        let posted = timeout(MAX_QUEUE_WAIT, Box::pin(gateway.post_will(publish))).await;
+        drop((gateway, permit));
+        let Ok(refusal) = posted else { return Ok(None) };
+        let memory = reserve_wait(&account.mqtt_sessions, WAITING_BYTES + 2 * will.message.len());
+        let limit = if memory.is_some() { MAX_QUEUE_WAIT } else { CONFIRM_TIMEOUT };
+        Ok::<_, Error>(timeout(limit, refusal?).await.ok())
     };
     // The other queues have the message, so a retry would duplicate it for them.
     match Box::pin(result).await {
-        Ok(PublishOutcome::Rejected(cause)) => report_failure(claim, &cause.to_string()),
-        Ok(PublishOutcome::TimedOut) => report_failure(claim, "a queue has not confirmed it"),
-        Ok(_) => {}
+        Ok(Some(None)) => {}
+        Ok(Some(Some(cause))) => report_failure(claim, &cause.to_string()),
+        Ok(None) => report_failure(claim, "a queue has not confirmed it"),
         Err(error) if error.kind == RefusalKind::Unavailable => return false,
         Err(error) => report_failure(claim, &error.text),
     }
@@ -211,4 +243,19 @@ async fn prepare(
 pub(super) fn report_failure(claim: &ClientClaim, reason: &str) {
     let (vhost, client_id) = (&*claim.vhost, claim.requested_id());
     tracing::warn!(vhost, client_id, reason, "failed to publish an MQTT will");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_wills_are_charged_and_leave_room_for_others() {
+        let pool = Pool::new(400);
+        let waiting: Vec<_> = (0..9).filter_map(|_| reserve_wait(&pool, 100)).collect();
+        assert_eq!((waiting.len(), pool.used()), (3, 300));
+        drop(waiting);
+        let _burst = pool.try_reserve(400).unwrap();
+        assert!(reserve_wait(&pool, 100).is_some());
+    }
 }

@@ -175,7 +175,7 @@ fn a_will_outlives_its_node_and_is_adopted_once() {
         assert_eq!(**state.client_claim("/", "c").unwrap(), open);
         let command = Command::ClaimClientId(with_will(claim("c", 2), Some(2))).into();
         let adopt = Command::Fenced { claim: claim("c", 1), command };
-        apply(&mut state, adopt.clone());
+        assert_eq!(apply(&mut state, adopt.clone()).replaced_claim.as_deref(), Some(&open));
         assert_eq!(state.expect_refusal(adopt).code, code::CONNECTION_FORCED);
     }
 }
@@ -188,7 +188,7 @@ fn a_pending_will_goes_to_the_next_claim_with_the_state_of_its_session() {
     let release = Command::ReleaseClientId { claim: closed.clone(), state: vec![1] };
     assert!(apply(&mut state, release).deleted);
     let outcome = apply(&mut state, Command::ClaimClientId(claim("c", 2)));
-    assert_eq!((outcome.closed_claim.as_deref(), outcome.previous_owner), (Some(&closed), None));
+    assert_eq!((outcome.replaced_claim.as_deref(), outcome.previous_owner), (Some(&closed), None));
     assert_eq!(outcome.session_state.as_deref(), Some(&[1][..]));
 }
 
